@@ -139,6 +139,9 @@ def _streaming(
     async def run(_requests: object, context: grpc.aio.ServicerContext[Any, Any]) -> None:
         try:
             with meter.counting(kind):
+                # Send the headers now, not with the first write. If a handler cancelled that write, gRPC
+                # would send them again with the status. That fails, and the client would wait for ever.
+                await context.send_initial_metadata(())
                 await serve(method, _ContextStream(context, meter), caller_of(context, gate))
         except RefusedError as error:
             await _refuse(context, error.refusal)

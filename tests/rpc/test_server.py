@@ -12,11 +12,13 @@ import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
-from raftstate.errors import ConfigError
+from raftstate.errors import ConfigError, InvalidArgumentError
 from raftstate.pb.v1 import kv_pb2, kv_pb2_grpc, watch_pb2, watch_pb2_grpc
 from raftstate.rpc import public, server
 from raftstate.rpc.meter import CallKind
 from raftstate.rpc.server import RpcServer, check_listen_host
+from raftstate.rpc.stream import Stream
+from raftstate.rpc.watch import WatchHandlers
 from tests.line import Line
 from tests.rpc.conftest import Served
 from tests.rpc.fake_node import FakeNode, Gate, take
@@ -301,3 +303,27 @@ async def test_a_stranger_whose_request_does_not_arrive_makes_room_for_the_next(
     check = health_pb2_grpc.HealthStub(served.channel).Check(health_pb2.HealthCheckRequest())
     assert (await check).status == SERVING
     assert await idle.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
+
+
+@pytest.mark.parametrize("status", [grpc.StatusCode.OK, grpc.StatusCode.INVALID_ARGUMENT])
+async def test_a_stream_that_ends_during_its_first_write_tells_its_status(
+    status: grpc.StatusCode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def watch(_self: WatchHandlers, stream: Stream) -> None:
+        writing = asyncio.create_task(stream.write(watch_pb2.WatchResponse()))
+        await asyncio.sleep(0)
+        writing.cancel()
+        await asyncio.wait([writing])
+        if status is not grpc.StatusCode.OK:
+            raise InvalidArgumentError("the request is malformed")
+
+    monkeypatch.setattr(WatchHandlers, "watch", watch)
+    server = RpcServer(FakeNode(), host="127.0.0.1", port=0)
+    await server.start()
+    try:
+        async with grpc.aio.insecure_channel(f"127.0.0.1:{server.port}") as channel:
+            stream = watch_pb2_grpc.WatchStub(channel).Watch(timeout=10)
+            assert await stream.read() == watch_pb2.WatchResponse()
+            assert await stream.code() is status
+    finally:
+        await server.stop(0)
