@@ -30,7 +30,10 @@ def pair_read(reply: kv_pb2.GetResponse) -> KeyValue | None:
     """Return the pair from a get, with its age; None: the key does not exist."""
     if not reply.HasField("kv"):
         return None
-    return msgspec.structs.replace(key_value(reply.kv), staleness_ms=_staleness_ms(reply.header))
+    kv, age_ms = reply.kv, _staleness_ms(reply.header)
+    return KeyValue(
+        kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease, staleness_ms=age_ms
+    )
 
 
 def _staleness_ms(header: common_pb2.ResponseHeader) -> float | None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
@@ -123,17 +123,17 @@ class BaseClient:
             raise
         return result
 
-    async def _read(
+    def _read(
         self,
         method: Method[ReadRequest, ReadReply],
         request: ReadRequest,
         timeout: float | None,
         if_stale: IfStale = "forward",
-    ) -> ReadReply:
+    ) -> Awaitable[ReadReply]:
         """Return the reply to a read."""
         timeout_s = self._timeout_s(timeout)
         reads = self._connected().reads
-        return await reads.read(method, request, timeout_s, patient=timeout is None, if_stale=if_stale)
+        return reads.read(method, request, timeout_s, patient=timeout is None, if_stale=if_stale)
 
     async def _ask_once(
         self,

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from functools import partial
 from typing import Protocol, TypeVar
 
 import grpc
@@ -61,6 +60,7 @@ class Reads:
     def __init__(self, transport: Transport, tracker: LeaderTracker) -> None:
         self._transport = transport
         self._tracker = tracker
+        self._loop = asyncio.get_running_loop()
         self._turns = asyncio.Semaphore(READS_MAX)
         self._open = 0
         """Unanswered reads, including those that wait for their turn."""
@@ -89,7 +89,7 @@ class Reads:
 
         Raises `NoLeaderError` or `DeadlineError` after the timeout, and a node's definite errors at once.
         """
-        loop = asyncio.get_running_loop()
+        loop = self._loop
         deadline = loop.time() + timeout_s + (self._open / READS_PER_S if patient else 0)
         patience_s = timeout_s if patient else 0.0
         self._open += 1
@@ -99,13 +99,13 @@ class Reads:
                 deadline = max(deadline, self._answered_at + patience_s)
             else:
                 await self._turns.acquire()  # no waiting reads, so this takes no time
-            ask = partial(_ask, self._transport, self._tracker, method, request, timeout_s, if_stale=if_stale)
             try:
-                reply = await ask(deadline)
+                reply = await self._ask(method, request, timeout_s, deadline, if_stale)
             except (DeadlineError, NoLeaderError):
                 if not patient or loop.time() < deadline + LATE_S:
                     raise
-                reply = await ask(loop.time() + timeout_s)  # the loop was blocked when the answer came
+                # The loop was blocked when the answer came.
+                reply = await self._ask(method, request, timeout_s, loop.time() + timeout_s, if_stale)
             finally:
                 self._turns.release()
             self._answered_at = loop.time()
@@ -117,7 +117,7 @@ class Reads:
         """Wait for a turn, until the deadline and for `patience_s` after each answer to another read. Raises
         `DeadlineError`.
         """
-        loop = asyncio.get_running_loop()
+        loop = self._loop
         limit = asyncio.timeout(None)
         timer: asyncio.TimerHandle
         catches_up = False
@@ -146,50 +146,48 @@ class Reads:
         finally:
             timer.cancel()
 
-
-async def _ask(
-    transport: Transport,
-    tracker: LeaderTracker,
-    method: Method[ReadRequest, ReadReply],
-    request: ReadRequest,
-    timeout_s: float,
-    deadline: float,
-    if_stale: IfStale,
-) -> ReadReply:
-    loop = asyncio.get_running_loop()
-    asked = getattr(request, "consistency", common_pb2.CONSISTENCY_LINEARIZABLE)  # members have no other
-    linearizable = asked == common_pb2.CONSISTENCY_LINEARIZABLE
-    silent_s = max(_SILENT_S_MIN, timeout_s / _SILENT_PARTS)
-    attempt = 0
-    last: RpcFailure | None = None
-    while True:
-        if linearizable:
-            address = tracker.leader or await _find(tracker.find, deadline, timeout_s, tracker, last)
-        else:
-            address = tracker.home or await _find(tracker.find_home, deadline, timeout_s, tracker, last)
-        left_s = deadline - loop.time()
-        seen_index = tracker.applied_index if linearizable else 0
-        try:
-            reply = await transport.unary(address, method, request, left_s, min(left_s, silent_s))
-            tracker.observe(address, reply.header, seen_index=seen_index)
-        except RpcFailure as failure:
-            if not _worth_another(failure) and not (_is_damage(failure) and attempt < _DAMAGE_ATTEMPTS):
-                raise failure.as_error(write=False) from failure
-            too_old = _why_too_old(failure)
-            if too_old and if_stale == "fail":
-                raise DeadlineError(f"{address}: {too_old}", field="max_lag_ms") from failure
-            last = failure
-            tracker.note_failure(address, failure.text)
-            if not too_old or if_stale == "forward":
-                tracker.forget(address)
-            pause_s = backoff_s(attempt)
-            if loop.time() + pause_s >= deadline:
-                raise _late(tracker, failure, timeout_s) from failure
-        else:
-            return reply
-        await asyncio.sleep(pause_s)
-        attempt += 1
-        silent_s *= 2
+    async def _ask(
+        self,
+        method: Method[ReadRequest, ReadReply],
+        request: ReadRequest,
+        timeout_s: float,
+        deadline: float,
+        if_stale: IfStale,
+    ) -> ReadReply:
+        loop, transport, tracker = self._loop, self._transport, self._tracker
+        asked = getattr(request, "consistency", common_pb2.CONSISTENCY_LINEARIZABLE)  # members have no other
+        linearizable = asked == common_pb2.CONSISTENCY_LINEARIZABLE
+        silent_s = max(_SILENT_S_MIN, timeout_s / _SILENT_PARTS)
+        attempt = 0
+        last: RpcFailure | None = None
+        while True:
+            if linearizable:
+                address = tracker.leader or await _find(tracker.find, deadline, timeout_s, tracker, last)
+            else:
+                address = tracker.home or await _find(tracker.find_home, deadline, timeout_s, tracker, last)
+            left_s = deadline - loop.time()
+            seen_index = tracker.applied_index if linearizable else 0
+            try:
+                reply = await transport.unary(address, method, request, left_s, min(left_s, silent_s))
+                tracker.observe(address, reply.header, seen_index=seen_index)
+            except RpcFailure as failure:
+                if not _worth_another(failure) and not (_is_damage(failure) and attempt < _DAMAGE_ATTEMPTS):
+                    raise failure.as_error(write=False) from failure
+                too_old = _why_too_old(failure)
+                if too_old and if_stale == "fail":
+                    raise DeadlineError(f"{address}: {too_old}", field="max_lag_ms") from failure
+                last = failure
+                tracker.note_failure(address, failure.text)
+                if not too_old or if_stale == "forward":
+                    tracker.forget(address)
+                pause_s = backoff_s(attempt)
+                if loop.time() + pause_s >= deadline:
+                    raise _late(tracker, failure, timeout_s) from failure
+            else:
+                return reply
+            await asyncio.sleep(pause_s)
+            attempt += 1
+            silent_s *= 2
 
 
 async def _find(

@@ -7,10 +7,12 @@ separately. Nodes of older releases lack this stream and get unary calls.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import deque
-from typing import Any, cast
+from typing import Any
 
 import grpc
+import msgspec
 
 from raftstate.client.faults import RpcFailure
 from raftstate.client.methods import GET, RANGE, READ
@@ -55,19 +57,24 @@ class SharedReads:
     ) -> Response:
         """See `transport.Transport.unary`."""
         operation = _OPERATIONS.get(method.name)
-        if operation is None or not self._is_new(address):
+        if operation is None or (self._old_until and not self._is_new(address)):
             return await self._transport.unary(address, method, request, timeout_s, silent_s)
         line = self._lines.get(address)
         if line is None:
             line = self._lines[address] = _Line(self._transport, address, self._lines)
+        read = line.ask(operation, request, timeout_s, silent_s or timeout_s)
         try:
-            return cast(Response, await line.ask(operation, request, timeout_s, silent_s or timeout_s))
+            response: Response = await read.answer
         except RpcFailure as failure:
             if failure.error is None and failure.status is grpc.StatusCode.UNIMPLEMENTED:
                 self._old_until[address] = asyncio.get_running_loop().time() + OLD_S
             elif failure.error is None or failure.error.code != common_pb2.ERROR_CODE_UNAUTHENTICATED:
                 raise
             # Else the stream may have begun with a token that was replaced since.
+        else:
+            return response
+        finally:
+            line.land(read)
         return await self._transport.unary(address, method, request, timeout_s, silent_s)
 
     def _is_new(self, address: str) -> bool:
@@ -103,27 +110,20 @@ class _Batch:
         self.open = 0
 
 
-class _Read:
-    """A read in progress. `batch`: the batch that it was sent with."""
+class _Read(msgspec.Struct, eq=False):
+    """A read in progress. Times are of the loop's clock."""
 
-    __slots__ = ("answer", "batch", "deadline", "operation", "request", "serial", "silent_s", "timer")
-
-    def __init__(
-        self,
-        operation: str,
-        request: object,
-        answer: asyncio.Future[Any],
-        deadline: float,
-        silent_s: float,
-    ) -> None:
-        self.operation = operation
-        self.request = request
-        self.answer = answer
-        self.deadline = deadline
-        self.silent_s = silent_s
-        self.serial = 0
-        self.batch: _Batch | None = None
-        self.timer: asyncio.TimerHandle
+    operation: str
+    request: object
+    answer: asyncio.Future[Any]
+    timeout_s: float
+    deadline: float
+    silent_s: float
+    """For how long the node may be completely silent."""
+    asked_at_s: float
+    serial: int = 0
+    batch: _Batch | None = None
+    """The batch that it was sent with, until it is finished."""
 
 
 class _Line:
@@ -147,44 +147,55 @@ class _Line:
         """The number of batches in progress."""
         self._heard_at_s = 0.0
         """When the node last answered."""
+        self._timer: asyncio.TimerHandle | None = None
+        """One timer serves all reads, because making and cancelling one for each is slow."""
+        self._timer_at_s = math.inf
         self._work = asyncio.Event()
         self.task = asyncio.create_task(self._carry(), name="raftstate-reads")
         self.task.add_done_callback(self._ended)
 
-    async def ask(self, operation: str, request: object, timeout_s: float, silent_s: float) -> object:
-        """Return the response to a read. Raises the errors of `transport.Transport.unary`."""
-        read = _Read(operation, request, self._loop.create_future(), self._loop.time() + timeout_s, silent_s)
-        self._waiting.append(read)
-        self._work.set()
-        read.timer = self._loop.call_later(min(silent_s, timeout_s), self._look_after, read, timeout_s)
-        try:
-            return await read.answer
-        finally:
-            read.timer.cancel()
-            self._land(read)
-
-    def _look_after(self, read: _Read, timeout_s: float) -> None:
-        """Give up a read when its time has passed or the node is completely silent. A node that answers other
-        reads is just busy, and asking again would give it more work.
+    def ask(self, operation: str, request: object, timeout_s: float, silent_s: float) -> _Read:
+        """Begin a read. Its answer raises the errors of `transport.Transport.unary`. Call `land` when you no
+        longer wait for it.
         """
         now_s = self._loop.time()
-        next_s = min(read.deadline, self._heard_at_s + read.silent_s)
-        if now_s < next_s:
-            read.timer = self._loop.call_at(next_s, self._look_after, read, timeout_s)
-            return
-        waited_s = round(timeout_s if now_s >= read.deadline else read.silent_s, 3)
-        status = grpc.StatusCode.DEADLINE_EXCEEDED
-        self._fail(read, RpcFailure(self._address, status, f"no answer within {waited_s:g} s", None))
+        answer = self._loop.create_future()
+        read = _Read(operation, request, answer, timeout_s, now_s + timeout_s, silent_s, now_s)
+        self._waiting.append(read)
+        self._work.set()
+        self._expire_by(now_s + min(silent_s, timeout_s))
+        return read
+
+    def _expire_by(self, at_s: float) -> None:
+        if at_s < self._timer_at_s:
+            if self._timer is not None:
+                self._timer.cancel()
+            self._timer, self._timer_at_s = self._loop.call_at(at_s, self._expire), at_s
+
+    def _expire(self) -> None:
+        """Give up reads when their time has passed or the node is completely silent. A node that answers
+        other reads is just busy, and asking again would give it more work.
+        """
+        now_s = max(self._loop.time(), self._timer_at_s)  # a timer may be early by the clock's resolution
+        self._timer, self._timer_at_s = None, math.inf
+        for read in [*self._sent.values(), *self._waiting]:
+            due_s = min(read.deadline, max(read.asked_at_s, self._heard_at_s) + read.silent_s)
+            if now_s < due_s:
+                self._expire_by(due_s)
+                continue
+            waited_s = round(read.timeout_s if now_s >= read.deadline else read.silent_s, 3)
+            status = grpc.StatusCode.DEADLINE_EXCEEDED
+            self._fail(read, RpcFailure(self._address, status, f"no answer within {waited_s:g} s", None))
 
     def _fail(self, read: _Read, error: BaseException) -> None:
         if not read.answer.done():
             read.answer.set_exception(error)
 
-    def _land(self, read: _Read) -> None:
+    def land(self, read: _Read) -> None:
         """Record that a read is finished."""
-        self._sent.pop(read.serial, None)
         batch, read.batch = read.batch, None
         if batch is not None:
+            del self._sent[read.serial]
             batch.open -= 1
             if not batch.open:
                 self._batches -= 1
@@ -197,6 +208,8 @@ class _Line:
         then finds a closed transport, or gets a new line.
         """
         self._leave()
+        if self._timer is not None:
+            self._timer.cancel()
         error = None if task.cancelled() else task.exception() or task.result()
         if error is None:
             error = RpcFailure(self._address, grpc.StatusCode.CANCELLED, "the stream ended", None)
@@ -250,7 +263,10 @@ class _Line:
             read.serial, read.batch = self._serial, batch
             self._sent[read.serial] = read
             batch.open += 1
-            deadline, silent_s = max(deadline, read.deadline), max(silent_s, read.silent_s)
+            if read.deadline > deadline:
+                deadline = read.deadline
+            if read.silent_s > silent_s:
+                silent_s = read.silent_s
             command = message.reads.add()
             command.serial = read.serial
             getattr(command, read.operation).CopyFrom(read.request)
@@ -268,7 +284,7 @@ class _Line:
                 read = self._sent.get(answer.serial)
                 if read is None:
                     continue
-                self._land(read)
+                self.land(read)
                 result = answer.WhichOneof("result")
                 if result == "error":
                     self._fail(read, _refusal(self._address, answer.error))

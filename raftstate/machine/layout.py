@@ -161,22 +161,17 @@ def change_row(
     return CHECKSUM.pack(own) + body, own
 
 
+_KINDS = {int(kind): kind for kind in ChangeKind}
+"""Calling the enum is slow, and each get needs a kind."""
+
+
 def read_change(row_key: bytes, row: bytes) -> Change:
     """Decode a row of CHANGES. Raises `DataLossError`."""
     body = unseal(Table.CHANGES, row_key, row)
     kind, key_bytes, create, version, lease, previous_revision, previous_sub = CHANGE_HEADER.unpack_from(body)
     value_at = CHANGE_HEADER.size + key_bytes
-    return Change(
-        kind=ChangeKind(kind),
-        key=body[CHANGE_HEADER.size : value_at],
-        value=body[value_at:],
-        create_revision=create,
-        version=version,
-        lease=lease,
-        previous_revision=previous_revision,
-        previous_sub=previous_sub,
-        checksum=CHECKSUM.unpack_from(row)[0],
-    )
+    key, value, own = body[CHANGE_HEADER.size : value_at], body[value_at:], CHECKSUM.unpack_from(row)[0]
+    return Change(_KINDS[kind], key, value, create, version, lease, previous_revision, previous_sub, own)
 
 
 def read_change_key(row_key: bytes) -> tuple[int, int]:

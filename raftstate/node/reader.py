@@ -61,7 +61,7 @@ class LocalReader:
         """
         return self._bound_us()
 
-    async def get(self, key: bytes, *, revision: int = 0) -> KeyValue | None:
+    def get(self, key: bytes, *, revision: int = 0) -> KeyValue | None:
         """Return the pair under `key` at a revision (0: the latest), or None. It runs on the loop, because
         even reads of the past only need a few rows.
 

@@ -112,7 +112,7 @@ class KVHandlers:
         """Return the pair under a key."""
         check_get(request)
         async with open_reader(self._service, request, confirm_s(request, timeout_s)) as reader:
-            kv = await reader.get(request.key, revision=request.revision)
+            kv = reader.get(request.key, revision=request.revision)
             head = read_header(self._service, reader, of_past=request.revision > 0)
         response = kv_pb2.GetResponse(header=head)
         if kv is not None:

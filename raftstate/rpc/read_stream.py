@@ -7,8 +7,8 @@ that is not a batch ends the stream.
 from __future__ import annotations
 
 import asyncio
-from collections import deque
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections import defaultdict, deque
+from collections.abc import Awaitable, Callable, Iterable
 
 from raftstate.errors import InvalidArgumentError, NoLeaderError, ResourceExhaustedError
 from raftstate.machine.command import has_unknown
@@ -45,6 +45,8 @@ LATE = 1.25
 timeout, so the client waits a little longer than that.
 """
 
+_Get = tuple[int, kv_pb2.GetRequest]
+"""A get with its serial. Both are kept, because each access to a protobuf field makes a new object."""
 _Send = Callable[[kv_pb2.ReadReply], Awaitable[bool]]
 """Returns whether the reply was sent."""
 
@@ -106,12 +108,15 @@ class ReadHandlers:
         send = _while_allowed(send)
         if refused:
             await send(kv_pb2.ReadReply(answers=refused))
+        groups, others = _sorted_out(batch.reads)
+        if len(groups) == 1 and not others:  # the usual case needs no further task
+            await self._get(groups[0], timeout_s, send)
+            return
         async with asyncio.TaskGroup() as tasks:
-            for gets in _alike(batch.reads):
+            for gets in groups:
                 tasks.create_task(self._get(gets, timeout_s, send))
-            for read in batch.reads:
-                if not read.HasField("get"):
-                    tasks.create_task(self._range(read, timeout_s, replies, send))
+            for read in others:
+                tasks.create_task(self._range(read, timeout_s, replies, send))
 
     async def _range(
         self, read: kv_pb2.ReadCommand, timeout_s: float, replies: _Replies, send: _Send
@@ -126,9 +131,9 @@ class ReadHandlers:
                 answer.error.CopyFrom(refusal_of_error(error, write=False).error)
             await send(kv_pb2.ReadReply(answers=[answer]))
 
-    async def _get(self, gets: list[kv_pb2.ReadCommand], timeout_s: float, send: _Send) -> None:
+    async def _get(self, gets: list[_Get], timeout_s: float, send: _Send) -> None:
         """Answer gets that have the same freshness requirements."""
-        first = gets[0].get
+        first = gets[0][1]
         waiting = deque(gets)
         while waiting:
             reply, asked = kv_pb2.ReadReply(), list(waiting)
@@ -141,49 +146,49 @@ class ReadHandlers:
                     consistency,
                     max_staleness_ms=first.max_staleness_ms or STALENESS_MS_DEFAULT,
                     timeout_s=confirm_s(first, timeout_s),
-                    min_applied_index=max(read.get.min_applied_index for read in waiting),
+                    min_applied_index=max([get.min_applied_index for _, get in waiting]),
                 ) as reader:
                     if not is_bounded:
                         await self._pace.spend(GET_PAIRS * len(waiting))
-                    await self._fill(reply, waiting, reader)
+                    self._fill(reply, waiting, reader)
             except Exception as error:  # noqa: BLE001 - becomes the answer to each, and unexpected errors are logged
                 told = refusal_of_error(error, write=False).error
                 reply = kv_pb2.ReadReply(
-                    answers=(kv_pb2.ReadAnswer(serial=read.serial, error=told) for read in asked)
+                    answers=(kv_pb2.ReadAnswer(serial=serial, error=told) for serial, _ in asked)
                 )
                 waiting.clear()
             if not await send(reply):
                 return
 
-    async def _fill(
-        self, reply: kv_pb2.ReadReply, waiting: deque[kv_pb2.ReadCommand], reader: LocalReader
-    ) -> None:
+    def _fill(self, reply: kv_pb2.ReadReply, waiting: deque[_Get], reader: LocalReader) -> None:
         """Answer as many gets as fit into a reply, within this reply."""
-        size_bytes, of_past = 0, waiting[0].get.revision > 0
+        size_bytes, of_past = 0, waiting[0][1].revision > 0
+        answers = reply.answers
+        responses: list[kv_pb2.GetResponse] = []
         while waiting:
-            read = waiting[0]
+            serial, get = waiting[0]
             kv: KeyValue | None = None
             fault: common_pb2.Error | None = None
             try:
-                check_get(read.get)
-                kv = await reader.get(read.get.key, revision=read.get.revision)
+                check_get(get)
+                kv = reader.get(get.key, revision=get.revision)
             except Exception as error:  # noqa: BLE001 - becomes the answer, and unexpected errors are logged
                 fault = refusal_of_error(error, write=False).error
             size_bytes += 0 if kv is None else len(kv.value)
-            if reply.answers and size_bytes > REPLY_BYTES_MAX:
+            if size_bytes > REPLY_BYTES_MAX and answers:
                 break
             waiting.popleft()
-            answer = reply.answers.add(serial=read.serial)
+            answer = answers.add()
+            answer.serial = serial
             if fault is not None:
                 answer.error.CopyFrom(fault)
                 continue
-            answer.get.SetInParent()
+            responses.append(answer.get)
             if kv is not None:
-                fill_kv(answer.get.kv, kv)
+                fill_kv(responses[-1].kv, kv)
         header = read_header(self._service, reader, of_past=of_past)
-        for answer in reply.answers:
-            if answer.HasField("get"):
-                answer.get.header.CopyFrom(header)
+        for response in responses:
+            response.header.CopyFrom(header)
 
 
 class _Replies:
@@ -254,15 +259,18 @@ def _faults(batch: kv_pb2.ReadBatch, rights: Rights | None) -> dict[int, Fault]:
     return {position: fault for position, fault in enumerate(found) if fault is not None}
 
 
-def _alike(reads: Iterable[kv_pb2.ReadCommand]) -> Iterator[list[kv_pb2.ReadCommand]]:
-    """Group the gets of a batch by their freshness requirements."""
-    gets: dict[tuple[int, int, bool, bool], list[kv_pb2.ReadCommand]] = {}
+def _sorted_out(reads: Iterable[kv_pb2.ReadCommand]) -> tuple[list[list[_Get]], list[kv_pb2.ReadCommand]]:
+    """Return the gets of a batch, grouped by their freshness requirements, and its other reads."""
+    gets: defaultdict[tuple[int, int, bool, bool], list[_Get]] = defaultdict(list)
+    others = []
     for read in reads:
         if read.HasField("get"):
             get = read.get
             wanted = (get.consistency, get.max_staleness_ms, get.fail_if_stale, get.revision > 0)
-            gets.setdefault(wanted, []).append(read)
-    yield from gets.values()
+            gets[wanted].append((read.serial, get))
+        else:
+            others.append(read)
+    return list(gets.values()), others
 
 
 def _first(group: ExceptionGroup[Exception]) -> Exception:

@@ -58,6 +58,21 @@ async def test_reads_that_have_timed_out_take_no_room(
     assert await store.get("k") is not None
 
 
+async def test_each_read_ends_at_its_own_time(cluster: FakeCluster) -> None:
+    cluster.nodes[0].freeze()
+    transport, request = SharedReads(Channels()), kv_pb2.GetRequest(key=b"k")
+    patient, second, first = (
+        asyncio.create_task(transport.unary(cluster.nodes[0].address, GET, request, timeout_s))
+        for timeout_s in (60, 0.2, 0.05)
+    )
+    for read, waited in ((first, "0.05"), (second, "0.2")):
+        with pytest.raises(RpcFailure, match=f"no answer within {waited} s"):
+            await asyncio.wait_for(read, 30)
+    cluster.nodes[0].thaw()
+    assert not (await patient).HasField("kv")
+    await transport.close()
+
+
 async def test_a_slow_read_is_not_repeated_while_its_node_answers_others(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -224,7 +224,7 @@ class FakeReader:
         self.applied_index = reader.applied_index
         self.staleness_bound_us = staleness_bound_us
 
-    async def get(self, key: bytes, *, revision: int = 0) -> KeyValue | None:
+    def get(self, key: bytes, *, revision: int = 0) -> KeyValue | None:
         return self._reader.get(key, revision=revision)
 
     async def range(
