@@ -23,7 +23,9 @@ import socket
 import struct
 from collections import deque
 from enum import IntEnum
-from typing import NamedTuple, cast
+from typing import cast
+
+import msgspec
 
 from raftstate.address import join_end
 
@@ -31,6 +33,8 @@ _HEAD = struct.Struct("!BI")
 _TOKEN = struct.Struct("!Q")
 _READ_AHEAD_BYTES = 1 << 20
 """The maximum size of received frames that nobody has taken yet. Then the connection is not read further."""
+_TURN_BYTES, _TURN_FRAMES = 16 << 10, 8
+"""A sender gives other tasks a turn after this much, because a fast reader would never make it wait."""
 OPENING_BYTES_MAX = 16 << 10
 """The maximum size of the frame that opens a stream. gRPC accepts no longer tokens, either."""
 _SILENT_S = 10
@@ -53,7 +57,7 @@ class Kind(IntEnum):
     REFUSED = 5
 
 
-class Frame(NamedTuple):
+class Frame(msgspec.Struct, frozen=True):
     """A received frame."""
 
     kind: int
@@ -96,6 +100,7 @@ class Frames(asyncio.Protocol):
         self._received = bytearray()
         self._frames: deque[Frame] = deque()
         self._waiting_bytes = 0
+        self._turn_bytes = 0
         self._is_paused = False
         self._reader: asyncio.Future[None] | None = None
         self._writable: asyncio.Future[None] | None = None
@@ -161,10 +166,13 @@ class Frames(asyncio.Protocol):
         """Send a frame. If the connection has ended, this does nothing; `receive` reports it."""
         if self._transport is not None and self.is_open:
             self._transport.write(_HEAD.pack(kind, len(body)) + body)
+            self._turn_bytes += max(len(body), _TURN_BYTES // _TURN_FRAMES)
 
     async def drain(self) -> None:
         """Wait while the other end accepts no more."""
-        await asyncio.sleep(0)  # give others a turn, because a fast reader may take many messages
+        if self._turn_bytes >= _TURN_BYTES:
+            self._turn_bytes = 0
+            await asyncio.sleep(0)
         while self._writable is not None:
             await asyncio.shield(self._writable)
 

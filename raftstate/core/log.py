@@ -41,10 +41,10 @@ class RaftLog:
 
     __slots__ = (
         "_applying_bytes",
-        "_applying_paused",
         "_max_applying_bytes",
         "applied",
         "applying",
+        "applying_paused",
         "committed",
         "readable_to",
         "storage",
@@ -64,7 +64,8 @@ class RaftLog:
         """
         self._max_applying_bytes = max_applying_bytes
         self._applying_bytes = 0
-        self._applying_paused = False
+        self.applying_paused = False
+        """Whether no more entries are handed out until the application has applied some."""
 
     @property
     def is_stuck(self) -> bool:
@@ -335,7 +336,7 @@ class RaftLog:
     def has_next_committed(self, allow_unstable: bool) -> bool:
         """Whether `next_committed` would return something."""
         return (
-            not self._applying_paused
+            not self.applying_paused
             # Nothing after a snapshot is applied until the snapshot is installed.
             and self.unstable.snapshot is None
             and self.applying < self._max_appliable(allow_unstable)
@@ -367,7 +368,7 @@ class RaftLog:
         # acknowledgement, even if a byte is left.
         if self._max_applying_bytes < NO_LIMIT:
             self._applying_bytes += entries_bytes(entries)
-            self._applying_paused = (
+            self.applying_paused = (
                 self._applying_bytes >= self._max_applying_bytes
                 or index < self._max_appliable(allow_unstable)
             )
@@ -386,7 +387,7 @@ class RaftLog:
         self.applying = max(self.applying, index)
         if self._max_applying_bytes < NO_LIMIT:
             self._applying_bytes = max(0, self._applying_bytes - entries_bytes(entries))
-            self._applying_paused = self._applying_bytes >= self._max_applying_bytes
+            self.applying_paused = self._applying_bytes >= self._max_applying_bytes
 
     def _max_appliable(self, allow_unstable: bool) -> int:
         stable = self.committed if allow_unstable else min(self.committed, self.unstable.offset - 1)

@@ -45,6 +45,8 @@ def maybe_send_append(raft: Raft, to: int, *, send_if_empty: bool) -> bool:
     if progress.is_paused():
         return False
     log = raft.raft_log
+    if not send_if_empty and progress.next > log.last_index():
+        return False
     previous = progress.next - 1
     try:
         previous_term = log.term(previous)

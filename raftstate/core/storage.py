@@ -42,7 +42,10 @@ def entries_bytes(entries: Sequence[Entry]) -> int:
 
 def payload_bytes(entries: Sequence[Entry]) -> int:
     """The bytes of data in `entries`; an entry without data counts as nothing."""
-    return sum(len(entry.data) for entry in entries)
+    size = 0
+    for entry in entries:  # usually one, for which a generator takes three times as long
+        size += len(entry.data)
+    return size
 
 
 def limit_entries(entries: list[Entry], max_bytes: int) -> list[Entry]:

@@ -2,7 +2,7 @@
 way.
 
     read ──> check ──> node.write ──┐   one task a batch, IN_FLIGHT_BATCHES_MAX at a time
-    read ──> check ──> node.write ──┼──> ready ──> one writer: all that is ready becomes one message
+    read ──> check ──> node.write ──┼──> ready ──> one of these tasks writes all that is ready
     ...                             ┘
 
 A batch goes into the log byte for byte as it arrived, unless some of its commands fail their check and have
@@ -17,7 +17,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Iterator, Sequence
-from typing import NamedTuple
+
+import msgspec
 
 from raftstate.errors import ResourceExhaustedError
 from raftstate.machine.command import check_batch, parse_batch
@@ -86,31 +87,26 @@ class _Window:
     """The batches in flight on a stream. Only one task waits on it at a time."""
 
     def __init__(self) -> None:
-        self._batches = 0
+        self.batches = 0
         self._size_bytes = 0
         self._changed = asyncio.Event()
 
     def enter(self, size_bytes: int) -> None:
-        self._batches += 1
+        self.batches += 1
         self._size_bytes += size_bytes
 
     def leave(self, batches: int, size_bytes: int) -> None:
-        self._batches -= batches
+        self.batches -= batches
         self._size_bytes -= size_bytes
         self._changed.set()
 
     async def wait_open(self) -> None:
-        while self._batches >= IN_FLIGHT_BATCHES_MAX or self._size_bytes >= IN_FLIGHT_BYTES_MAX:
-            self._changed.clear()
-            await self._changed.wait()
-
-    async def wait_empty(self) -> None:
-        while self._batches:
+        while self.batches >= IN_FLIGHT_BATCHES_MAX or self._size_bytes >= IN_FLIGHT_BYTES_MAX:
             self._changed.clear()
             await self._changed.wait()
 
 
-class _Done(NamedTuple):
+class _Done(msgspec.Struct):
     """The answers to a batch, ready to be written. `entry_index`: its log entry; 0: none."""
 
     size_bytes: int
@@ -122,7 +118,7 @@ class _Done(NamedTuple):
 
 
 class _Pipeline:
-    """A stream: a reader, a task for each batch, and a writer."""
+    """A stream: a reader, and a task for each batch."""
 
     def __init__(self, service: LocalService, pace: Pace, stream: Stream) -> None:
         self._service = service
@@ -130,16 +126,13 @@ class _Pipeline:
         self._stream = stream
         self._window = _Window()
         self._ready: list[_Done] = []
-        self._any_ready = asyncio.Event()
+        self._is_writing = False
 
     async def serve(self) -> None:
         """Read until the client ends the stream. Return when everything is answered."""
         try:
             async with asyncio.TaskGroup() as tasks:
-                writer = tasks.create_task(self._write_replies())
                 garbage = await self._read_batches(tasks)
-                await self._window.wait_empty()
-                writer.cancel()
         except ExceptionGroup as group:
             # The first failure cancelled all other tasks. Usually the client has disconnected.
             raise group.exceptions[0] from None
@@ -162,19 +155,21 @@ class _Pipeline:
             self._window.enter(len(raw))
             tasks.create_task(self._run(raw, batch))
 
-    async def _write_replies(self) -> None:
-        while True:
-            await self._any_ready.wait()
-            self._any_ready.clear()
+    async def _run(self, raw: bytes, batch: pipeline_pb2.CommandBatch) -> None:
+        """Answer a batch. If another task is writing, leave the answers to it: they may share a message."""
+        done = await self._answer(raw, batch)
+        self._ready.append(done)
+        if self._is_writing:
+            return
+        self._is_writing = True
+        if self._window.batches > 1:
+            await asyncio.sleep(0)  # others may get their results in this turn of the loop
+        while self._ready:
             ready, self._ready = self._ready, []
             for reply in self._replies(ready):
                 await self._stream.write(reply)
-            self._window.leave(len(ready), sum(done.size_bytes for done in ready))
-
-    async def _run(self, raw: bytes, batch: pipeline_pb2.CommandBatch) -> None:
-        done = await self._answer(raw, batch)
-        self._ready.append(done)
-        self._any_ready.set()
+            self._window.leave(len(ready), sum([done.size_bytes for done in ready]))
+        self._is_writing = False
 
     async def _answer(self, raw: bytes, batch: pipeline_pb2.CommandBatch) -> _Done:
         """Check a batch, apply it, and return its answers, whatever happens."""

@@ -31,8 +31,9 @@ replaced records by the same number of others, more were appended since, and a l
 
 from __future__ import annotations
 
-from dataclasses import replace
 from pathlib import Path
+
+from msgspec.structs import replace
 
 from raftstate.core.types import NONE, HardState
 from raftstate.errors import DataLossError, InvariantError

@@ -11,13 +11,13 @@ import os
 import threading
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
 from pathlib import Path
 
 import lmdb
 import msgspec
 
 from raftstate.core.errors import Damaged
+from raftstate.core.storage import payload_bytes
 from raftstate.core.types import Entry, HardState
 from raftstate.errors import DataLossError, InvariantError, StorageError
 from raftstate.store import log_format
@@ -39,8 +39,7 @@ BULK_MARGIN_BYTES = 1 << 20
 """Additional free space for larger writes: for tree pages, and for what others write at the same moment."""
 
 
-@dataclass(frozen=True, slots=True)
-class LogWrite:
+class LogWrite(msgspec.Struct, frozen=True):
     """A durable transaction and its effect on the log. `LogStore.publish` makes it visible to readers."""
 
     entries: Sequence[Entry]
@@ -176,7 +175,7 @@ class LogTransactions:
         Raises:
             StorageError: there may not be enough room (`files.is_full`).
         """
-        wanted_bytes = sum(len(entry.data) for entry in entries)
+        wanted_bytes = payload_bytes(entries)
         with disk_errors("writing the log", self._path):
             if wanted_bytes < BULK_BYTES:
                 self._allocate_ahead()

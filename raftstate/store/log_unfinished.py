@@ -17,8 +17,9 @@ from __future__ import annotations
 import errno
 import os
 from contextlib import suppress
-from dataclasses import replace
 from pathlib import Path
+
+from msgspec.structs import replace
 
 from raftstate.errors import DataLossError
 from raftstate.store.files import disk_errors

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from raftstate.core.storage import payload_bytes
 from raftstate.core.types import Entry
 from raftstate.errors import InvariantError
 
@@ -92,4 +93,4 @@ class LogWindow:
 
 
 def _memory_bytes(entries: Sequence[Entry]) -> int:
-    return sum(len(entry.data) for entry in entries) + _ENTRY_OVERHEAD_BYTES * len(entries)
+    return payload_bytes(entries) + _ENTRY_OVERHEAD_BYTES * len(entries)

@@ -17,7 +17,6 @@ from __future__ import annotations
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from functools import partial
 from queue import Empty, SimpleQueue
 
@@ -46,16 +45,14 @@ FULL_RETRY_S = 0.2
 """How long to wait before a retry when the disk is full."""
 
 
-@dataclass(frozen=True, slots=True)
-class _Append:
+class _Append(msgspec.Struct, frozen=True):
     hard_state: HardState | None
     entries: Sequence[Entry]
     done: Done
     since_ns: int
 
 
-@dataclass(frozen=True, slots=True)
-class _Install:
+class _Install(msgspec.Struct, frozen=True):
     publish: Callable[[], None]
     hard_state: HardState
     index: int
@@ -64,21 +61,18 @@ class _Install:
     since_ns: int
 
 
-@dataclass(frozen=True, slots=True)
-class _Compaction:
+class _Compaction(msgspec.Struct, frozen=True):
     to_index: int
     done: Done
 
 
-@dataclass(frozen=True, slots=True)
-class _Refill:
+class _Refill(msgspec.Struct, frozen=True):
     entries: Sequence[Entry]
     anchor: tuple[int, int] | None
     done: Done
 
 
-@dataclass(frozen=True, slots=True)
-class _Rewrite:
+class _Rewrite(msgspec.Struct, frozen=True):
     done: Done
 
 

@@ -19,7 +19,9 @@ from __future__ import annotations
 
 import os
 import struct
-from dataclasses import dataclass, replace
+
+import msgspec
+from msgspec.structs import astuple, replace
 
 from raftstate.errors import DataLossError
 
@@ -41,8 +43,7 @@ _PAGE_BYTES_MIN, _PAGE_BYTES_MAX = 256, 0x8000
 """LMDB's limits for the page size."""
 
 
-@dataclass(frozen=True, slots=True)
-class TreeRecord:
+class TreeRecord(msgspec.Struct, frozen=True):
     """A B+tree as recorded in a meta page (`MDB_db`)."""
 
     pad: int
@@ -56,8 +57,7 @@ class TreeRecord:
     """The root's page number; all bits set for an empty tree."""
 
 
-@dataclass(frozen=True, slots=True)
-class MetaPage:
+class MetaPage(msgspec.Struct, frozen=True):
     """A meta page. Two are equal if LMDB would open the same commit from them."""
 
     page_number: int
@@ -115,13 +115,10 @@ class MetaPage:
 
     def to_bytes(self) -> bytes:
         """Return the whole page, `page_bytes` long."""
-        free, main = self.free, self.main
         head = _LAYOUT.pack(
             *(self.page_number, 0, _PAGE_IS_META, 0, _MAGIC, _DATA_FORMAT, 0, self.map_bytes),
-            *(free.pad, free.flags, free.depth),
-            *(free.branch_pages, free.leaf_pages, free.overflow_pages, free.entries, free.root),
-            *(main.pad, main.flags, main.depth),
-            *(main.branch_pages, main.leaf_pages, main.overflow_pages, main.entries, main.root),
+            *astuple(self.free),
+            *astuple(self.main),
             *(self.last_page, self.transaction_id),
         )
         return head.ljust(self.page_bytes, b"\0")

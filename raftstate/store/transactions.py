@@ -36,6 +36,7 @@ COMMIT_PAGES = 6
 pages of the free list.
 """
 
+_TABLE_SLOTS = max(Table) + 1
 _FREED_PER_PAGE = 256
 """Page numbers per page of the free list: 512 fit, but a page may be half full."""
 
@@ -166,8 +167,8 @@ class WritableRows(Rows):
 
     def __init__(self, transaction: lmdb.Transaction[bytes], handles: Handles, path: Path) -> None:
         super().__init__(transaction, handles, path)
-        self._rows_touched = [0] * (max(Table) + 1)
-        self._bytes_put = [0] * (max(Table) + 1)
+        self._rows_touched = [0] * _TABLE_SLOTS
+        self._bytes_put = [0] * _TABLE_SLOTS
 
     def put(self, table: Table, key: bytes, value: bytes) -> None:
         """Insert or replace one row.

@@ -21,7 +21,7 @@ from raftstate.client.methods import STATUS
 from raftstate.client.tcp_streams import TcpStreams
 from raftstate.client.transport import Method
 from raftstate.errors import ResourceExhaustedError
-from raftstate.framing import Frames, Kind
+from raftstate.framing import Frame, Frames, Kind
 from raftstate.pb.v1 import cluster_pb2, common_pb2, kv_pb2
 from raftstate.rpc import tcp_streams as served
 from raftstate.rpc.access import Gate
@@ -366,7 +366,7 @@ async def test_frames_arrive_whole_however_they_are_split(connection: Connection
     for byte in b"".join(bytes((kind, 0, 0, *divmod(len(body), 256))) + body for kind, body in frames):
         writer.write(bytes((byte,)))
         await asyncio.sleep(0)
-    assert [await end.receive() for _ in frames] == frames
+    assert [await end.receive() for _ in frames] == [Frame(*each) for each in frames]
     writer.close()
     assert await end.receive() is None
 
@@ -392,7 +392,8 @@ async def test_only_one_frame_is_read_of_somebody_who_was_not_admitted_yet() -> 
         assert await end.receive() is None
 
 
-async def test_other_tasks_run_between_messages(connection: Connection) -> None:
+@pytest.mark.parametrize(("body", "in_a_turn"), [(b"", 8), (bytes(16 << 10), 1)], ids=["small", "large"])
+async def test_other_tasks_run_between_messages(connection: Connection, body: bytes, in_a_turn: int) -> None:
     end, writer = connection
     writer.write(EMPTY * 4)
     await end.receive()
@@ -404,13 +405,13 @@ async def test_other_tasks_run_between_messages(connection: Connection) -> None:
             done.append("received")
 
     async def send() -> None:
-        for _ in range(3):
-            end.send(Kind.MESSAGE)
-            await end.drain()
+        for _ in range(3 * in_a_turn):
+            end.send(Kind.MESSAGE, body)
             done.append("sent")
+            await end.drain()
 
     await asyncio.gather(receive(), send())
-    assert done == ["received", "sent"] * 3
+    assert done == (["sent"] * in_a_turn + ["received"]) * 3
 
 
 async def test_empty_messages_that_are_not_taken_are_not_read_without_limit(connection: Connection) -> None:

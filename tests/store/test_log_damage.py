@@ -6,10 +6,10 @@ import os
 import random
 import re
 import struct
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from raftstate.core.errors import Damaged
 from raftstate.core.types import Entry, HardState

@@ -488,6 +488,11 @@ class Driver:
 
     # -- turns
 
+    @property
+    def has_work(self) -> bool:
+        """Whether a turn would do anything."""
+        return bool(self.requests.held or self.reads.unasked) or self.raw.has_ready()
+
     def schedule_turn(self) -> None:
         """Take a turn soon, but not at once, so that requests that arrive together share an entry."""
         if not self._turn_scheduled:

@@ -214,12 +214,14 @@ class ReadyWork:
             driver.guard(self._applied, message.responses, results)
             if conf_states:
                 self.appends.tell_all()  # after the answers, because this node may have been removed
-            driver.schedule_turn()
+            if driver.has_work:
+                driver.schedule_turn()
 
         # A node with a change of the members still to be applied refuses to take leadership over.
         is_awaited = (
             self._raw.raft.state is Role.LEADER
             or bool(conf_states)
+            or self._raw.raft.raft_log.applying_paused  # waiting would bring no more entries
             or driver.reads.wait_for_apply
             or driver.is_followed()
         )

@@ -13,6 +13,9 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
+import msgspec
+
+from raftstate.core.storage import payload_bytes
 from raftstate.core.types import ConfState, Entry
 from raftstate.errors import DataLossError, RaftstateError
 from raftstate.logs import get_logger
@@ -31,17 +34,15 @@ from raftstate.threads import Workers
 
 log = get_logger(__name__)
 
-LAZY_S = 0.010
-"""How long a follower lets entries wait for more, if no read or watch waits for them. This is less than a
-heartbeat, so it adds little to the lag that a follower may have. At full load, it halves the number of pages
-that the follower writes."""
+LAZY_S = 0.040
+"""How long a follower lets entries wait for more, if no read or watch waits for them. A transaction costs
+more than a put in it. This is less than a heartbeat, which such a follower may have waited for already."""
 KEYS_ON_LOOP_MAX = 2_000
 """The most keys that ranges and revoked leases may cover in a transaction on the event loop. Four operations
 of client transactions count as one key. This takes about 20 ms. A longer transaction runs on a thread."""
 
 
-@dataclass(frozen=True, slots=True)
-class _Portion:
+class _Portion(msgspec.Struct, frozen=True):
     entries: Sequence[Entry]
     conf_states: Mapping[int, ConfState]
     done: Callable[[list[EntryResult]], None]
@@ -244,7 +245,7 @@ class StateApplier:
         self._has_room()
         commands = sum(map(_commands, result))
         self.commands_applied += commands
-        self.log.applied(work.entries[-1].index, sum(len(entry.data) for entry in work.entries))
+        self.log.applied(work.entries[-1].index, payload_bytes(work.entries))
         # If the state was replaced, the new one may already contain the first entries. These have no results.
         start = len(result) - len(work.entries)
         for portion in work.portions:

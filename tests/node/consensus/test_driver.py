@@ -15,6 +15,7 @@ from raftstate.machine.reader import Reader
 from raftstate.machine.types import ChangeUsers, Code, Register
 from raftstate.machine.user_records import PutUser
 from raftstate.node.consensus.driver_part import DriverPart
+from raftstate.node.files import applier
 from raftstate.node.peers.frames import FrameError
 from raftstate.node.peers.messages import (
     Announce,
@@ -23,6 +24,7 @@ from raftstate.node.peers.messages import (
     Rejected,
     TransferLeader,
 )
+from raftstate.node.startup import APPLYING_BYTES_MAX
 from tests.seeds import seeds
 
 
@@ -412,6 +414,18 @@ def test_a_follower_applies_entries_lazily_unless_a_part_needs_them_at_once() ->
         watching.id: {False},
         idle.id: {True},
     }
+
+
+def test_a_follower_does_not_wait_for_more_entries_than_a_transaction_takes(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(applier, "LAZY_S", 60)
+    cluster = SimCluster(3, 1)
+    leader = cluster.elect()
+    outcomes = cluster.put(leader.id, "k", "v" * APPLYING_BYTES_MAX)
+    cluster.run_until(lambda: outcomes)
+    cluster.run_for(0.5)
+    assert {node.driver.applied_index for node in cluster.nodes.values()} == {outcomes[0].index}
 
 
 def test_a_leader_that_is_not_fit_to_lead_hands_over_and_does_not_stand_again() -> None:

@@ -282,8 +282,8 @@ def test_a_new_leader_does_not_count_the_time_for_which_the_old_one_stalled(seed
     leader.resume()
     done(cluster, renewed)
     cluster.crash(leader.id)
-    third.start()
-    cluster.run_until(lambda: cluster.leader() is heir)
+    third.start()  # it has no lease until it has applied its log again
+    cluster.run_until(lambda: cluster.leader() is heir and has_lease(third))
     assert ended_ms(cluster) >= asked_ms + 4_000
 
 

@@ -106,7 +106,7 @@ def test_a_diverged_follower_serves_no_reads_and_is_rebuilt_from_the_majority(se
     cluster.run_until(lambda: odd.integrity.quarantined, 5)
     assert not odd.driver.fitness.may_read
     assert not odd.driver.fitness.may_lead
-    assert "differs from that of nodes" in odd.driver.fitness.alarms[0]
+    assert "differs from that of nodes" in odd.driver.fitness.why_not_read()
     cluster.run_until(lambda: states_agree(cluster), 10)
     assert (odd.rebuilds, odd.driver.fitness.alarms) == (1, ())
     cluster.run_for(3)
