@@ -9,6 +9,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+from bench.interpreter import describe_python
+
 ROOT = Path(__file__).resolve().parents[1]
 WRITTEN = ("bench/results.json", "docs/performance.md", "docs/performance.png")
 """The files that `make bench` writes. Changes to them don't affect the measurements."""
@@ -22,7 +24,7 @@ def progress(what: str) -> None:
 def describe_machine() -> str:
     """Return a description of this machine, to be stored with the figures."""
     system = f"{platform.system()} {platform.release()}"
-    return f"{os.cpu_count()} cores, {system}, Python {platform.python_version()}"
+    return f"{os.cpu_count()} cores, {system}, {describe_python()}"
 
 
 def commit() -> str:
