@@ -11,7 +11,7 @@ import argparse
 import asyncio
 import statistics
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -80,14 +80,19 @@ def measure(
     names = [OURS, *peers]
     results: Results = {case: {name: [] for name in names} for case in cases}
     settings = {}
-    for number in range(runs):
-        # Every second turn runs in reverse order.
-        for name in names if number % 2 == 0 else reversed(names):
-            progress(f"run {number + 1} of {runs}: {name}, {len(cases)} x {seconds:g} s")
-            settings[name], measured = uvloop.run(_measure_system(name, cases, keys, seconds))
-            for case, measurement in measured.items():
-                results[case][name].append(measurement)
+    for number, name in in_turns(names, runs):
+        progress(f"run {number} of {runs}: {name}, {len(cases)} x {seconds:g} s")
+        settings[name], measured = uvloop.run(_measure_system(name, cases, keys, seconds))
+        for case, measurement in measured.items():
+            results[case][name].append(measurement)
     return [figures_of(case, keys, settings, of_case) for case, of_case in results.items()]
+
+
+def in_turns(names: Sequence[str], runs: int) -> Iterator[tuple[int, str]]:
+    """Yield the number of each run, from 1, with each system. Every second run is in reverse order."""
+    for number in range(1, runs + 1):
+        for name in names if number % 2 else reversed(names):
+            yield number, name
 
 
 async def _measure_system(
@@ -121,7 +126,7 @@ def figures_of(
 ) -> dict[str, Any]:
     """Return the figures of each system's runs, and the ratios of raftstate's to the others'."""
     systems = {
-        name: {**_summary([asdict(each) for each in runs]), "settings": settings[name]}
+        name: {**summary([asdict(each) for each in runs]), "settings": settings[name]}
         for name, runs in results.items()
     }
     ours = systems[OURS]
@@ -129,6 +134,7 @@ def figures_of(
         name: {
             "ops_per_s": round(ours["ops_per_s"] / its["ops_per_s"], 3),
             "p50": round(ours["p50_ms"] / its["p50_ms"], 3),
+            "cpu": round(ours["cpu_us_per_op"] / its["cpu_us_per_op"], 3),
         }
         for name, its in systems.items()
         if name != OURS
@@ -137,7 +143,7 @@ def figures_of(
     return {**case._asdict(), **about, "systems": systems, "ratio": ratio}
 
 
-def _summary(runs: list[dict[str, float]]) -> dict[str, Any]:
+def summary(runs: list[dict[str, float]]) -> dict[str, Any]:
     """Return the median of each figure, with the lowest and the highest value."""
     figures = {name: [run[name] for run in runs] for name in runs[0]}
     return {
@@ -154,9 +160,11 @@ def print_figures(console: Console, rows: list[dict[str, Any]]) -> None:
     table = Table(
         box=SIMPLE_HEAD,
         pad_edge=False,
-        caption="Medians of the runs; range: of their ops/s; ratio: raftstate's ops/s over the other's",
+        collapse_padding=True,
+        caption="Medians of the runs; range: of their ops/s; CPU: of client and servers for each operation;"
+        " ratio: raftstate's ops/s over the other's",
     )
-    for column in ("workload", "system", "ops/s", "range", "p50 ms", "p99 ms", "ratio"):
+    for column in ("workload", "system", "ops/s", "range", "p50 ms", "p99 ms", "CPU us", "ratio"):
         table.add_column(column, justify="left" if column in ("workload", "system") else "right")
     for row in rows:
         for name, figures in row["systems"].items():
@@ -168,6 +176,7 @@ def print_figures(console: Console, rows: list[dict[str, Any]]) -> None:
                 f"{lowest:,.0f}-{highest:,.0f}",
                 f"{figures['p50_ms']:.2f}",
                 f"{figures['p99_ms']:.2f}",
+                f"{figures['cpu_us_per_op']:,.1f}",
                 "" if name == OURS else f"{row['ratio'][name]['ops_per_s']:.2f}",
             )
     console.print(table)

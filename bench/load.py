@@ -8,12 +8,14 @@ open loop, writes are sent at a fixed rate, whether or not answers arrive in tim
 from __future__ import annotations
 
 import asyncio
+import os
 import random
 import statistics
 import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass
 
+from bench.processes import cpu_seconds
 from bench.systems import Store
 from raftstate import RaftstateError
 
@@ -84,6 +86,8 @@ class Measurement:
     p50_ms: float
     p99_ms: float
     max_ms: float
+    cpu_us_per_op: float
+    """CPU time of the client and all servers together."""
 
 
 async def prefill(store: Store, keys: Keys, seed: int) -> None:
@@ -110,13 +114,18 @@ async def run_closed(
     latencies: list[float] = []
     start = time.perf_counter() + 1.0
     end = start + seconds
+    pids = [os.getpid(), *store.pids]
+    cpu_before: float | None = None
 
     async def worker(number: int) -> None:
+        nonlocal cpu_before
         now = time.perf_counter
         value = values[number % len(values)]
         done = 0
         # If the system did not answer at all in that time, measure its first answer afterwards.
         while (began := now()) < end or not latencies:
+            if cpu_before is None and began >= start:
+                cpu_before = cpu_seconds(pids)
             await operation(next(stream), value)
             if began >= start:
                 latencies.append(now() - began)
@@ -127,12 +136,15 @@ async def run_closed(
     async with store.workload(workload) as operation:
         await asyncio.gather(*(worker(number) for number in range(concurrency)))
         elapsed = time.perf_counter() - start
+        assert cpu_before is not None
+        cpu = cpu_seconds(pids) - cpu_before
     latencies.sort()
     return Measurement(
         ops_per_s=len(latencies) / elapsed,
         p50_ms=statistics.median(latencies) * 1e3,
         p99_ms=percentile(latencies, 0.99) * 1e3,
         max_ms=latencies[-1] * 1e3,
+        cpu_us_per_op=cpu / len(latencies) * 1e6,
     )
 
 

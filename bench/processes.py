@@ -5,7 +5,7 @@ from __future__ import annotations
 import signal
 import subprocess
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -63,6 +63,24 @@ def last_words(folder: Path) -> str:
     """Return the last line that each server of `servers` printed, for an error."""
     said = {log.stem: log.read_text(errors="replace").strip().splitlines() for log in folder.glob("*.log")}
     return "; ".join(f"{name}: {lines[-1]}" for name, lines in sorted(said.items()) if lines) or "nothing"
+
+
+def cpu_seconds(pids: Iterable[int]) -> float:
+    """Return the CPU time that these processes have used: user and system, of all their threads, including
+    ended ones. Child processes are not counted.
+
+    Raises `ProcessLookupError` if one of them does not exist.
+    """
+    total = 0.0
+    for pid in pids:
+        # The id that clock_getcpuclockid(3) returns; Python lacks that function. The clock counts
+        # nanoseconds, while /proc/PID/stat counts in steps of 10 ms.
+        clock = (~pid << 3) | 2
+        try:
+            total += time.clock_gettime(clock)
+        except OSError:
+            raise ProcessLookupError(f"there is no process {pid}") from None
+    return total
 
 
 def anonymous_bytes(pid: int) -> int:

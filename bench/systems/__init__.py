@@ -26,6 +26,8 @@ class Store(Protocol):
 
     settings: str
     """Its configuration, for the report."""
+    pids: Collection[int]
+    """The process ids of its servers."""
 
     async def put(self, key: bytes, value: bytes) -> object:
         """Write one pair; return when it is acknowledged."""

@@ -60,6 +60,7 @@ class EtcdStore:
     settings = "3 members, fsync before every acknowledgement, unary calls by grpc.aio"
 
     def __init__(self, channels: Mapping[grpc.aio.Channel, int], addresses: Iterable[str]) -> None:
+        self.pids = list(channels.values())
         self._pids = channels
         self._addresses = addresses
         leader, follower, *_ = channels

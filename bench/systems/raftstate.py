@@ -32,6 +32,11 @@ class RaftstateStore:
         self._of_follower = of_follower
         self.put = self.put_anywhere = client.put
 
+    @property
+    def pids(self) -> list[int]:
+        """See `Store.pids`."""
+        return [node.pid for node in self._cluster.nodes if node.pid is not None]
+
     @asynccontextmanager
     async def workload(self, name: str) -> AsyncIterator[Operation]:
         """See `Store.workload`."""

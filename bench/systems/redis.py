@@ -42,7 +42,8 @@ class RedisStore:
         " a connection for each request under way; reads ask one node, without a quorum"
     )
 
-    def __init__(self, primary: Redis, replica: Redis) -> None:
+    def __init__(self, primary: Redis, replica: Redis, pids: list[int]) -> None:
+        self.pids = pids
         self._primary = primary
         self._replica = replica
 
@@ -105,7 +106,7 @@ async def start(scratch: Path) -> AsyncIterator[RedisStore]:
     commands = {
         name: _command(scratch / name, port, ports[0]) for name, port in zip(names, ports, strict=True)
     }
-    with servers(commands, scratch):
+    with servers(commands, scratch) as pids:
         async with AsyncExitStack() as stack:
             nodes = [
                 await stack.enter_async_context(
@@ -114,7 +115,7 @@ async def start(scratch: Path) -> AsyncIterator[RedisStore]:
                 for port in ports
             ]
             await _until_replicated(nodes, scratch)
-            yield RedisStore(nodes[0], nodes[1])
+            yield RedisStore(nodes[0], nodes[1], list(pids.values()))
 
 
 async def _until_replicated(nodes: list[Redis], scratch: Path) -> None:

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from bench import failover
-from bench.compare import Case, figures_of
+from bench.compare import Case, figures_of, in_turns
 from bench.load import Keys, Measurement, UsageError, prefill, run_closed
 from bench.plots import PLOT, RESULTS, is_drawn_from
 from bench.systems import PEERS, UnavailableError, missing, parse_peers, system
@@ -45,11 +45,11 @@ def test_invalid_key_specs_are_refused(spec: str) -> None:
 def test_figures_are_medians_with_their_spread_and_ratios() -> None:
     runs = {
         "raftstate": [
-            Measurement(300, 2.0, 9.0, 10.0),
-            Measurement(100, 4.0, 5.0, 6.0),
-            Measurement(200, 3, 7, 8),
+            Measurement(300, 2.0, 9.0, 10.0, 40),
+            Measurement(100, 4.0, 5.0, 6.0, 20),
+            Measurement(200, 3, 7, 8, 30),
         ],
-        "etcd": [Measurement(50, 6.0, 7.0, 8.0)],
+        "etcd": [Measurement(50, 6.0, 7.0, 8.0, 15)],
     }
     figures = figures_of(Case("put", 1), Keys("sequential"), {"raftstate": "so", "etcd": "thus"}, runs)
     assert figures["systems"]["raftstate"] == {
@@ -57,11 +57,22 @@ def test_figures_are_medians_with_their_spread_and_ratios() -> None:
         "p50_ms": 3,
         "p99_ms": 7,
         "max_ms": 8,
+        "cpu_us_per_op": 30,
         "runs": 3,
-        "spread": {"ops_per_s": [100, 300], "p50_ms": [2, 4], "p99_ms": [5, 9], "max_ms": [6, 10]},
+        "spread": {
+            "ops_per_s": [100, 300],
+            "p50_ms": [2, 4],
+            "p99_ms": [5, 9],
+            "max_ms": [6, 10],
+            "cpu_us_per_op": [20, 40],
+        },
         "settings": "so",
     }
-    assert figures["ratio"] == {"etcd": {"ops_per_s": 4, "p50": 0.5}}
+    assert figures["ratio"] == {"etcd": {"ops_per_s": 4, "p50": 0.5, "cpu": 2}}
+
+
+def test_every_second_run_takes_the_systems_in_reverse_order() -> None:
+    assert list(in_turns("ab", 3)) == [(1, "a"), (1, "b"), (2, "b"), (2, "a"), (3, "a"), (3, "b")]
 
 
 @pytest.mark.slow
@@ -72,10 +83,12 @@ async def test_every_system_can_run_its_workloads(name: str, tmp_path: Path) -> 
         pytest.skip(fault)
     keys = Keys("uniform:50")
     async with system(name).start(tmp_path) as store:
+        assert len(set(store.pids)) == 3
         await prefill(store, keys, seed=1)
         for workload in system(name).WORKLOADS:
             measured = await run_closed(store, workload, keys, concurrency=3, seconds=0.1, seed=1)
             assert measured.ops_per_s > 0, workload
+            assert measured.cpu_us_per_op > 0, workload
 
 
 @pytest.mark.parametrize("peer", ["etcd", "redis"])
@@ -114,7 +127,16 @@ def test_write_returns_the_figures_of_each_concurrency() -> None:
         assert row["ratio"] == {}
         assert set(row["systems"]) == {"raftstate"}
         figures = row["systems"]["raftstate"]
-        assert set(figures) == {"ops_per_s", "p50_ms", "p99_ms", "max_ms", "runs", "spread", "settings"}
+        assert set(figures) == {
+            "ops_per_s",
+            "p50_ms",
+            "p99_ms",
+            "max_ms",
+            "cpu_us_per_op",
+            "runs",
+            "spread",
+            "settings",
+        }
         assert 0 < figures["p50_ms"] <= figures["p99_ms"] <= figures["max_ms"]
         lowest, highest = figures["spread"]["ops_per_s"]
         assert 0 < lowest <= figures["ops_per_s"] <= highest
