@@ -13,16 +13,9 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import os
 import random
-import shutil
-import sqlite3
-import subprocess
 import tempfile
-import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -31,18 +24,16 @@ from rich.box import SIMPLE_HEAD
 from rich.console import Console
 from rich.table import Table
 
+from bench import savers
 from bench.housekeeping import until_swept
 from bench.options import positive_int
 from bench.output import progress
-from bench.processes import last_words, servers
-from bench.systems import OURS, UnavailableError, parse_peers
+from bench.systems import OURS, parse_peers
 from raftstate import connect
 from raftstate.supervisor import LocalCluster
 
 HELP = "measure the size of the checkpoints of a long conversation"
-PEERS = ("langgraph-sqlite", "langgraph-postgres")
 SEED = 20_250_101
-START_TIMEOUT_S = 30.0
 WORDS = 5_000
 ANSWER_SHARE = 0.8
 """The assistant's share of the text of a turn."""
@@ -54,12 +45,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options of this measurement."""
     parser.add_argument("--turns", type=positive_int, default=200)
     parser.add_argument("--text-bytes", type=positive_int, default=400_000, help="text in all turns together")
-    parser.add_argument("--peers", default=",".join(PEERS), help="comma-separated; '' for none")
+    parser.add_argument("--peers", default=",".join(savers.PEERS), help="comma-separated; '' for none")
 
 
 def run(args: argparse.Namespace) -> dict[str, Any]:
     """Save the same conversation in each system, and return the figures."""
-    names = [OURS, *parse_peers(args.peers, PEERS, _missing)]
+    names = [OURS, *parse_peers(args.peers, savers.PEERS, savers.missing)]
     messages = _conversation(args.turns, args.text_bytes)
     about = {
         "text_bytes": sum(len(message["content"]) for message in messages),
@@ -117,119 +108,33 @@ def _in_raftstate(scratch: Path, messages: Messages) -> int:
 
 def _in_langgraph(saver: Any, messages: Messages) -> None:
     """Save the conversation with one of LangGraph's savers, and read it back."""
-    from langgraph.checkpoint.base import empty_checkpoint
-
-    saver.setup()
-    config: Any = {"configurable": {"thread_id": "chat", "checkpoint_ns": ""}}
-    version, saved = None, []
-    for step, state in enumerate(_states(messages)):
-        version = saver.get_next_version(version, None)
-        versions = {"messages": version}
-        checkpoint = {
-            **empty_checkpoint(),
-            "channel_values": {"messages": state},
-            "channel_versions": versions,
-        }
-        config = saver.put(config, checkpoint, {"source": "loop", "step": step, "parents": {}}, versions)
-        saved.append((config, state))
-    for config, state in saved:
+    configs = list(savers.put_states(saver, "chat", "messages", _states(messages)))
+    for config, state in zip(configs, _states(messages), strict=True):
         _require_equal(saver.get_tuple(config).checkpoint["channel_values"]["messages"], state)
 
 
 def _in_sqlite(scratch: Path, messages: Messages) -> int:
-    from langgraph.checkpoint.sqlite import SqliteSaver
-
-    path = scratch / "checkpoints.sqlite"
-    with SqliteSaver.from_conn_string(str(path)) as saver:
+    with savers.sqlite_saver(scratch) as saver:
         _in_langgraph(saver, messages)
-    database = sqlite3.connect(path)
-    try:
-        database.execute("VACUUM")
-        sizes = [database.execute(f"PRAGMA {name}").fetchone()[0] for name in ("page_count", "page_size")]
+        saver.conn.execute("VACUUM")
+        sizes = [saver.conn.execute(f"PRAGMA {name}").fetchone()[0] for name in ("page_count", "page_size")]
         return int(sizes[0] * sizes[1])
-    finally:
-        database.close()
 
 
 def _in_postgres(scratch: Path, messages: Messages) -> int:
-    import psycopg
-    from langgraph.checkpoint.postgres import PostgresSaver
-
-    with _postgres(scratch) as address:
-        with PostgresSaver.from_conn_string(address) as saver:
-            _in_langgraph(saver, messages)
-        with psycopg.connect(address, autocommit=True) as database:
-            database.execute("VACUUM FULL")
-            tables = "SELECT sum(pg_total_relation_size(relid)) FROM pg_stat_user_tables"
-            [size] = database.execute(tables).fetchone() or [0]
-            return int(size)
+    with savers.postgres_saver(scratch) as saver:
+        _in_langgraph(saver, messages)
+        saver.conn.execute("VACUUM FULL")
+        tables = "SELECT sum(pg_total_relation_size(relid)) AS size FROM pg_stat_user_tables"
+        return int(saver.conn.execute(tables).fetchone()["size"])
 
 
 SAVERS: dict[str, Callable[[Path, Messages], int]] = {
     OURS: _in_raftstate,
-    "langgraph-sqlite": _in_sqlite,
-    "langgraph-postgres": _in_postgres,
+    savers.SQLITE: _in_sqlite,
+    savers.POSTGRES: _in_postgres,
 }
 """Each function saves a conversation in a new database, and returns the database's size after compaction."""
-
-
-def _postgres_programs() -> Path | None:
-    """Return the folder with PostgreSQL's server programs. Debian has one for each version, outside of
-    PATH.
-    """
-    found = shutil.which("initdb")
-    installed = [Path(found)] if found else sorted(Path("/usr/lib/postgresql").glob("*/bin/initdb"))
-    return installed[-1].resolve().parent if installed else None
-
-
-def _missing(name: str) -> str | None:
-    """Return what must be installed for one of `PEERS`, and how."""
-    if find_spec("langgraph") is None:
-        return "LangGraph's savers are not installed (pip install -e '.[peers]')"
-    if name == "langgraph-postgres" and _postgres_programs() is None:
-        return "PostgreSQL is not installed (Debian: apt-get install postgresql)"
-    return None
-
-
-@contextmanager
-def _postgres(scratch: Path) -> Iterator[str]:
-    """Run a PostgreSQL server that only listens on a socket in `scratch`. Yield its connection string."""
-    programs = _postgres_programs()
-    assert programs is not None
-    user = None
-    if os.geteuid() == 0:  # the server refuses to run as root
-        user = "postgres"
-        shutil.chown(scratch, user, user)
-    data = scratch / "postgres"
-    making = [str(programs / "initdb"), "--pgdata", str(data), "--username", "bench", "--auth", "trust"]
-    made = subprocess.run(
-        making, user=user, group=user, cwd=scratch, capture_output=True, text=True, check=False
-    )
-    if made.returncode != 0:
-        raise UnavailableError(f"PostgreSQL made no database: {made.stderr.strip()}")
-    command = [str(programs / "postgres"), "-D", str(data), "-k", str(scratch), "-c", "listen_addresses="]
-    with servers({"postgres-server": command}, scratch, user=user):
-        address = f"host={scratch} user=bench dbname=postgres"
-        _wait_for_postgres(address, scratch)
-        yield address
-
-
-def _wait_for_postgres(address: str, scratch: Path) -> None:
-    import psycopg
-
-    deadline = time.monotonic() + START_TIMEOUT_S
-    while True:
-        try:
-            psycopg.connect(address).close()
-        except psycopg.OperationalError:
-            if time.monotonic() > deadline:
-                said = last_words(scratch)
-                raise UnavailableError(
-                    f"PostgreSQL does not serve after {START_TIMEOUT_S:g} s: {said}"
-                ) from None
-            time.sleep(0.1)
-        else:
-            return
 
 
 def print_figures(console: Console, args: argparse.Namespace, figures: dict[str, Any]) -> None:
