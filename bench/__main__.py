@@ -3,6 +3,8 @@
     python -m bench all --json bench/results.json
     python -m bench compare --workload get --concurrency 1,64 --peers etcd,redis --seconds 5 --json -
     python -m bench write --concurrency 1,64,256,1024 --seconds 5
+    python -m bench idle --peers etcd
+    python -m bench agents --json -
     python -m bench lag
     python -m bench failover --times 25 --peers etcd
     python -m bench growth
@@ -21,12 +23,14 @@ from typing import Any
 
 from rich.console import Console
 
-from bench import compare, failover, growth, lag, recovery, suite
+from bench import agents, compare, failover, growth, idle, lag, recovery, suite
 from bench.output import commit, describe_machine, progress, write_json
 from bench.systems import UnavailableError
 
 ALONE = {
     "all": suite,
+    "idle": idle,
+    "agents": agents,
     "lag": lag,
     "failover": failover,
     "growth": growth,

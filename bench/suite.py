@@ -1,6 +1,7 @@
 """Measures everything that docs/performance.md shows, in one run of a few minutes.
 
-Run nothing else on the machine during that time. The figures come from `compare`, `lag` and `failover`.
+Run nothing else on the machine during that time. The figures come from `compare`, `idle`, `lag`, `failover`
+and `agents`.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from typing import Any
 
 from rich.console import Console
 
-from bench import compare, failover, lag
+from bench import agents, compare, failover, idle, lag, savers
 from bench.compare import Case
 from bench.load import Keys
 from bench.options import positive, positive_int
@@ -27,6 +28,10 @@ CASES = (
 )
 LAG_SECONDS_PER_SECOND = 4
 """How much longer `lag` runs per load than `compare` per run: it only times 50 writes a second."""
+IDLE_SECONDS_PER_SECOND = 2
+"""The same for `idle`, which runs only once."""
+AGENTS_SECONDS_PER_SECOND = 0.4
+"""The same for `agents`, which has three operations on four systems."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -39,16 +44,25 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(args: argparse.Namespace) -> dict[str, Any]:
     """Measure; return the figures of each part."""
     peers = parse_peers("etcd,redis")
+    of_agents = argparse.Namespace(
+        seconds=args.seconds * AGENTS_SECONDS_PER_SECOND, runs=args.runs, peers=",".join(savers.PEERS)
+    )
+    agents.systems(of_agents.peers)  # say now what is missing, not after minutes
     silent = argparse.Namespace(times=args.times, peers=",".join(failover.PEERS), stall_seconds=5)
     return {
         "compare": compare.measure(CASES, peers, Keys("uniform:10000"), seconds=args.seconds, runs=args.runs),
+        "idle": idle.run(argparse.Namespace(seconds=args.seconds * IDLE_SECONDS_PER_SECOND, peers="etcd")),
         "lag": lag.run(argparse.Namespace(seconds=args.seconds * LAG_SECONDS_PER_SECOND)),
         "failover": failover.run(silent),
+        # Last, because LangGraph and the sync client stay in this process, and would slow the other clients.
+        "agents": agents.run(of_agents),
     }
 
 
 def print_figures(console: Console, args: argparse.Namespace, figures: dict[str, Any]) -> None:
     """Print the figures for people."""
     compare.print_figures(console, figures["compare"])
+    idle.print_figures(console, args, figures["idle"])
     lag.print_figures(console, args, figures["lag"])
     failover.print_figures(console, args, figures["failover"])
+    agents.print_figures(console, args, figures["agents"])

@@ -1,0 +1,237 @@
+"""Measures what an agent waits for, one call at a time, beside LangGraph's savers of SQLite and PostgreSQL.
+
+    operation   raftstate                           a saver
+    checkpoint  `Workflow.checkpoint`, small state  `put` of the same state
+    step        `WorkflowRun.step`, small result    `put_writes` of the same result
+    turn        `invoke` of a graph with a channel of messages and one node, with durability="sync"
+
+The savers have no workflows, so `put` and `put_writes` stand in. A step does more than `put_writes`: it first
+looks for a stored result. All calls are synchronous, and every write is on disk when its call returns. The
+systems take turns, as in `compare`.
+"""
+
+from __future__ import annotations
+
+import argparse
+import random
+import sqlite3
+import statistics
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from itertools import count
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from rich.box import SIMPLE_HEAD
+from rich.console import Console
+from rich.table import Table
+
+from bench import savers
+from bench.compare import SEED, in_turns, summary
+from bench.load import percentile
+from bench.options import positive, positive_int
+from bench.output import describe_machine, progress
+from bench.systems import OURS, UnavailableError, parse_peers
+from raftstate import connect
+from raftstate.supervisor import LocalCluster
+
+HELP = "measure a lone checkpoint, a step and a LangGraph turn"
+EMBEDDED = "raftstate-embedded"
+OPERATIONS = ("checkpoint", "step", "turn")
+TEXT_BYTES = 256
+"""The text in a state, a result or a message."""
+THREAD_TURNS = 10
+"""A turn takes longer as its thread grows. So only whole threads of this length are measured: a faster system
+gets more threads, not longer ones."""
+
+
+class Subject(NamedTuple):
+    """A running system. `operations` has an endless iterator for each of `OPERATIONS`: `next` does one."""
+
+    settings: str
+    operations: dict[str, Iterator[object]]
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the options of this measurement."""
+    parser.add_argument("--seconds", type=positive, default=1.0, help="duration of each operation in a run")
+    parser.add_argument("--runs", type=positive_int, default=3, help="runs of each system")
+    parser.add_argument("--peers", default=",".join(savers.PEERS), help="comma-separated; '' for none")
+
+
+def systems(peers: str) -> list[str]:
+    """Return the systems to measure. Raises `UnavailableError` that says what to install."""
+    if fault := savers.missing_module("langgraph.graph"):
+        raise UnavailableError(fault)
+    return [OURS, EMBEDDED, *parse_peers(peers, savers.PEERS, savers.missing)]
+
+
+def run(args: argparse.Namespace) -> dict[str, Any]:
+    """Measure the systems in turns, and return the figures."""
+    names = systems(args.peers)
+    runs: dict[str, list[dict[str, dict[str, float]]]] = {name: [] for name in names}
+    settings = {}
+    for number, name in in_turns(names, args.runs):
+        progress(f"run {number} of {args.runs}: {name}, {len(OPERATIONS)} x {args.seconds:g} s")
+        settings[name], measured = measure_system(name, args.seconds)
+        runs[name].append(measured)
+    return {
+        "systems": {
+            name: {
+                **{operation: summary([each[operation] for each in its]) for operation in OPERATIONS},
+                "settings": settings[name],
+            }
+            for name, its in runs.items()
+        }
+    }
+
+
+def measure_system(name: str, seconds: float) -> tuple[str, dict[str, dict[str, float]]]:
+    """Start a new instance of a system, and time each operation. Returns (settings, figures)."""
+    from langsmith import tracing_context
+
+    with (
+        tracing_context(enabled=False),  # the environment may tell LangGraph to upload each turn
+        tempfile.TemporaryDirectory(prefix="raftstate-bench-") as scratch,
+        SUBJECTS[name](Path(scratch)) as (settings, operations),
+    ):
+        return settings, {operation: time_calls(operations[operation], seconds) for operation in OPERATIONS}
+
+
+def time_calls(
+    calls: Iterator[object], seconds: float, now: Callable[[], float] = time.perf_counter
+) -> dict[str, float]:
+    """Time rounds of `THREAD_TURNS` calls until `seconds` are over, after one round of warm-up."""
+    for _ in range(THREAD_TURNS):
+        next(calls)
+    latencies: list[float] = []
+    end = now() + seconds
+    while not latencies or now() < end:
+        for _ in range(THREAD_TURNS):
+            began = now()
+            next(calls)
+            latencies.append(now() - began)
+    latencies.sort()
+    return {
+        "calls": len(latencies),
+        "p50_ms": statistics.median(latencies) * 1e3,
+        "p90_ms": percentile(latencies, 0.9) * 1e3,
+    }
+
+
+def _texts() -> Iterator[str]:
+    """Yield the same texts for every system. They all differ, so that none can be stored as a repeat."""
+    draw = random.Random(SEED)
+    while True:
+        yield draw.randbytes(TEXT_BYTES // 2).hex()
+
+
+def _states() -> Iterator[dict[str, object]]:
+    return ({"number": number, "text": text} for number, text in enumerate(_texts()))
+
+
+def _turns(saver: Any) -> Iterator[object]:
+    """Do a turn for each `next`: a question and its answer."""
+    from langgraph.graph import START, MessagesState, StateGraph
+
+    texts = _texts()
+    builder = StateGraph(MessagesState).add_node("answer", lambda _: {"messages": [("ai", next(texts))]})
+    graph = builder.add_edge(START, "answer").compile(checkpointer=saver)
+    for thread in count():
+        config = {"configurable": {"thread_id": f"chat-{thread}"}}
+        for turn in range(1, THREAD_TURNS + 1):
+            messages = graph.invoke({"messages": [("user", next(texts))]}, config, durability="sync")[
+                "messages"
+            ]
+            if len(messages) != 2 * turn:
+                raise RuntimeError(f"a thread has {len(messages)} messages after {turn} turns")
+            yield messages
+
+
+@contextmanager
+def _raftstate(url: str, settings: str) -> Iterator[Subject]:
+    from raftstate.integrations.langgraph import RaftSaver
+
+    with connect(url, timeout=30) as store, store.workflow("steps").claim() as run, RaftSaver(store) as saver:
+        operations = {
+            "checkpoint": map(store.workflow("checkpoints").checkpoint, _states()),
+            "step": (run.step(f"step-{number}", dict, result) for number, result in enumerate(_states())),
+            "turn": _turns(saver),
+        }
+        yield Subject(settings, operations)
+
+
+@contextmanager
+def _cluster(scratch: Path) -> Iterator[Subject]:
+    with LocalCluster(scratch / "raftstate", nodes=3, port=0) as cluster:
+        cluster.wait_for_leader()
+        settings = "3 nodes on loopback, fsync on a majority before every acknowledgement, Client"
+        with _raftstate(cluster.url, settings) as subject:
+            yield subject
+
+
+def _embedded(scratch: Path) -> AbstractContextManager[Subject]:
+    settings = "1 node in the client's process, fsync before every acknowledgement, Client"
+    return _raftstate(f"embedded:{scratch / 'raftstate'}", settings)
+
+
+def _of_saver(saver: Any) -> dict[str, Iterator[object]]:
+    [config] = savers.put_states(saver, "steps", "state", [{}])
+    return {
+        "checkpoint": savers.put_states(saver, "checkpoints", "state", _states()),
+        "step": (
+            saver.put_writes(config, [("result", result)], f"step-{number}")
+            for number, result in enumerate(_states())
+        ),
+        "turn": _turns(saver),
+    }
+
+
+@contextmanager
+def _sqlite(scratch: Path) -> Iterator[Subject]:
+    with savers.sqlite_saver(scratch) as saver:
+        [journal] = saver.conn.execute("PRAGMA journal_mode").fetchone()
+        settings = (
+            f"SQLite {sqlite3.sqlite_version} in the client's process, journal_mode={journal.upper()},"
+            " synchronous=FULL, SqliteSaver"
+        )
+        yield Subject(settings, _of_saver(saver))
+
+
+@contextmanager
+def _postgres(scratch: Path) -> Iterator[Subject]:
+    with savers.postgres_saver(scratch) as saver:
+        settings = (
+            f"1 server of PostgreSQL {saver.conn.info.server_version // 10_000} on loopback, no replica,"
+            " fsync and synchronous_commit on, PostgresSaver with one connection"
+        )
+        yield Subject(settings, _of_saver(saver))
+
+
+SUBJECTS: dict[str, Callable[[Path], AbstractContextManager[Subject]]] = {
+    OURS: _cluster,
+    EMBEDDED: _embedded,
+    savers.SQLITE: _sqlite,
+    savers.POSTGRES: _postgres,
+}
+"""Each function starts a system with its files in a folder."""
+
+
+def print_figures(console: Console, args: argparse.Namespace, figures: dict[str, Any]) -> None:
+    """Print the figures for people."""
+    console.print(f"One call at a time; {describe_machine()}")
+    table = Table(
+        box=SIMPLE_HEAD,
+        pad_edge=False,
+        caption="p50 (p90) in ms, medians of the runs. A saver's checkpoint is put, its step put_writes",
+    )
+    table.add_column("system")
+    for operation in OPERATIONS:
+        table.add_column(operation, justify="right")
+    for name, its in figures["systems"].items():
+        table.add_row(
+            name, *(f"{its[each]['p50_ms']:.2f} ({its[each]['p90_ms']:.2f})" for each in OPERATIONS)
+        )
+    console.print(table)
