@@ -165,7 +165,8 @@ def print_figures(console: Console, rows: list[dict[str, Any]]) -> None:
         " ratio: raftstate's ops/s over the other's",
     )
     for column in ("workload", "system", "ops/s", "range", "p50 ms", "p99 ms", "CPU us", "ratio"):
-        table.add_column(column, justify="left" if column in ("workload", "system") else "right")
+        justify = "left" if column in ("workload", "system") else "right"
+        table.add_column(column, justify=justify, no_wrap=column != "workload")
     for row in rows:
         for name, figures in row["systems"].items():
             lowest, highest = figures["spread"]["ops_per_s"]
@@ -176,7 +177,7 @@ def print_figures(console: Console, rows: list[dict[str, Any]]) -> None:
                 f"{lowest:,.0f}-{highest:,.0f}",
                 f"{figures['p50_ms']:.2f}",
                 f"{figures['p99_ms']:.2f}",
-                f"{figures['cpu_us_per_op']:,.1f}",
+                f"{figures['cpu_us_per_op']:,.0f}",
                 "" if name == OURS else f"{row['ratio'][name]['ops_per_s']:.2f}",
             )
     console.print(table)
