@@ -1,6 +1,7 @@
 """Measures the CPU that three nodes take while nobody asks them anything.
 
-The cluster is new and empty, and a client is connected. The client's own CPU time is not counted.
+A client first writes 10,000 keys, because a cluster that was never used takes less. The client stays
+connected, but its own CPU time is not counted.
 """
 
 from __future__ import annotations
@@ -15,6 +16,8 @@ from typing import Any
 import uvloop
 from rich.console import Console
 
+from bench.compare import PATIENCE_S, SEED
+from bench.load import Keys, prefill
 from bench.options import positive
 from bench.output import progress
 from bench.processes import cpu_seconds
@@ -22,7 +25,7 @@ from bench.systems import OURS, PEERS, parse_peers, system
 
 HELP = "measure the CPU that three idle nodes take"
 SETTLE_S = 2.0
-"""Time for the nodes to finish starting, which is not measured."""
+"""Time for the nodes to finish the work that the writes left, which is not measured."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -44,6 +47,7 @@ async def _cores(name: str, seconds: float) -> float:
     """Return how many cores a system's idle servers take together."""
     with tempfile.TemporaryDirectory(prefix="raftstate-bench-") as scratch:
         async with system(name).start(Path(scratch)) as store:
+            await asyncio.wait_for(prefill(store, Keys("uniform:10000"), SEED), PATIENCE_S)
             await asyncio.sleep(SETTLE_S)
             began, before = time.perf_counter(), cpu_seconds(store.pids)
             await asyncio.sleep(seconds)
