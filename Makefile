@@ -122,7 +122,7 @@ docs: $(VENV)/.dev  ## Generate the reference of settings, metrics and errors in
 	@$(PY) docs/generate.py
 
 # It takes all of the machine: what else runs there is in the figures, too.
-bench: $(VENV)/.peers  ## Measure beside etcd and Redis (some 8 minutes), and write docs/performance.md.
+bench: $(VENV)/.peers  ## Measure beside etcd, Redis, SQLite and PostgreSQL (some 10 minutes), and write docs/performance.md.
 	@$(PY) -m bench all --json bench/results.json
 	@$(PY) -m bench.plots
 	@$(PY) docs/generate.py

@@ -89,7 +89,31 @@ the pipeline hold that message themselves. If a write fails without this message
 
 REQUESTS = """
 Requests per second, and the median time of one, with so many under way at a time. Keys are drawn from 10,000,
-and values have 256 bytes. `get-follower` reads from a node that does not lead.
+and values have 256 bytes. `get-follower` reads from a node that does not lead. The last column is raftstate's
+figure over etcd's: the median time for one request at a time (lower is better), and otherwise the requests
+per second (higher is better).
+"""
+CPU = """
+Microseconds of CPU time for each request in the same runs, without the warm-up: user and system time of the
+client and the three servers together, with all their threads. Processes that a server forks are not counted.
+"""
+IDLE = """
+This is what three idle nodes take together. It is measured once, from two seconds after a client has written
+10,000 keys. The client stays connected, but is not counted.
+"""
+AGENTS = """
+Milliseconds for one synchronous call at a time: the median, and in brackets the time within which 90 % ended.
+Every write is on disk when its call returns. Only `raftstate` keeps it on more than one node.
+`python -m bench agents` measures this alone.
+"""
+AGENT_CALLS = """
+- **checkpoint:** `checkpoint` of a workflow, with a state that has 256 bytes of new text. LangGraph's savers
+  have no workflows, so their figure is a `put` of the same state.
+- **step:** `step` of a claimed workflow, with a result of that size. The savers' figure is a `put_writes` of
+  the same result. That does less: a step first looks for a stored result.
+- **turn:** one `invoke` with `durability="sync"` of a LangGraph graph with a channel of messages and one
+  node, which calls no model. It adds two messages of 256 bytes, and a new thread begins after ten turns. The
+  time includes LangGraph's own work.
 """
 LAG = """
 Milliseconds from the moment at which a write was to be sent until a follower returned its value. The bound is
@@ -394,16 +418,29 @@ def performance_page(results: dict[str, Any]) -> str:
     rows, lag, silent = results["compare"], results["lag"], results["failover"]
     names = list(rows[0]["systems"])
     runs = rows[0]["systems"][names[0]]["runs"]
+    idle, agents = results["idle"]["systems"], results["agents"]["systems"]
     housekeeping = silent["stalls"].items()
     parts = [
         "# Performance",
         MEASURED,
         f"`make bench` measured this at commit `{results['commit']}` on one machine: {results['machine']}."
-        " Each system has three nodes there, and one client process drives them.",
+        " raftstate, etcd and Redis have three nodes each, and one client process drives them.",
         "![Latency of single requests, and throughput of many, beside other systems](performance.png)",
         "## Requests",
         _prose(REQUESTS),
-        _table(("workload", "at a time", *names), [_requests(row, names) for row in rows]),
+        _table(("workload", "at a time", *names, "over etcd"), [_requests(row, names) for row in rows]),
+        "## CPU",
+        _prose(CPU),
+        _table(("workload", "at a time", *names, "over etcd"), [_cpu(row, names) for row in rows]),
+        _prose(IDLE),
+        _table(
+            ("system", "% of one core"), [(name, f"{its['cpu_percent']:.1f}") for name, its in idle.items()]
+        ),
+        "## What agents wait for",
+        _prose(AGENTS),
+        _table(("call", *agents), [_waits(call, agents) for call in ("checkpoint", "step", "turn")]),
+        AGENT_CALLS.strip(),
+        _table(("system", "set up as"), [(name, its["settings"]) for name, its in agents.items()]),
         "## How far followers are behind",
         _prose(LAG),
         _table(
@@ -439,7 +476,22 @@ def performance_page(results: dict[str, Any]) -> str:
 def _requests(row: dict[str, Any], names: Iterable[str]) -> tuple[str, ...]:
     systems = [row["systems"][name] for name in names]
     cells = [f"{its['ops_per_s']:,.0f}/s, {its['p50_ms']:.2g} ms" for its in systems]
-    return (f"`{row['workload']}`", str(row["concurrency"]), *cells)
+    ratio = row["ratio"]["etcd"]
+    over = (
+        f"{ratio['p50']:.2f} x the time"
+        if row["concurrency"] == 1
+        else f"{ratio['ops_per_s']:.2f} x the rate"
+    )
+    return (f"`{row['workload']}`", str(row["concurrency"]), *cells, over)
+
+
+def _cpu(row: dict[str, Any], names: Iterable[str]) -> tuple[str, ...]:
+    cells = [f"{row['systems'][name]['cpu_us_per_op']:,.0f}" for name in names]
+    return (f"`{row['workload']}`", str(row["concurrency"]), *cells, f"{row['ratio']['etcd']['cpu']:.2f} x")
+
+
+def _waits(call: str, systems: dict[str, Any]) -> tuple[str, ...]:
+    return (call, *(f"{its[call]['p50_ms']:.2f} ({its[call]['p90_ms']:.2f})" for its in systems.values()))
 
 
 def _lag(of_load: dict[str, Any]) -> tuple[str, ...]:
