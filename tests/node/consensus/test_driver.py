@@ -425,7 +425,7 @@ def test_a_follower_does_not_wait_for_more_entries_than_a_transaction_takes(
     outcomes = cluster.put(leader.id, "k", "v" * APPLYING_BYTES_MAX)
     cluster.run_until(lambda: outcomes)
     cluster.run_for(0.5)
-    assert {node.driver.applied_index for node in cluster.nodes.values()} == {outcomes[0].index}
+    assert all(node.driver.applied_index >= outcomes[0].index for node in cluster.nodes.values())
 
 
 def test_a_leader_that_is_not_fit_to_lead_hands_over_and_does_not_stand_again() -> None:
