@@ -93,7 +93,8 @@ def test_a_cluster_is_restored_from_its_backup(tmp_path: Path, run: Run) -> None
             assert doctor._backup(store).verdict is Verdict.WARNING
             assert backup_age_s(store) == math.inf
             done(run("backup", tmp_path / "its own", "--url", cluster.url))
-            assert doctor._backup(store).verdict is Verdict.OK
+            while doctor._backup(store).verdict is not Verdict.OK:
+                store.get("jobs/1")  # the doctor asks any node, and a follower is a moment behind
             assert 0 <= backup_age_s(store) < 3_600
     assert "is not empty" in done(run("restore", place, folder), 1)
 
