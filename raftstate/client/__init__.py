@@ -53,6 +53,7 @@ from raftstate.client.mirror import AsyncMirror, Mirror
 from raftstate.client.scan import AsyncScan, Scan
 from raftstate.client.sync_client import Client
 from raftstate.client.sync_watch import Watch
+from raftstate.client.together import AsyncTogether, Together
 from raftstate.client.txn import AsyncTxn, Txn
 from raftstate.client.watch import AsyncWatch
 from raftstate.client.watch_inbox import EventKind, WatchEvent
@@ -66,6 +67,7 @@ __all__ = [
     "AsyncMirror",
     "AsyncObserver",
     "AsyncScan",
+    "AsyncTogether",
     "AsyncTxn",
     "AsyncWatch",
     "Client",
@@ -100,6 +102,7 @@ __all__ = [
     "RightStatus",
     "Scan",
     "SortBy",
+    "Together",
     "Txn",
     "TxnResult",
     "UserList",

@@ -2,6 +2,11 @@
 
 from __future__ import annotations
 
+import inspect
+from collections.abc import Awaitable, Callable
+from itertools import count
+from typing import TYPE_CHECKING, TypeVar, cast
+
 from raftstate.calls import limits
 from raftstate.calls.limits import Key
 from raftstate.calls.results import lease_status
@@ -17,12 +22,18 @@ from raftstate.client.mirror import AsyncMirror
 from raftstate.client.nodes import NodeCalls
 from raftstate.client.open_models import ModelCalls
 from raftstate.client.times import TimeCalls
+from raftstate.client.together import AsyncTogether, OutdatedError
 from raftstate.client.url import require_nodes
 from raftstate.client.users import UserCalls
 from raftstate.client.watch import AsyncWatch, watch_request
 from raftstate.client.watch_inbox import EventKind
 from raftstate.errors import InvalidArgumentError
 from raftstate.pb.v1 import lease_pb2
+
+if TYPE_CHECKING:
+    from raftstate.models.store import Store
+
+T = TypeVar("T")
 
 
 class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCalls):
@@ -185,3 +196,69 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
             InvalidArgumentError: an argument is out of its limits.
         """
         return AsyncElection(self, name, ttl)
+
+    # ---- across the models
+
+    async def together(
+        self, function: Callable[[AsyncTogether], Awaitable[T]], *, timeout: float | None = None
+    ) -> T:
+        """Call a function, and commit all that it has written in one step, or nothing.
+
+            async def save(t):
+                if (await t.conversation("c").append(text, id="m1")).new:
+                    await t.queue("mail").add({"to": "ann"})
+
+            await store.together(save)
+
+        The function uses its argument in place of this client. It reads the store as of one moment, with its
+        own writes. If something that it has read changes before the commit, it runs again. So it should do
+        nothing else that can't be repeated. Revisions that it gets for its own writes are placeholders.
+
+        Args:
+            function: a coroutine function that takes a `raftstate.AsyncTogether`.
+            timeout: in seconds, for the requests that begin and commit; None: the client's.
+
+        Returns:
+            What the function has returned. If it raises an error, nothing is written.
+
+        Raises:
+            InvalidArgumentError: it has read and written more than 1,024 keys or 8 MiB; on an etcd, more than
+                120 keys or 1.5 MB. Nothing was written.
+            ConflictError: it ran 200 times in vain.
+            IndefiniteError: the answer to the commit was lost, and nobody could be asked what came of it.
+            RaftstateError: otherwise as `put`.
+        """
+        attempts = count()
+        while True:
+            attempt = AsyncTogether(self, timeout)
+            try:
+                await attempt.begin(next(attempts))
+                running = function(attempt)
+                if not inspect.isawaitable(running):
+                    raise InvalidArgumentError(
+                        "together() needs a coroutine function (async def) here; nothing was written",
+                        field="function",
+                    )
+                result = await running
+                if await attempt.commit():
+                    return result
+            except OutdatedError:
+                continue
+            finally:
+                attempt.end()
+
+    async def upkeep(self, *, timeout: float | None = None) -> dict[str, int]:
+        """Delete everything that has outlived its `keep`, in all models.
+
+        Nobody sees such things any more, and each model deletes a few of its own as it is used. This frees
+        the room of the rest. Call it now and then, as `raftstate upkeep` does.
+
+        Args:
+            timeout: in seconds, for each request; None: the client's.
+
+        Returns:
+            How many things of each kind were deleted.
+        """
+        from raftstate.models.upkeep import upkeep
+
+        return await upkeep(cast("Store", self), timeout)

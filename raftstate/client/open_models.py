@@ -1,12 +1,14 @@
-"""The calls of `AsyncClient` that open state models."""
+"""The calls that open state models: for asyncio, and for threads."""
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING, cast
 
+from raftstate.sync_face import Run, SyncFace, SyncIterator, opening
+
 if TYPE_CHECKING:
-    from raftstate.models import AsyncConversation, AsyncWorkflow
+    from raftstate.models import AsyncConversation, AsyncWorkflow, Conversation, Workflow
     from raftstate.models.migrations import Migrations
     from raftstate.models.reports import Listener
     from raftstate.models.store import Store
@@ -81,3 +83,24 @@ class ModelCalls:
         from raftstate.models import AsyncConversation
 
         return AsyncConversation(cast("Store", self), name, owner)
+
+
+def _workflow(inner: AsyncWorkflow, run: Run) -> Workflow:
+    from raftstate.models import Workflow  # on first use, as in `ModelCalls`
+
+    return Workflow(inner, run)
+
+
+def _conversation(inner: AsyncConversation, run: Run) -> Conversation:
+    from raftstate.models import Conversation
+
+    return Conversation(inner, run)
+
+
+class SyncModelCalls(SyncFace[ModelCalls]):
+    """The same for threads."""
+
+    workflows = opening(ModelCalls.workflows, SyncIterator[str])
+    workflow = opening(ModelCalls.workflow, _workflow)
+    conversations = opening(ModelCalls.conversations, SyncIterator[str])
+    conversation = opening(ModelCalls.conversation, _conversation)

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import threading
 import weakref
 from collections.abc import Callable, Coroutine, Iterable
+from itertools import count
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self, TypeVar
+from typing import Any, Self, TypeVar
 
 from raftstate.calls import limits
 from raftstate.calls.limits import TIMEOUT_S_DEFAULT, BytesLike, Key
@@ -22,35 +24,22 @@ from raftstate.client.links import to_nodes
 from raftstate.client.lock import Lock
 from raftstate.client.loop_thread import LoopThread, SharedLoop
 from raftstate.client.mirror import Mirror
+from raftstate.client.open_models import SyncModelCalls
 from raftstate.client.scan import Scan
 from raftstate.client.sync_watch import Watch
+from raftstate.client.together import AsyncTogether, OutdatedError, Together
 from raftstate.client.transport import Transport
 from raftstate.client.txn import Txn
-from raftstate.errors import ClosedError, FailedPreconditionError, IndefiniteError
+from raftstate.errors import ClosedError, FailedPreconditionError, IndefiniteError, InvalidArgumentError
 from raftstate.exit_cleanup import at_end
 from raftstate.loop_calls import Call
-from raftstate.sync_face import Run, SyncFace, SyncIterator, blocking, opening
+from raftstate.sync_face import SyncFace, blocking, opening
 from raftstate.threads import on_own_thread
 
 T = TypeVar("T")
 
-if TYPE_CHECKING:
-    from raftstate.models import AsyncConversation, AsyncWorkflow, Conversation, Workflow
 
-
-def _workflow(inner: AsyncWorkflow, run: Run) -> Workflow:
-    from raftstate.models import Workflow  # on first use, as in `ModelCalls`
-
-    return Workflow(inner, run)
-
-
-def _conversation(inner: AsyncConversation, run: Run) -> Conversation:
-    from raftstate.models import Conversation
-
-    return Conversation(inner, run)
-
-
-class Client(SyncFace[AsyncClient]):
+class Client(SyncModelCalls, SyncFace[AsyncClient]):
     """A client that any number of threads may share.
 
     Use it in a `with` block, or call `close`. Otherwise it is closed when the process ends.
@@ -60,6 +49,8 @@ class Client(SyncFace[AsyncClient]):
 
     `open_store`: opens an embedded store at once. The client then runs on the store's thread.
     """
+
+    _async: AsyncClient
 
     def __init__(
         self,
@@ -161,10 +152,29 @@ class Client(SyncFace[AsyncClient]):
     set_role = blocking(AsyncClient.set_role)
     remove_role = blocking(AsyncClient.remove_role)
 
-    workflows = opening(AsyncClient.workflows, SyncIterator[str])
-    workflow = opening(AsyncClient.workflow, _workflow)
-    conversations = opening(AsyncClient.conversations, SyncIterator[str])
-    conversation = opening(AsyncClient.conversation, _conversation)
+    upkeep = blocking(AsyncClient.upkeep)
+
+    def together(self, function: Callable[[Together], T], *, timeout: float | None = None) -> T:
+        """Call a function, and commit all that it has written in one step; see `AsyncClient.together`. The
+        function runs on the calling thread.
+        """
+        if inspect.iscoroutinefunction(function):
+            raise InvalidArgumentError(
+                "together() got a coroutine function; only a client of `raftstate.connect_async` takes those",
+                field="function",
+            )
+        attempts = count()
+        while True:
+            attempt = AsyncTogether(self._async, timeout)
+            try:
+                self._run(attempt.begin(next(attempts)))
+                result = function(Together(attempt, self._run))
+                if self._run(attempt.commit()):
+                    return result
+            except OutdatedError:
+                continue
+            finally:
+                attempt.end()
 
     def _run(self, coroutine: Coroutine[Any, Any, T], /) -> T:
         call = Call(coroutine)

@@ -12,6 +12,7 @@ from raftstate.models.tuples import Element
 
 NAME_BYTES_MAX = 256
 """In keys, a longer name is replaced by its hash. The row holds the full name."""
+OWNER_BYTES_MAX = 100
 
 
 def name_component(
@@ -31,6 +32,11 @@ def name_component(
             f"the {what}'s {field} must be text that UTF-8 can hold, got {name!r:.80}", field=field
         ) from None
     return name if len(raw) <= bytes_max else hashlib.blake2b(raw, digest_size=20).digest()
+
+
+def owner_component(owner: str, what: str) -> Element:
+    """Return an owner as it appears in keys. All models use this, so that there is one place to hide owners."""
+    return name_component(owner, what, OWNER_BYTES_MAX, field="owner")
 
 
 def check_whole(number: int, field: str, least: int) -> None:

@@ -20,7 +20,7 @@ import msgspec
 from raftstate.calls.operations import Delete, Put
 from raftstate.errors import ConflictError, InvalidArgumentError, OutOfRangeError
 from raftstate.models import codec
-from raftstate.models.arguments import check_whole, name_component
+from raftstate.models.arguments import check_whole, name_component, owner_component
 from raftstate.models.change import Change, commit, unmoved
 from raftstate.models.codec import decode_row
 from raftstate.models.context import choose, estimate_tokens
@@ -60,7 +60,7 @@ async def conversations(store: Store, owner: str | None, pending: bool) -> Async
     if pending:
         place = ("conversation pending",)
     elif owner is not None:
-        place = ("conversation of", _component(owner, "conversation", "owner"))
+        place = ("conversation of", owner_component(owner, "conversation"))
     last = None
     async for row in scan(store, *prefix_range(place)):
         raw = decode_row(row.value, Head, "a conversation").label if place == ("conversation",) else row.value
@@ -96,7 +96,7 @@ class AsyncConversation:
         self._now = now
         self._key = _component(name, "conversation")
         if owner is not None:
-            _component(owner, "conversation", "owner")
+            owner_component(owner, "conversation")
         self._label = msgspec.msgpack.encode(_Label(name, owner))
         self._what = f"conversation {name!r}"
         self._log = Log(
@@ -406,7 +406,7 @@ class AsyncConversation:
         return () if self._owner is None else (Put(self._key_of_list(self._owner), self._label),)
 
     def _key_of_list(self, owner: str) -> bytes:
-        return pack(("conversation of", _component(owner, "conversation", "owner"), self._key))
+        return pack(("conversation of", owner_component(owner, "conversation"), self._key))
 
     def _key_of_pending(self, id: str) -> bytes:
         return pack(("conversation pending", self._key, _component(id, "message", "id")))

@@ -13,8 +13,8 @@ from uuid import UUID
 
 import msgspec
 
+from raftstate.models.fields import fields, is_record, saved_form
 from raftstate.models.instants import is_date, is_datetime, real_date, real_datetime
-from raftstate.models.records import fields, is_record, saved_form
 
 EXT_NAIVE_DATETIME = 1
 EXT_UUID = 2

@@ -1,213 +1,177 @@
-"""The common interface to msgspec Structs, dataclasses and attrs classes: named fields."""
+"""Records: named things with a state of their own, and the lists in which they stand.
+
+    (*place, "record", id)    a record
+    (*place, *row, id)        one for each `row` that the model's function `lists` returns for the record
+
+A list is a function of the record, and changes in the same transaction. So no writer can forget one, and
+reading a list reads only what it returns.
+
+A record can have a deadline, after which no reader sees it. Its rows stay until somebody clears them: the
+model as it works, or `upkeep`.
+"""
 
 from __future__ import annotations
 
-import dataclasses
-import typing
-from collections.abc import Callable, Iterator
-from functools import lru_cache
-from typing import Any, NamedTuple, Optional
+import asyncio
+import time
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
+from typing import Generic, TypeVar
 
 import msgspec
 
-_BEFORE = ("__attrs_pre_init__",)
-_AFTER = ("__post_init__", "__attrs_post_init__")
+from raftstate.calls.compare import where
+from raftstate.calls.operations import Delete, Put
+from raftstate.models.arguments import name_component
+from raftstate.models.change import Change
+from raftstate.models.codec import decode_row
+from raftstate.models.store import Row, Store
+from raftstate.models.tuples import Element, pack, unpack
+
+ListRow = tuple[Element, ...]
+"""The name of a list, and then whatever orders it."""
+
+ID_BYTES_MAX = 70
+"""In keys, a longer name or id is replaced by its hash. So three of them fit into a key, even if they consist
+of zeros, which take two bytes each.
+"""
+_PAGE_ROWS = 100
+
+_encode = msgspec.msgpack.Encoder().encode
 
 
-class Field(NamedTuple):
-    """A field of a class.
+class Record(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The fields of all records. Fields are stored by name, so a later release can add some."""
 
-    `key`: its name in the saved dict. `hint`: its annotation. `default`: returns its default for an instance;
-    None: it has no default. `is_required`: whether an instance can't be made without it.
+    id: str
+    until_ms: int = 0
+    """The deadline, in ms since 1970; 0: none."""
+    revision: int = 0
+    """The revision at which the record was last written; 0: never. It is not stored."""
+
+    @property
+    def has_expired(self) -> bool:
+        """Whether the deadline has passed, by this machine's clock."""
+        return 0 < self.until_ms <= now_ms()
+
+
+R = TypeVar("R", bound=Record)
+
+
+def now_ms() -> int:
+    """Return the time of day in ms since 1970."""
+    return time.time_ns() // 1_000_000
+
+
+def id_component(id: str, what: str, field: str = "id") -> Element:
+    """Return a name or an id as it appears in the keys of records. Raises InvalidArgumentError."""
+    return name_component(id, what, ID_BYTES_MAX, field=field)
+
+
+class Records(Generic[R]):
+    """The records of one type in one place.
+
+    Args:
+        store: the store that holds them.
+        place: the prefix of all their keys.
+        kind: their type.
+        lists: returns the rows of all lists in which a record stands.
+        what: the name of a record in messages.
+        copied: the lists whose rows hold a copy of the record, so that one read returns both.
     """
 
-    name: str
-    key: str
-    hint: Any
-    default: Callable[[object], object] | None
-    is_required: bool
+    def __init__(
+        self,
+        store: Store,
+        place: tuple[Element, ...],
+        kind: type[R],
+        lists: Callable[[R], Collection[ListRow]],
+        *,
+        what: str,
+        copied: Collection[str] = (),
+    ) -> None:
+        self._store = store
+        self._place = pack(place)
+        self._kind = kind
+        self._lists = lists
+        self._what = what
+        self._copied = copied
+        self._records = self.key("record")
 
+    def key(self, *elements: Element) -> bytes:
+        """Return a key within the place."""
+        return self._place + pack(elements)
 
-@lru_cache(maxsize=1_024)
-def is_record_class(kind: Any) -> bool:
-    """Return whether this is such a class."""
-    return isinstance(kind, type) and (
-        issubclass(kind, msgspec.Struct)
-        or hasattr(kind, "__dataclass_fields__")
-        or hasattr(kind, "__attrs_attrs__")
-    )
+    def span(self, *elements: Element) -> tuple[bytes, bytes]:
+        """Return [start, end) for the keys within the place that begin with these elements."""
+        prefix = self.key(*elements)
+        return prefix + b"\x01", prefix + b"\xff"
 
+    def elements(self, key: bytes) -> tuple[Element, ...]:
+        """Return the elements of a key within the place. This is the inverse of `key`."""
+        return unpack(key[len(self._place) :])
 
-def is_record(value: object) -> bool:
-    """Return whether the value is an instance of such a class."""
-    kind: Any = type(value)
-    return is_record_class(kind)
+    def key_of(self, id: str) -> bytes:
+        """Return the key of a record. Raises InvalidArgumentError."""
+        return self._records + pack((id_component(id, self._what),))
 
+    def decode(self, raw: bytes, revision: int) -> R:
+        """Return the record in a row, or in a copy. Raises DataLossError."""
+        record = decode_row(raw, self._kind, f"a {self._what}")
+        msgspec.structs.force_setattr(record, "revision", revision)
+        return record
 
-@lru_cache(maxsize=1_024)
-def fields_of(kind: Any) -> tuple[Field, ...]:
-    """Return the fields of a class. Raises TypeError if its instances can't be made from their fields."""
-    if issubclass(kind, msgspec.Struct):
-        return tuple(
-            Field(each.name, each.encode_name, each.type, _default_of_struct(each), each.required)
-            for each in msgspec.structs.fields(kind)
-        )
-    hints = typing.get_type_hints(kind, include_extras=True)
-    if any(hint is dataclasses.InitVar or isinstance(hint, dataclasses.InitVar) for hint in hints.values()):
-        raise TypeError("`InitVar` fields are not supported")
-    is_dataclass = hasattr(kind, "__dataclass_fields__")
-    found = []
-    for each in dataclasses.fields(kind) if is_dataclass else kind.__attrs_attrs__:
-        default = _default_of_dataclass(each) if is_dataclass else _default_of_attrs(each)
-        hint = hints.get(each.name, Any)
-        # `error: str = None` is common, and Python does not mind.
-        hint = hint if each.default is not None else Optional[hint]  # noqa: UP045 - a hint may have no |
-        found.append(Field(each.name, each.name, hint, default, each.init and default is None))
-    return tuple(found)
+    async def get(self, id: str, *, timeout: float | None = None) -> R | None:
+        """Return a record; None: there is none, or it has expired."""
+        record = await self.stored(id, timeout=timeout)
+        return None if record is None or record.has_expired else record
 
+    async def stored(self, id: str, *, timeout: float | None = None) -> R | None:
+        """Return a record, even if it has expired; None: there is none."""
+        return await self._read(self.key_of(id), timeout)
 
-def _default_of_struct(field: Any) -> Callable[[object], object] | None:
-    if field.default_factory is not msgspec.NODEFAULT:
-        return lambda _: field.default_factory()
-    return None if field.default is msgspec.NODEFAULT else lambda _: field.default
+    async def _read(self, key: bytes, timeout: float | None) -> R | None:
+        row = await self._store.get(key, timeout=timeout)
+        return None if row is None else self.decode(row.value, row.mod_revision)
 
+    def change(self, old: R | None, new: R | None) -> Change:
+        """Return the change that makes `old` into `new`; None: no record. It is refused if the record was
+        written since `old` was read.
+        """
+        either = old or new
+        assert either is not None
+        last = pack((id_component(either.id, self._what),))
+        key = self._records + last
+        before = () if old is None else self._lists(old)
+        after = () if new is None else self._lists(new)
+        operations: list[Put | Delete] = [Delete(self.key(*row) + last) for row in before if row not in after]
+        if new is None:
+            operations.append(Delete(key))
+        else:
+            raw = _encode(msgspec.structs.replace(new, revision=0))
+            operations.append(Put(key, raw))
+            for row in after:
+                is_copied = row[0] in self._copied
+                if is_copied or row not in before:
+                    operations.append(Put(self.key(*row) + last, raw if is_copied else b""))
+        return Change((where(key).mod_revision == (0 if old is None else old.revision),), tuple(operations))
 
-def _default_of_dataclass(field: Any) -> Callable[[object], object] | None:
-    if field.default_factory is not dataclasses.MISSING:
-        return lambda _: field.default_factory()
-    return None if field.default is dataclasses.MISSING else lambda _: field.default
+    async def of(self, rows: Sequence[Row], *, timeout: float | None = None) -> list[R]:
+        """Return the records that rows of a list stand for, expired ones included. Those that have left their
+        row since it was read are left out.
+        """
+        if all(row.value for row in rows):
+            return [self.decode(row.value, row.mod_revision) for row in rows]
+        listed = [self.elements(row.key) for row in rows]
+        found = await asyncio.gather(*(self._read(self.key("record", row[-1]), timeout) for row in listed))
+        pairs = zip(listed, found, strict=True)
+        return [record for row, record in pairs if record is not None and row[:-1] in self._lists(record)]
 
-
-def _default_of_attrs(field: Any) -> Callable[[object], object] | None:
-    default = field.default
-    if hasattr(default, "factory"):
-        return default.factory if default.takes_self else lambda _: default.factory()
-    return None if default is not None and type(default).__name__ == "_Nothing" else lambda _: default
-
-
-def fields(record: object) -> Iterator[tuple[str, object]]:
-    """Yield the names and values of a record's fields, except those never set."""
-    kind: Any = type(record)
-    for name in _names(kind):
-        try:
-            value = getattr(record, name)
-        except AttributeError:
-            continue
-        if value is not msgspec.UNSET:
-            yield name, value
-
-
-def saved_form(record: object, values: dict[str, object]) -> dict[str, object] | list[object]:
-    """Return the saved form of a record with these field values.
-
-    A Struct is saved as its class specifies, except for `omit_defaults`, because defaults may change.
-    """
-    if not isinstance(record, msgspec.Struct):
-        return values
-    config = record.__struct_config__
-    if config.array_like:
-        return [*(() if config.tag is None else (config.tag,)), *values.values()]
-    named = dict(zip(record.__struct_fields__, record.__struct_encode_fields__, strict=True))
-    tag: dict[str, object] = {} if config.tag is None else {str(config.tag_field): config.tag}
-    return tag | {named[name]: value for name, value in values.items()}
-
-
-class _Layout(NamedTuple):
-    """The saved form of a class's instances.
-
-    `names`: the fields' names by their keys. `required`: the keys that must be there. `are_names_keys`:
-    whether names and keys are the same. `places`: the key of each place in a list; None: it is a dict. `tag`:
-    its key and value.
-    """
-
-    names: dict[Any, str]
-    required: frozenset[str]
-    are_names_keys: bool
-    places: list[str] | None
-    tag: tuple[str, object] | None
-
-
-@lru_cache(maxsize=1_024)
-def _layout_of(kind: Any) -> _Layout:
-    names = {field.key: field.name for field in fields_of(kind)}
-    required = frozenset(field.key for field in fields_of(kind) if field.is_required)
-    places, tag = None, None
-    if issubclass(kind, msgspec.Struct):
-        config = kind.__struct_config__
-        tag = None if config.tag is None else (config.tag_field or "type", config.tag)
-        if config.array_like:
-            places = [*(() if tag is None else (tag[0],)), *names]
-    return _Layout(names, required, all(key == name for key, name in names.items()), places, tag)
-
-
-def saved_fields(kind: Any, saved: Any) -> dict[str, Any]:
-    """Return the saved form of each field by its name. This is the inverse of `saved_form`.
-
-    Raises:
-        ValidationError: this is not the saved form of such a record, or has a field that the class lacks.
-    """
-    layout = _layout_of(kind)
-    if not isinstance(saved, dict if layout.places is None else list):
-        names = {dict: "object", list: "array", type(None): "null"}
-        got = names.get(type(saved), type(saved).__name__)
-        raise msgspec.ValidationError(f"Expected `{'array' if layout.places else 'object'}`, got `{got}`")
-    if layout.places is not None:
-        places: list[Any] = [*layout.places, *range(len(layout.places), len(saved))]
-        saved = dict(zip(places, saved, strict=False))
-    if layout.tag is not None:
-        key, tag = layout.tag
-        if saved.get(key) != tag:
-            raise msgspec.ValidationError(f"Invalid value {saved.get(key)!r:.80}, expected the tag {tag!r}")
-        saved = {each: value for each, value in saved.items() if each != key}
-    if not saved.keys() <= layout.names.keys():
-        unknown = next(key for key in saved if key not in layout.names)
-        raise msgspec.ValidationError(f"`{kind.__name__}` has no field {unknown!r:.80}, and would lose it")
-    if not layout.required <= saved.keys():
-        raise msgspec.ValidationError(
-            f"Object missing required field `{min(layout.required - saved.keys())}`"
-        )
-    return saved if layout.are_names_keys else {layout.names[key]: value for key, value in saved.items()}
-
-
-def new_record(kind: Any, values: dict[str, object]) -> Any:
-    """Make an instance with these fields, and defaults for others, and run its `__post_init__`."""
-    if issubclass(kind, msgspec.Struct):
-        return kind(**values)
-    made = object.__new__(kind)
-    _call(made, _BEFORE)
-    for field in fields_of(kind):
-        if field.name in values:
-            set_field(made, field.name, values[field.name])
-        elif field.default is not None:
-            set_field(made, field.name, field.default(made))
-    _call(made, _AFTER)
-    return made
-
-
-def _call(record: object, names: tuple[str, ...]) -> None:
-    for name in names:
-        if hasattr(record, name):
-            getattr(record, name)()
-
-
-def makes_fields(kind: type) -> bool:
-    """Return whether the class runs code on construction that may change the fields."""
-    return any(hasattr(kind, name) for name in _AFTER)
-
-
-def set_field(record: object, name: str, value: object) -> None:
-    """Set a field, even on a frozen record."""
-    if isinstance(record, msgspec.Struct):
-        msgspec.structs.force_setattr(record, name, value)
-    else:
-        object.__setattr__(record, name, value)
-
-
-@lru_cache(maxsize=1_024)
-def _names(kind: Any) -> tuple[str, ...]:
-    if issubclass(kind, msgspec.Struct):
-        names: tuple[str, ...] = kind.__struct_fields__
-        return names
-    if hasattr(kind, "__dataclass_fields__"):
-        return tuple(field.name for field in dataclasses.fields(kind))
-    return tuple(field.name for field in kind.__attrs_attrs__)
+    async def listed(self, start: bytes, end: bytes, *, timeout: float | None = None) -> AsyncIterator[R]:
+        """Yield the records of the rows in [start, end) of a list, in order, expired ones included."""
+        while True:
+            page = await self._store.range(start, end, limit=_PAGE_ROWS, skip_count=True, timeout=timeout)
+            for record in await self.of(page.kvs, timeout=timeout):
+                yield record
+            if not page.more:
+                return
+            start = page.kvs[-1].key + b"\x00"

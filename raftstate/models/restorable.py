@@ -12,8 +12,8 @@ from typing import Any, get_args, get_origin
 
 import msgspec
 
+from raftstate.models.fields import is_record_class
 from raftstate.models.plain import Record, UnsupportedError, is_plain
-from raftstate.models.records import is_record_class
 from raftstate.models.typed import (
     UNIONS,
     Sketch,

@@ -21,9 +21,7 @@ from uuid import UUID
 
 import msgspec
 
-from raftstate.models.instants import DATETIMES, like
-from raftstate.models.plain import DIRECT, UnsupportedError, encode_plain
-from raftstate.models.records import (
+from raftstate.models.fields import (
     fields_of,
     is_record_class,
     makes_fields,
@@ -31,6 +29,8 @@ from raftstate.models.records import (
     saved_fields,
     set_field,
 )
+from raftstate.models.instants import DATETIMES, like
+from raftstate.models.plain import DIRECT, UnsupportedError, encode_plain
 
 AS_THEY_ARE = (bytes, UUID, *DATETIMES)
 _READ = DIRECT.union(AS_THEY_ARE)

@@ -1,0 +1,365 @@
+"""Several changes in one commit: see `AsyncClient.together`.
+
+The function gets a store that keeps its writes to itself, and reads at one revision. So every model runs in
+it as it is, and sees what the others did. Adding up the models' own transactions would fail as soon as two of
+them write one row, as two messages to one conversation do.
+
+Each commit also moves a small row, its mark:
+
+    ("together", day, random)
+
+If the answer is lost, an attempt to move the mark tells whether the commit was done, and makes sure that it
+won't be done later. A client uses its marks again until the day ends. A new mark deletes those of past days.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import operator
+import os
+import random
+import time
+from collections.abc import Callable
+from secrets import token_bytes
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
+from weakref import WeakKeyDictionary
+
+from raftstate.calls import limits
+from raftstate.calls.compare import Compare, where
+from raftstate.calls.limits import BytesLike, HasId, Key
+from raftstate.calls.operations import Delete, Get, Put, Range
+from raftstate.calls.types import DeleteResult, KeyValue, PutResult, RangeResult, Response, TxnResult
+from raftstate.client.open_models import ModelCalls, SyncModelCalls
+from raftstate.client.txn import AsyncTxn, Txn, TxnCommand, TxnOperation
+from raftstate.errors import (
+    ConflictError,
+    FailedPreconditionError,
+    IndefiniteError,
+    OutOfRangeError,
+    RaftstateError,
+)
+from raftstate.pb.v1 import txn_pb2
+from raftstate.sync_face import SyncFace, blocking
+
+if TYPE_CHECKING:
+    from raftstate.client.async_client import AsyncClient
+
+ATTEMPTS_MAX = 200
+"""How often a function runs. One of all that meet wins each time, so this many can change the same key."""
+_PAUSE_S_MAX = 0.1
+_SETTLINGS_MAX = 5
+"""How often to ask what came of a commit. Each time takes up to the timeout."""
+_UNCOMMITTED = 1 << 62
+"""Writes get revisions above this until the commit. No store has these, so nothing compares equal later."""
+_MARKS = b"\x07together\x00"
+_DAY_S, _DAYS_KEPT = 86_400, 3
+_HOLDS: dict[int, Callable[[Any, Any], bool]] = {
+    txn_pb2.Compare.RESULT_EQUAL: operator.eq,
+    txn_pb2.Compare.RESULT_NOT_EQUAL: operator.ne,
+    txn_pb2.Compare.RESULT_GREATER: operator.gt,
+    txn_pb2.Compare.RESULT_LESS: operator.lt,
+}
+
+
+class OutdatedError(Exception):
+    """The revision at which an attempt reads was compacted. This is no `OutOfRangeError`, because models
+    would read again, for ever.
+    """
+
+
+class _Mark(NamedTuple):
+    key: bytes
+    revision: int
+    made_by: tuple[int, int]
+    """The process and the day. A forked process must not move its parent's marks."""
+
+
+_free_marks: WeakKeyDictionary[AsyncClient, list[_Mark]] = WeakKeyDictionary()
+
+
+class AsyncTogether(ModelCalls):
+    """The store as a function of `AsyncClient.together` sees it, during one attempt.
+
+    It opens the same models as the client, and has its calls for keys, with fewer arguments. After the
+    commit, it passes all calls on to the client. So the objects that the function returns stay usable.
+    """
+
+    def __init__(self, client: AsyncClient, timeout: float | None) -> None:
+        self._client = client
+        self._timeout = timeout
+        self._revision = 0
+        self._steps = 0
+        self._seen: dict[bytes, KeyValue | None] = {}
+        self._ranges: set[tuple[bytes, bytes]] = set()
+        self._written: dict[bytes, KeyValue | None] = {}
+        self._is_open = True
+        self._is_committed = False
+        self._one_at_a_time = asyncio.Lock()
+
+    # ---- for the function
+
+    async def get(
+        self, key: Key, *, revision: int | None = None, timeout: float | None = None
+    ) -> KeyValue | None:
+        """Return the pair under a key, or None; see `AsyncClient.get`."""
+        if self._passes_on(revision):
+            return await self._client.get(key, revision=_real(revision), timeout=timeout)
+        key = limits.encode_key(key)
+        if key not in self._written and key not in self._seen:
+            try:
+                self._seen[key] = await self._client.get(key, revision=self._revision, timeout=timeout)
+            except OutOfRangeError as error:
+                raise OutdatedError from error
+        return self._written[key] if key in self._written else self._seen[key]
+
+    async def range(
+        self,
+        start: Key | None = None,
+        end: Key | None = None,
+        *,
+        prefix: Key | None = None,
+        limit: int | None = None,
+        revision: int | None = None,
+        keys_only: bool = False,
+        skip_count: bool = False,
+        timeout: float | None = None,
+    ) -> RangeResult:
+        """Return the pairs of an interval or a prefix; see `AsyncClient.range`.
+
+        The function runs again if somebody puts a key among these meanwhile, but not if somebody deletes one.
+        If that matters, `get` the key.
+        """
+        query = Range(start, end, prefix=prefix, limit=limit).query
+        first, last = query.key, None if query.range_end == limits.ALL_KEYS else query.range_end
+        asked: dict[str, Any] = {"keys_only": keys_only, "skip_count": skip_count, "timeout": timeout}
+        if self._passes_on(revision):
+            return await self._client.range(first, last, limit=limit, revision=_real(revision), **asked)
+        ours = {key: row for key, row in self._written.items() if first <= key and (not last or key < last)}
+        try:
+            page = await self._client.range(
+                first, last, limit=limit and limit + len(ours), revision=self._revision, **asked
+            )
+            count = 0 if skip_count else page.count + await self._added(ours)
+        except OutOfRangeError as error:
+            raise OutdatedError from error
+        rows: dict[bytes, KeyValue | None] = {row.key: row for row in page.kvs}
+        rows |= {key: row for key, row in ours.items() if not page.more or key <= page.kvs[-1].key}
+        found = [row for _, row in sorted(rows.items()) if row is not None]
+        kvs, more = tuple(found[:limit]), page.more or len(found) > len(found[:limit])
+        if more and not kvs:  # this function has deleted all that fit into a reply
+            return await self.range(page.kvs[-1].key + b"\x00", last, limit=limit, **asked)
+        if not last or first < last:
+            self._ranges.add((first, kvs[-1].key + b"\x00" if more else query.range_end))
+        if keys_only:
+            kvs = tuple(KeyValue(row.key, b"", *_numbers(row)) for row in kvs)
+        return RangeResult(kvs, more, count, _UNCOMMITTED + self._steps)
+
+    async def _added(self, ours: dict[bytes, KeyValue | None]) -> int:
+        """Return how many more keys there are because of these writes."""
+        before = await asyncio.gather(*(self._client.get(key, revision=self._revision) for key in ours))
+        return sum(row is not None for row in ours.values()) - sum(row is not None for row in before)
+
+    async def put(
+        self, key: Key, value: BytesLike, *, lease: int | HasId = 0, timeout: float | None = None
+    ) -> PutResult:
+        """Store a value under a key; see `AsyncClient.put`."""
+        done = await self.txn().then(Put(key, value, lease=lease)).commit(timeout=timeout)
+        return PutResult(done.revision)
+
+    async def delete(
+        self, key: Key, *, range_end: Key | None = None, prefix: bool = False, timeout: float | None = None
+    ) -> DeleteResult:
+        """Delete a key, an interval of keys or all keys with a prefix; see `AsyncClient.delete`."""
+        done = await self.txn().then(Delete(key, range_end=range_end, prefix=prefix)).commit(timeout=timeout)
+        [deleted] = done.responses
+        assert isinstance(deleted, DeleteResult)
+        return deleted
+
+    def txn(self) -> AsyncTxn:
+        """Begin a transaction that becomes a part of the one commit; see `AsyncClient.txn`."""
+        return AsyncTxn(self._apply)
+
+    def watch(self, **arguments: Any) -> Any:
+        """Raise `FailedPreconditionError`: nothing changes within an attempt."""
+        return self._client.watch(**arguments) if self._passes_on(None) else _refuse("wait for changes")
+
+    def lease(self, ttl: float) -> Any:
+        """Raise `FailedPreconditionError`: a lease is no part of a commit."""
+        return self._client.lease(ttl) if self._passes_on(None) else _refuse("claim or work on anything")
+
+    async def erase(self, key: bytes, *, timeout: float | None = None) -> object:
+        """Raise `FailedPreconditionError`: an erase is no part of a commit."""
+        return await self._client.erase(key, timeout=timeout) if self._passes_on(None) else _refuse("erase")
+
+    def _passes_on(self, revision: int | None) -> bool:
+        """Return whether a call is for the client: it comes after the commit, or reads the past."""
+        if not self._is_open and not self._is_committed:
+            raise FailedPreconditionError(
+                "this object belongs to an attempt of together() that was not committed; use what together()"
+                " returns"
+            )
+        return self._is_committed or _real(revision) is not None
+
+    # ---- transactions within the attempt
+
+    async def _apply(self, command: TxnCommand, timeout: float | None) -> TxnResult:
+        if self._passes_on(None):
+            return await self._client._execute(command, timeout)
+        async with self._one_at_a_time:
+            holds = all(await asyncio.gather(*map(self._holds, command.compares)))
+            self._steps += 1
+            before = dict(self._written)
+            try:
+                responses = [await self._do(each) for each in (command.success if holds else command.failure)]
+            except BaseException:
+                self._written = before
+                raise
+            return TxnResult(_UNCOMMITTED + self._steps, holds, tuple(responses))
+
+    async def _holds(self, compare: Compare) -> bool:
+        rows, holds = await self._covered(compare.key, compare.range_end), _HOLDS[compare.result]
+        if not rows:
+            return compare.target != "value" and holds(0, compare.operand)
+        return all(holds(getattr(row, compare.target), compare.operand) for row in rows)
+
+    async def _covered(self, key: bytes, range_end: bytes) -> list[KeyValue]:
+        """Return the pairs of a key or an interval. The commit compares each of them."""
+        if not range_end:
+            row = await self.get(key)
+            return [] if row is None else [row]
+        rows: list[KeyValue] = []
+        end, more = None if range_end == limits.ALL_KEYS else range_end, True
+        while more:
+            page = await self.range(rows[-1].key + b"\x00" if rows else key, end, skip_count=True)
+            rows += page.kvs
+            more = page.more
+        self._seen |= {row.key: row for row in rows if row.key not in self._written}
+        return rows
+
+    async def _do(self, operation: TxnOperation) -> Response:
+        revision = _UNCOMMITTED + self._steps
+        if isinstance(operation, Put):
+            # Without a read, it is unknown whether the key exists. Then nothing depends on that, either.
+            key = operation.key
+            old = await self.get(key) if operation.prev_kv else self._written.get(key, self._seen.get(key))
+            created, version = (revision, 1) if old is None else (old.create_revision, old.version + 1)
+            self._written[key] = KeyValue(key, operation.value, created, revision, version, operation.lease)
+            return PutResult(revision, old if operation.prev_kv else None)
+        if isinstance(operation, Delete):
+            gone = await self._covered(operation.key, operation.range_end)
+            self._written |= dict.fromkeys(row.key for row in gone)
+            return DeleteResult(revision, len(gone), tuple(gone) if operation.prev_kv else ())
+        if isinstance(operation, Get):
+            return await self.get(operation.key, revision=operation.revision or None)
+        query = operation.query
+        if not query.by_key or query.count_only:
+            _refuse("sort a range, or ask only for its count")
+        end = None if query.range_end == limits.ALL_KEYS else query.range_end
+        limit, past = query.limit or None, query.revision or None
+        return await self.range(query.key, end, limit=limit, revision=past, keys_only=query.keys_only)
+
+    # ---- for the client
+
+    async def begin(self, attempt: int) -> None:
+        """Choose the revision to read at. Raises `ConflictError` if there were too many attempts before."""
+        if attempt >= ATTEMPTS_MAX:
+            raise ConflictError(
+                f"the function ran {attempt} times, and each time something that it had read changed before"
+                " the commit; nothing was written. Does it also write to the store without its argument?"
+            )
+        if attempt:
+            await asyncio.sleep(random.uniform(0, min(_PAUSE_S_MAX, 0.001 * 2**attempt)))
+        page = await self._client.range(_MARKS, _MARKS + b"\x00", skip_count=True, timeout=self._timeout)
+        self._revision = page.revision
+
+    def end(self) -> None:
+        """End the attempt."""
+        self._is_open = False
+
+    async def commit(self) -> bool:
+        """Write everything in one step. Return False if something that was read has changed."""
+        self._is_open = False
+        self._is_committed = not self._written or await self._commit()
+        return self._is_committed
+
+    async def _commit(self) -> bool:
+        free, made_by = _free_marks.setdefault(self._client, []), (os.getpid(), int(time.time() // _DAY_S))
+        free[:] = [mark for mark in free if mark.made_by == made_by]
+        mark = free.pop() if free else _Mark(_of_day(made_by[1]) + token_bytes(12), 0, made_by)
+        token, unmoved = token_bytes(8), where(mark.key).mod_revision == mark.revision
+        txn = self._client.txn().when(unmoved, *self._compares()).then(Put(mark.key, token), *self._writes())
+        if not mark.revision:
+            txn.then(Delete(_MARKS, range_end=_of_day(made_by[1] - _DAYS_KEPT)))
+        try:
+            done = await txn.otherwise(Get(mark.key)).commit(timeout=self._timeout)
+            is_committed = done.succeeded
+        except IndefiniteError as error:
+            done = await self._settle(mark.key, unmoved, error)
+            is_committed = any(isinstance(row, KeyValue) and row.value == token for row in done.responses)
+        row = done.responses[0]
+        revision = row.mod_revision if isinstance(row, KeyValue) else done.revision if done.succeeded else 0
+        free.append(mark._replace(revision=revision))
+        return is_committed
+
+    def _compares(self) -> list[Compare]:
+        seen = [
+            where(key).mod_revision == (row.mod_revision if row else 0) for key, row in self._seen.items()
+        ]
+        # Marks move with every commit, so no range may cover them.
+        parts = [part for span in self._ranges for part in _without_marks(*span)]
+        newer = self._revision + 1
+        return seen + [Compare(*part, "mod_revision", txn_pb2.Compare.RESULT_LESS, newer) for part in parts]
+
+    def _writes(self) -> list[Put | Delete]:
+        rows = self._written.items()
+        return [Delete(key) if row is None else Put(key, row.value, lease=row.lease) for key, row in rows]
+
+    async def _settle(self, key: bytes, unmoved: Compare, lost: IndefiniteError) -> TxnResult:
+        """Move the mark unless the commit has; otherwise read it. Raises `lost` if nobody answers."""
+        txn = self._client.txn().when(unmoved).then(Put(key, b"")).otherwise(Get(key))
+        for _ in range(_SETTLINGS_MAX):
+            try:
+                return await txn.commit(timeout=self._timeout)
+            except IndefiniteError:
+                continue
+            except RaftstateError as error:
+                raise lost from error
+        raise lost
+
+
+class Together(SyncModelCalls, SyncFace[AsyncTogether]):
+    """The store as a function of `Client.together` sees it; see `AsyncTogether`."""
+
+    _async: AsyncTogether
+
+    get = blocking(AsyncTogether.get)
+    range = blocking(AsyncTogether.range)
+    put = blocking(AsyncTogether.put)
+    delete = blocking(AsyncTogether.delete)
+
+    def txn(self) -> Txn:
+        """Begin a transaction that becomes a part of the one commit; see `AsyncClient.txn`."""
+        return Txn(self._async._apply, self._run)
+
+
+def _real(revision: int | None) -> int | None:
+    return None if revision is None or revision >= _UNCOMMITTED else revision
+
+
+def _numbers(row: KeyValue) -> tuple[int, int, int, int]:
+    return row.create_revision, row.mod_revision, row.version, row.lease
+
+
+def _of_day(day: int) -> bytes:
+    return _MARKS + b"%08d" % day
+
+
+def _without_marks(start: bytes, end: bytes) -> list[tuple[bytes, bytes]]:
+    """Return the parts of an interval before and after the marks."""
+    after, is_open = _MARKS + b"\xff", end == limits.ALL_KEYS
+    parts = [(start, _MARKS if is_open else min(end, _MARKS))] if start < _MARKS else []
+    return parts + ([(max(start, after), end)] if is_open or end > after else [])
+
+
+def _refuse(what: str) -> NoReturn:
+    raise FailedPreconditionError(f"a function of together() can't {what}; do that before or after it")

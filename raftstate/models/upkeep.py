@@ -1,0 +1,18 @@
+"""Deletes everything that is past its deadline, in all models."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+from raftstate.models.store import Store
+
+Clear = Callable[[Store, float | None], Awaitable[int]]
+"""Deletes what has expired of one kind, and returns how many there were. The second argument is the timeout.
+"""
+
+_KINDS: dict[str, Clear] = {}
+
+
+async def upkeep(store: Store, timeout: float | None) -> dict[str, int]:
+    """Delete what has expired. Return how many there were of each kind."""
+    return {kind: await clear(store, timeout) for kind, clear in _KINDS.items()}
