@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import math
 from typing import Any, Final, Literal
 
 import msgspec
@@ -68,7 +69,7 @@ def differences(old: object, new: object, path: Path = ()) -> list[Difference]:
 
     If list items moved, the difference covers everything between the equal start and the equal end.
     """
-    if _same(old, new):
+    if same(old, new):
         return []
     if isinstance(old, _Missing):
         return [Difference(path, "added", new=new)]
@@ -90,18 +91,20 @@ def differences(old: object, new: object, path: Path = ()) -> list[Difference]:
     return [Difference(path, "changed", old, new)]
 
 
-def merge(base: object, ours: object, theirs: object) -> tuple[Any, list[Undecided]]:
+def merge(base: object, ours: object, theirs: object, combine: bool = True) -> tuple[Any, list[Undecided]]:
     """Return a state with the changes of both sides, and the conflicts. A conflicting part stays as in
-    ours.
+    ours. `combine`: join additions to a list, and add up changes of a number.
     """
     undecided: list[Undecided] = []
-    return _merge(base, ours, theirs, (), undecided), undecided
+    return _merge(base, ours, theirs, (), undecided, combine), undecided
 
 
-def _merge(base: object, ours: object, theirs: object, path: Path, undecided: list[Undecided]) -> object:
-    if _same(ours, theirs) or _same(theirs, base):
+def _merge(
+    base: object, ours: object, theirs: object, path: Path, undecided: list[Undecided], combine: bool
+) -> object:
+    if same(ours, theirs) or same(theirs, base):
         return ours
-    if _same(ours, base):
+    if same(ours, base):
         return theirs
     if isinstance(ours, dict) and isinstance(theirs, dict) and isinstance(base, dict | _Missing):
         before = base if isinstance(base, dict) else {}
@@ -112,6 +115,7 @@ def _merge(base: object, ours: object, theirs: object, path: Path, undecided: li
                 theirs.get(key, _MISSING),
                 (*path, key),
                 undecided,
+                combine,
             )
             for key in {**ours, **theirs}
         }
@@ -123,26 +127,51 @@ def _merge(base: object, ours: object, theirs: object, path: Path, undecided: li
         and len(base) == len(ours) == len(theirs)
     ):
         triples = enumerate(zip(base, ours, theirs, strict=True))
-        return [_merge(*triple, (*path, position), undecided) for position, triple in triples]
+        return [_merge(*triple, (*path, position), undecided, combine) for position, triple in triples]
+    combined = _combined(base, ours, theirs) if combine else None
+    if combined is not None:
+        return combined
     sides = (None if isinstance(side, _Missing) else side for side in (base, ours, theirs))
     undecided.append(Undecided(path, *sides))
     return ours
 
 
-def _same(one: object, other: object) -> bool:
+def _combined(base: Any, ours: Any, theirs: Any) -> object:
+    """Return a number or a list with the different changes of both sides; None: they can't be combined."""
+    if all(map(is_number, (base, ours, theirs))):
+        return ours + (theirs - base)
+    base = [] if isinstance(base, _Missing) else base
+    if not all(isinstance(side, list) for side in (base, ours, theirs)):
+        return None
+    if additions(base, ours) is None or additions(base, theirs) is None:
+        return None
+    return ours + theirs[_alike(ours, theirs) :]  # equal changes count once, as everywhere
+
+
+def is_number(value: Any) -> bool:
+    """Return whether changes of a value can be added up. True and NaN are no such numbers."""
+    return type(value) is int or (type(value) is float and math.isfinite(value))
+
+
+def additions(old: list[Any], new: list[Any]) -> list[Any] | None:
+    """Return the items that were appended to a list; None: it has changed in another way."""
+    return new[len(old) :] if same(old, new[: len(old)]) else None
+
+
+def same(one: object, other: object) -> bool:
     """Return whether two parts are saved identically: 1 is not True, and NaN is NaN."""
     if type(one) is not type(other):
         return False
     if isinstance(one, dict) and isinstance(other, dict):
-        return one.keys() == other.keys() and all(_same(one[key], other[key]) for key in one)
+        return one.keys() == other.keys() and all(same(one[key], other[key]) for key in one)
     if isinstance(one, list) and isinstance(other, list):
-        return len(one) == len(other) and all(map(_same, one, other))
+        return len(one) == len(other) and all(map(same, one, other))
     return one == other or (one != one and other != other)
 
 
 def _alike(one: list[Any], other: list[Any]) -> int:
     """Return how many items at the beginning are equal."""
-    return sum(1 for _ in itertools.takewhile(lambda pair: _same(*pair), zip(one, other, strict=False)))
+    return sum(1 for _ in itertools.takewhile(lambda pair: same(*pair), zip(one, other, strict=False)))
 
 
 def _short(value: object) -> str:

@@ -412,17 +412,23 @@ class AsyncWorkflow:
         return differences(*states)
 
     async def merge(
-        self, other: str | None = None, *, id: str | None = None, timeout: float | None = None
+        self,
+        other: str | None = None,
+        *,
+        id: str | None = None,
+        combine: bool = True,
+        timeout: float | None = None,
     ) -> Merged:
         """Return the newest state merged with changes made elsewhere. Nothing is saved.
 
-        Parts that both sides have changed are not guessed: they stay as they are here, and are reported as
-        `undecided`. Save the state once you have decided them.
+        Items that both sides have appended to a list are joined, and changes of a number are added up. Other
+        parts that both have changed differently stay as they are here, and are reported as `undecided`.
 
         Args:
             other: a workflow forked from this one, or the one that this was forked from; None: this workflow,
                 if two writers have saved concurrently.
             id: the other checkpoint's id; None: the newest of `other`.
+            combine: False: such lists and numbers are undecided, too.
             timeout: seconds for each request to the store.
 
         Raises:
@@ -439,7 +445,8 @@ class AsyncWorkflow:
         )
         base = await common_ancestor(ours, theirs, timeout)
         sides = [await place.rows.load(place.id, timeout) for place in (ours, theirs)]
-        state, undecided = merge(*(state_in(each, self._migrations) for each in (base, *sides)))
+        before, here, there = (state_in(each, self._migrations) for each in (base, *sides))
+        state, undecided = merge(before, here, there, combine)
         return Merged(state, tuple(undecided))
 
     def _open(self, name: str, store: Store | None = None) -> AsyncWorkflow:

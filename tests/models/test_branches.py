@@ -10,7 +10,7 @@ import pytest
 
 import raftstate
 from raftstate.errors import ConflictError, DataLossError, InvalidArgumentError, OutOfRangeError
-from raftstate.models import AsyncWorkflow
+from raftstate.models import AsyncWorkflow, Merged
 from raftstate.models.differences import differences, merge
 from tests.models.memory_store import MemoryStore
 
@@ -51,15 +51,17 @@ def test_differences_names_each_changed_part(old: object, new: object, told: lis
         ({"a": 1, "b": 1}, {"b": 1}, {"a": 1, "b": 1, "c": 3}, {"b": 1, "c": 3}, []),
         ({"a": 1}, {"a": 2}, {"a": 2}, {"a": 2}, []),
         ({"a": [1, 2]}, {"a": [0, 2]}, {"a": [1, 3]}, {"a": [0, 3]}, []),
-        ({"a": 1}, {"a": 2}, {"a": 3}, {"a": 2}, ["a: 1 became 2 here and 3 there"]),
+        ({"a": 1}, {"a": 2}, {"a": 3}, {"a": 4}, []),
+        ({"a": 10}, {"a": 9.5}, {"a": 12}, {"a": 11.5}, []),
+        ({"a": [1]}, {"a": [1, 2]}, {"a": [1, 3]}, {"a": [1, 2, 3]}, []),
+        ({"a": [1]}, {"a": [1, 2]}, {"a": [1, 2]}, {"a": [1, 2]}, []),
+        ({"a": [1]}, {"a": [1, 2, 3]}, {"a": [1, 2, 4]}, {"a": [1, 2, 3, 4]}, []),
+        ({}, {"a": [2]}, {"a": [3]}, {"a": [2, 3]}, []),
+        ({}, {"a": 2}, {"a": 3}, {"a": 2}, ["a: None became 2 here and 3 there"]),
+        ({"a": 2}, {"a": True}, {"a": 3}, {"a": True}, ["a: 2 became True here and 3 there"]),
+        ({"a": 1e999}, {"a": 2.0}, {"a": 3.0}, {"a": 2.0}, ["a: inf became 2.0 here and 3.0 there"]),
         ({"a": 1}, {}, {"a": 3}, {}, ["a: 1 became None here and 3 there"]),
-        (
-            {"a": [1]},
-            {"a": [1, 2]},
-            {"a": [1, 3]},
-            {"a": [1, 2]},
-            ["a: [1] became [1, 2] here and [1, 3] there"],
-        ),
+        ({"a": [1]}, {"a": []}, {"a": [1, 3]}, {"a": []}, ["a: [1] became [] here and [1, 3] there"]),
     ],
 )
 def test_merge_takes_changes_of_both_sides_and_lists_conflicts(
@@ -83,7 +85,8 @@ async def test_a_fork_starts_from_a_checkpoint_and_can_be_merged_back() -> None:
     assert (await fork.merge("w")).state == {"a": 2, "b": 2}
     again = await fork.fork("g")
     await again.checkpoint({"a": 3, "b": 3})
-    merged = await workflow.merge("g")
+    assert await workflow.merge("g") == Merged({"a": 4, "b": 3}, ())
+    merged = await workflow.merge("g", combine=False)
     assert (merged.state, [each.path for each in merged.undecided]) == ({"a": 2, "b": 3}, [("a",)])
     with pytest.raises(ConflictError, match="there is a workflow 'f' already"):
         await workflow.fork("f")
