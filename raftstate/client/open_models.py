@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
+from datetime import timedelta
 from typing import TYPE_CHECKING, cast
 
 from raftstate.sync_face import Run, SyncFace, SyncIterator, opening
@@ -12,6 +13,7 @@ if TYPE_CHECKING:
     from raftstate.models.migrations import Migrations
     from raftstate.models.reports import Listener
     from raftstate.models.store import Store
+    from raftstate.models.web_session import AsyncWebSession, WebSession
 
 
 class ModelCalls:
@@ -53,6 +55,48 @@ class ModelCalls:
         from raftstate.models import AsyncWorkflow
 
         return AsyncWorkflow(cast("Store", self), name, migrations=migrations, on_checkpoint=on_checkpoint)
+
+    def session(
+        self,
+        id: str | None = None,
+        *,
+        keep: float | timedelta = timedelta(days=14),
+        migrations: Migrations | None = None,
+        timeout: float | None = None,
+    ) -> AsyncWebSession:
+        """Return a visitor's web session: a dict that `async with` reads and saves. Nothing is sent yet.
+
+        Args:
+            id: the text of the visitor's cookie. If it is None or unknown, or its session has ended, the
+                session is a new one with another id.
+            keep: how long the session lives without being used; a number is in seconds.
+            migrations: functions that bring old sessions up to date, as for `workflow`. Each takes a dict and
+                returns one.
+            timeout: in seconds, for each request to the store; None: the client's.
+
+        Returns:
+            See `raftstate.models.AsyncWebSession`.
+
+        Raises:
+            InvalidArgumentError: an argument has the wrong type, or `keep` is not above 0.
+        """
+        from raftstate.models.web_session import session
+
+        return session(cast("Store", self), id, keep, migrations, timeout)
+
+    def sessions(
+        self, *, owner: str | None = None, migrations: Migrations | None = None, timeout: float | None = None
+    ) -> AsyncIterator[AsyncWebSession]:
+        """Return web sessions with their values, as an async iterator. Their ids are unknown.
+
+        Args:
+            owner: only this owner's sessions; None: all.
+            migrations: as for `session`; None: the values are as they were saved.
+            timeout: in seconds, for each request to the store; None: the client's.
+        """
+        from raftstate.models.web_session import sessions
+
+        return sessions(cast("Store", self), owner, migrations, timeout)
 
     def conversations(self, *, owner: str | None = None, pending: bool = False) -> AsyncIterator[str]:
         """Return the names of conversations, as an async iterator.
@@ -97,10 +141,22 @@ def _conversation(inner: AsyncConversation, run: Run) -> Conversation:
     return Conversation(inner, run)
 
 
+def _session(inner: AsyncWebSession, run: Run) -> WebSession:
+    from raftstate.models import WebSession
+
+    return WebSession(inner, run)
+
+
+def _sessions(inner: AsyncIterator[AsyncWebSession], run: Run) -> Iterator[WebSession]:
+    return (_session(each, run) for each in SyncIterator(inner, run))
+
+
 class SyncModelCalls(SyncFace[ModelCalls]):
     """The same for threads."""
 
     workflows = opening(ModelCalls.workflows, SyncIterator[str])
     workflow = opening(ModelCalls.workflow, _workflow)
+    session = opening(ModelCalls.session, _session)
+    sessions = opening(ModelCalls.sessions, _sessions)
     conversations = opening(ModelCalls.conversations, SyncIterator[str])
     conversation = opening(ModelCalls.conversation, _conversation)

@@ -16,11 +16,13 @@ from raftstate.models.run import AsyncWorkflowRun
 from raftstate.models.steps import Step
 from raftstate.models.sync_conversation import Conversation
 from raftstate.models.sync_workflow import Workflow, WorkflowRun
+from raftstate.models.web_session import AsyncWebSession, WebSession
 from raftstate.models.workflow import AsyncWorkflow, Merged, Restored
 
 __all__ = [
     "AsyncConversation",
     "AsyncEvents",
+    "AsyncWebSession",
     "AsyncWorkflow",
     "AsyncWorkflowRun",
     "Checkpoint",
@@ -37,6 +39,7 @@ __all__ = [
     "Restored",
     "Step",
     "Undecided",
+    "WebSession",
     "Workflow",
     "WorkflowRun",
     "conversations",

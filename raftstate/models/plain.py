@@ -13,6 +13,7 @@ from uuid import UUID
 
 import msgspec
 
+from raftstate.models.counted import Counted, CountedInt, uncounted
 from raftstate.models.fields import fields, is_record, saved_form
 from raftstate.models.instants import is_date, is_datetime, real_date, real_datetime
 
@@ -118,6 +119,8 @@ def _plain(value: object, path: str, records: list[Record] | None) -> object:
         return _plain_dict(value, path, records)  # type: ignore[arg-type]
     if kind is list or kind is tuple:
         return _plain_list(value, path, records)  # type: ignore[arg-type]
+    if isinstance(value, Counted):
+        return uncounted(value)
     if is_datetime(value):
         return _plain_datetime(value, path)
     if isinstance(value, UUID):
@@ -143,7 +146,7 @@ def _plain_list(value: list[object] | tuple[object, ...], path: str, records: li
 
 def _plain_dict(value: dict[object, object], path: str, records: list[Record] | None) -> object:
     strangers = set(map(type, value)) - _KEYS
-    if strangers and records is None:
+    if strangers and (records is None or strangers == {CountedInt}):
         value = _with_plain_keys(value, path)
         strangers = set(map(type, value)) - _KEYS
     if strangers:

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
+from raftstate.models.session_rows import clear_sessions
 from raftstate.models.store import Store
 
 Clear = Callable[[Store, float | None], Awaitable[int]]
 """Deletes what has expired of one kind, and returns how many there were. The second argument is the timeout.
 """
 
-_KINDS: dict[str, Clear] = {}
+_KINDS: dict[str, Clear] = {
+    "sessions": clear_sessions,
+}
 
 
 async def upkeep(store: Store, timeout: float | None) -> dict[str, int]:

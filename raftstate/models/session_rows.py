@@ -1,0 +1,149 @@
+"""The rows of web sessions.
+
+    ("web session", "record", handle)             the session, until it ends
+    ("web session", "record", handle, key)        a value
+    ("web session", "owner", owner, handle)       the list of an owner's sessions
+    ("web session", "until", deadline, handle)    the list of all sessions
+
+An id is a handle followed by a secret. The record has only the hash of the secret, so nobody can make a
+cookie from what is stored. A login changes the secret and moves no row.
+
+Values lie right behind their record, so one request reads everything. Writers of different keys never meet.
+An ended session leaves no mark: a late request compares the record that it has read.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import random
+import re
+from base64 import b32encode
+from collections.abc import AsyncIterator
+from secrets import token_bytes
+from typing import NamedTuple
+
+from raftstate.calls.operations import Delete
+from raftstate.models import records
+from raftstate.models.arguments import owner_component
+from raftstate.models.change import Change, commit
+from raftstate.models.records import ListRow, Record, Records
+from raftstate.models.scan import scan
+from raftstate.models.store import Row, Store
+from raftstate.models.tuples import unpack
+
+HANDLE_LENGTH, SECRET_LENGTH = 14, 26
+"""In letters of 5 bits. Together they fit the 40 characters that Django's tables have for an id."""
+_LETTERS = re.compile("[a-z2-7]*")
+_CLEARED_PER_NEW = 2
+"""More than one, so that expired sessions go faster than new ones come."""
+_AT_ONCE = 100
+
+
+class SessionRecord(Record, frozen=True, omit_defaults=True):
+    """A session without its values. `id` is its handle."""
+
+    secret_hash: bytes = b""
+    owner: str | None = None
+    created_ms: int = 0
+    used_ms: int = 0
+    """When the deadline was last written."""
+    keep_ms: int = 0
+    schema: int = 0
+    """How many migrations the values have been through."""
+
+
+class Found(NamedTuple):
+    """A session at one revision. `rows`: by the keys of the session."""
+
+    record: SessionRecord
+    rows: dict[str, Row]
+
+
+def random_letters(length: int) -> str:
+    """Return a handle or a secret."""
+    return b32encode(token_bytes(length)).decode().lower()[:length]
+
+
+def has_letters(text: str, length: int) -> bool:
+    """Return whether `random_letters` may have made a text."""
+    return len(text) == length and _LETTERS.fullmatch(text) is not None
+
+
+def hashed(secret: str) -> bytes:
+    """Return what is stored of a secret. It is random, so a fast hash is enough."""
+    return hashlib.blake2b(secret.encode(), digest_size=20).digest()
+
+
+def _lists(record: SessionRecord) -> list[ListRow]:
+    owned: list[ListRow] = [("owner", owner_component(record.owner, "session"))] if record.owner else []
+    return [("until", record.until_ms), *owned]
+
+
+class SessionRows(Records[SessionRecord]):
+    """All sessions of a store. `timeout` is for each request."""
+
+    def __init__(self, store: Store, timeout: float | None) -> None:
+        super().__init__(store, ("web session",), SessionRecord, _lists, what="session")
+        self.store = store
+        self.timeout = timeout
+
+    async def read(self, handle: str) -> Found | None:
+        """Return a session, even if it has expired; None: there is none."""
+        key = self.key_of(handle)
+        rows = [row async for row in scan(self.store, key, key + b"\xff", at_once=True, timeout=self.timeout)]
+        if not rows or rows[0].key != key:
+            return None
+        values = {str(unpack(row.key[len(key) :])[0]): row for row in rows[1:]}
+        return Found(self.decode(rows[0].value, rows[0].mod_revision), values)
+
+    async def living(self, owner: str | None) -> AsyncIterator[SessionRecord]:
+        """Yield the sessions of an owner; None: all, those that end soonest first."""
+        if owner is None:
+            span = self.key("until", records.now_ms()), self.span("until")[1]
+        else:
+            span = self.span("owner", owner_component(owner, "session"))
+        seen: set[str] = set()  # a session that is used meanwhile moves down the list
+        async for record in self.listed(*span, timeout=self.timeout):
+            if not record.has_expired and record.id not in seen:
+                seen.add(record.id)
+                yield record
+
+    async def end(self, handle: str, *, only_expired: bool = False) -> bool:
+        """Delete a session. Return whether there was one."""
+
+        async def prepare() -> Change:
+            record = await self.stored(handle, timeout=self.timeout)
+            if record is None or (only_expired and not record.has_expired):
+                return Change()
+            start, end = self.span("record", handle)
+            return self.change(record, None) + Change((), (Delete(start, range_end=end),))
+
+        return bool(await commit(self.store, prepare, timeout=self.timeout))
+
+    async def clear_some(self) -> None:
+        """Delete a few expired sessions. They are drawn at random, so that callers rarely meet."""
+        due = await self.store.range(*self._due(), limit=_AT_ONCE, skip_count=True, timeout=self.timeout)
+        await self._clear(random.sample(due.kvs, min(len(due.kvs), _CLEARED_PER_NEW)))
+
+    async def clear_all(self) -> int:
+        """Delete all expired sessions, and return their number."""
+        (start, end), count = self._due(), 0
+        while True:
+            due = await self.store.range(start, end, limit=_AT_ONCE, skip_count=True, timeout=self.timeout)
+            count += await self._clear(list(due.kvs))
+            if not due.more:
+                return count
+            start = due.kvs[-1].key + b"\x00"
+
+    def _due(self) -> tuple[bytes, bytes]:
+        return self.span("until")[0], self.key("until", records.now_ms() + 1)
+
+    async def _clear(self, due: list[Row]) -> int:
+        handles = (str(self.elements(row.key)[-1]) for row in due)
+        return sum(await asyncio.gather(*(self.end(handle, only_expired=True) for handle in handles)))
+
+
+async def clear_sessions(store: Store, timeout: float | None) -> int:
+    """Delete all expired sessions, and return their number."""
+    return await SessionRows(store, timeout).clear_all()
