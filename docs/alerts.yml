@@ -258,3 +258,11 @@ groups:
         annotations:
           summary: "The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}. From then on nobody connects to it."
           action: "Issue a new one (raftstate certs issue), and copy it over the old one. The node takes it without a restart."
+      # `raftstate queue metrics --listen HOST:PORT` serves this metric; see docs/jobs.md.
+      - alert: RaftstateQueueStuck
+        expr: raftstate_queue_oldest_seconds > 600
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A job of the queue {{ $labels.queue }} has waited for a worker for {{ $value | humanizeDuration }}."
+          action: "Run raftstate queue list. If the queue has no workers, start them; if all are busy, add some."

@@ -11,7 +11,7 @@ from raftstate.errors import *
 if TYPE_CHECKING:
     from raftstate.client import *
     from raftstate.connecting import connect, connect_async
-    from raftstate.models import Checkpoint, Conversation, Restored, Workflow, WorkflowRun
+    from raftstate.models import Checkpoint, Conversation, Job, Queue, Restored, Workflow, WorkflowRun
 
     __version__: str
 
@@ -48,6 +48,8 @@ __all__ = [
     "IndefiniteError",
     "InvalidArgumentError",
     "InvariantError",
+    "Job",
+    "JobFailedError",
     "KeyValue",
     "Leadership",
     "Lease",
@@ -69,6 +71,7 @@ __all__ = [
     "PermissionDeniedError",
     "Put",
     "PutResult",
+    "Queue",
     "RaftstateError",
     "Range",
     "RangeResult",
@@ -101,7 +104,7 @@ __all__ = [
 ]
 
 _OF_CONNECTING = frozenset({"connect", "connect_async"})
-_OF_MODELS = frozenset({"Checkpoint", "Conversation", "Restored", "Workflow", "WorkflowRun"})
+_OF_MODELS = frozenset({"Checkpoint", "Conversation", "Job", "Queue", "Restored", "Workflow", "WorkflowRun"})
 
 
 def __getattr__(name: str) -> object:

@@ -11,6 +11,7 @@
     │   ├── LeaseNotFoundError          there is no such lease: never granted, revoked or expired
     │   ├── LockLostError               a lock, or a leadership, is not held any more
     │   ├── StepFailedError             a step of a workflow has failed for good
+    │   ├── JobFailedError              a job was cancelled, or is dead and its exception can't be made again
     │   ├── UnauthenticatedError        the cluster has users, and no valid token was given
     │   ├── PermissionDeniedError       the user lacks a right; the message names it
     │   ├── WrongClusterError           the node belongs to another cluster
@@ -91,6 +92,10 @@ class StepFailedError(RaftstateError):
     """A step of a workflow has failed for good. Its failure was kept, as configured, and the step is not
     repeated.
     """
+
+
+class JobFailedError(RaftstateError):
+    """A job has no result: it was cancelled, or it is dead and its exception can't be made again."""
 
 
 class WrongClusterError(RaftstateError):

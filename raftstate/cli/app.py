@@ -36,6 +36,7 @@ _COMMANDS = {
     "lock": _Source("lock", "lock"),
     "workflow": _Source("workflow", "app"),
     "conversation": _Source("conversation", "app"),
+    "queue": _Source("queue", "app"),
     "upkeep": _Source("upkeep", "upkeep"),
     "compact": _Source("txn", "compact"),
     "erase": _Source("erase", "erase"),

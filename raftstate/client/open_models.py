@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, cast
 from raftstate.sync_face import Run, SyncFace, SyncIterator, opening
 
 if TYPE_CHECKING:
-    from raftstate.models import AsyncConversation, AsyncWorkflow, Conversation, Workflow
+    from raftstate.models import AsyncConversation, AsyncQueue, AsyncWorkflow, Conversation, Queue, Workflow
     from raftstate.models.migrations import Migrations
     from raftstate.models.reports import Listener
     from raftstate.models.store import Store
@@ -128,6 +128,52 @@ class ModelCalls:
 
         return AsyncConversation(cast("Store", self), name, owner)
 
+    def queues(self) -> AsyncIterator[str]:
+        """Return the names of all queues that have jobs or workers, as an async iterator."""
+        from raftstate.models.queue import queues
+
+        return queues(cast("Store", self))
+
+    def queue(
+        self,
+        name: str,
+        *,
+        retries: int = 4,
+        wait: float = 1.0,
+        timeout: float | None = None,
+        keep: float = 86_400,
+        keep_dead: float = 30 * 86_400,
+    ) -> AsyncQueue:
+        """Return a queue of jobs. Nothing is sent yet, and the queue need not exist.
+
+        The arguments after the name are not stored. Each worker follows its own.
+
+        Args:
+            name: the queue's name, 1 to 70 bytes.
+            retries: how often a job runs again after it has failed, or its worker has died.
+            wait: seconds before the first retry. The wait doubles each time, up to an hour.
+            timeout: seconds after which a try counts as failed; None: no limit.
+            keep: seconds for which a job that is done or cancelled stays, with its id and its result.
+            keep_dead: the same for a dead job.
+
+        Returns:
+            See `raftstate.models.AsyncQueue`.
+
+        Raises:
+            InvalidArgumentError: an argument is out of its limits.
+        """
+        from raftstate.models import AsyncQueue
+
+        return AsyncQueue(
+            cast("Store", self),
+            name,
+            retries=retries,
+            wait=wait,
+            timeout=timeout,
+            keep=keep,
+            keep_dead=keep_dead,
+        )
+
 
 def _workflow(inner: AsyncWorkflow, run: Run) -> Workflow:
     from raftstate.models import Workflow  # on first use, as in `ModelCalls`
@@ -151,6 +197,12 @@ def _sessions(inner: AsyncIterator[AsyncWebSession], run: Run) -> Iterator[WebSe
     return (_session(each, run) for each in SyncIterator(inner, run))
 
 
+def _queue(inner: AsyncQueue, run: Run) -> Queue:
+    from raftstate.models import Queue
+
+    return Queue(inner, run)
+
+
 class SyncModelCalls(SyncFace[ModelCalls]):
     """The same for threads."""
 
@@ -160,3 +212,5 @@ class SyncModelCalls(SyncFace[ModelCalls]):
     sessions = opening(ModelCalls.sessions, _sessions)
     conversations = opening(ModelCalls.conversations, SyncIterator[str])
     conversation = opening(ModelCalls.conversation, _conversation)
+    queues = opening(ModelCalls.queues, SyncIterator[str])
+    queue = opening(ModelCalls.queue, _queue)

@@ -179,9 +179,9 @@ class AsyncTogether(ModelCalls):
         """Begin a transaction that becomes a part of the one commit; see `AsyncClient.txn`."""
         return AsyncTxn(self._apply)
 
-    def watch(self, **arguments: Any) -> Any:
+    def watch(self, key: Key | None = None, **arguments: Any) -> Any:
         """Raise `FailedPreconditionError`: nothing changes within an attempt."""
-        return self._client.watch(**arguments) if self._passes_on(None) else _refuse("wait for changes")
+        return self._client.watch(key, **arguments) if self._passes_on(None) else _refuse("wait for changes")
 
     def lease(self, ttl: float) -> Any:
         """Raise `FailedPreconditionError`: a lease is no part of a commit."""

@@ -8,21 +8,28 @@ from raftstate.models.checkpoints import Checkpoint
 from raftstate.models.conversation import AsyncConversation, conversations
 from raftstate.models.differences import Difference, Undecided
 from raftstate.models.events import AsyncEvents, Event, Events, NewEvent
+from raftstate.models.job import AsyncJob, LogLine
 from raftstate.models.messages import Edit, Message
 from raftstate.models.names import names
+from raftstate.models.queue import AsyncQueue, QueueStats
 from raftstate.models.reports import Report
 from raftstate.models.rows import Damaged
 from raftstate.models.run import AsyncWorkflowRun
 from raftstate.models.steps import Step
 from raftstate.models.sync_conversation import Conversation
+from raftstate.models.sync_queue import Job, Queue, Worker
 from raftstate.models.sync_workflow import Workflow, WorkflowRun
 from raftstate.models.web_session import AsyncWebSession, WebSession
+from raftstate.models.worker import AsyncWorker
 from raftstate.models.workflow import AsyncWorkflow, Merged, Restored
 
 __all__ = [
     "AsyncConversation",
     "AsyncEvents",
+    "AsyncJob",
+    "AsyncQueue",
     "AsyncWebSession",
+    "AsyncWorker",
     "AsyncWorkflow",
     "AsyncWorkflowRun",
     "Checkpoint",
@@ -32,14 +39,19 @@ __all__ = [
     "Edit",
     "Event",
     "Events",
+    "Job",
+    "LogLine",
     "Merged",
     "Message",
     "NewEvent",
+    "Queue",
+    "QueueStats",
     "Report",
     "Restored",
     "Step",
     "Undecided",
     "WebSession",
+    "Worker",
     "Workflow",
     "WorkflowRun",
     "conversations",

@@ -35,7 +35,7 @@ def name_component(
 
 
 def owner_component(owner: str, what: str) -> Element:
-    """Return an owner as it appears in keys. All models use this, so that there is one place to hide owners."""
+    """Return an owner as it appears in keys. All models use this one function."""
     return name_component(owner, what, OWNER_BYTES_MAX, field="owner")
 
 

@@ -154,8 +154,16 @@ class Store(Protocol):
         """Delete a key with its history, and forget all other history up to now."""
         ...
 
-    def watch(self, *, prefix: bytes, start_revision: int | None = None) -> Watch:
-        """Watch all keys with this prefix, from a revision on (None: from now on)."""
+    def watch(
+        self,
+        key: bytes | None = None,
+        /,
+        *,
+        prefix: bytes | None = None,
+        start_revision: int | None = None,
+        kinds: Literal["put", "delete"] | None = None,
+    ) -> Watch:
+        """Watch a key, or all keys with a prefix, from a revision on (None: from now on)."""
         ...
 
     def lease(self, ttl: float) -> Lease:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
+from raftstate.models.queue import clear_queues
 from raftstate.models.session_rows import clear_sessions
 from raftstate.models.store import Store
 
@@ -13,6 +14,7 @@ Clear = Callable[[Store, float | None], Awaitable[int]]
 
 _KINDS: dict[str, Clear] = {
     "sessions": clear_sessions,
+    "jobs": clear_queues,
 }
 
 

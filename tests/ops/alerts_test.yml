@@ -366,3 +366,20 @@ tests:
       - expr: ALERTS{alertname="RaftstateBackupOld", alertstate="firing", job="raftstate-RaftstateBackupOld"}
         eval_time: 27h
         exp_samples: []
+  - name: fire, queues
+    interval: 1m
+    input_series:
+      - {series: 'raftstate_queue_oldest_seconds{job="raftstate-RaftstateQueueStuck", queue="mail"}', values: '0+60x40'}
+    promql_expr_test:
+      - expr: ALERTS{alertname="RaftstateQueueStuck", alertstate="firing", job="raftstate-RaftstateQueueStuck"}
+        eval_time: 30m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="RaftstateQueueStuck", alertstate="firing", job="raftstate-RaftstateQueueStuck", queue="mail", severity="warning"}', value: 1}
+  - name: quiet, queues
+    interval: 1m
+    input_series:
+      - {series: 'raftstate_queue_oldest_seconds{job="raftstate-RaftstateQueueStuck", queue="mail"}', values: '30x40'}
+    promql_expr_test:
+      - expr: ALERTS{alertname="RaftstateQueueStuck", alertstate="firing", job="raftstate-RaftstateQueueStuck"}
+        eval_time: 30m
+        exp_samples: []

@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 
 from raftstate.backup_note import HOURS_MAX
+from raftstate.cli import queue_metrics
 from raftstate.config import ClusterConfig, MemberConfig, NodeSettings
 from raftstate.ops.metric_types import Kind
 from raftstate.ops.metrics import METRICS
@@ -86,7 +87,7 @@ def rules() -> dict[str, str]:
 
 
 def test_every_alert_uses_existing_metrics_and_says_what_to_do() -> None:
-    known = {metric.name for metric in METRICS} | OF_THE_PROCESS
+    known = {metric.name for metric in METRICS} | OF_THE_PROCESS | set(queue_metrics.FIGURES)
     known |= {f"{metric.name}_bucket" for metric in METRICS if metric.kind is Kind.HISTOGRAM}
     for alert, rule in rules().items():
         expression = rule.split("expr: ", 1)[1].split("for: ", 1)[0]

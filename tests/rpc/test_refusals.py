@@ -43,6 +43,7 @@ ERRORS: list[tuple[type[errors.RaftstateError], grpc.StatusCode, int, int, int]]
     (errors.ConfigError, S.INTERNAL, 0, UNKNOWN, NOT_APPLIED),
     (errors.ListenError, S.INTERNAL, 0, UNKNOWN, NOT_APPLIED),
     (errors.LockLostError, S.INTERNAL, 0, UNKNOWN, NOT_APPLIED),
+    (errors.JobFailedError, S.INTERNAL, 0, UNKNOWN, NOT_APPLIED),
     (errors.StepFailedError, S.INTERNAL, 0, UNKNOWN, NOT_APPLIED),
 ]
 

@@ -1,0 +1,68 @@
+"""Stores the error of a job, and raises it again in another process."""
+
+from __future__ import annotations
+
+import sys
+import traceback
+from contextlib import suppress
+
+import msgspec
+
+from raftstate.errors import InvalidArgumentError, JobFailedError
+from raftstate.models import codec
+
+_TEXT_MAX, _TRACEBACK_MAX, _ARGUMENTS_BYTES_MAX = 1_000, 4_000, 2_000
+
+
+class Failure(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Why a try has failed.
+
+    `module`, `name`, `arguments`: enough to make the exception again; empty: that is not possible.
+    """
+
+    text: str
+    traceback: str = ""
+    module: str = ""
+    name: str = ""
+    arguments: bytes = b""
+
+
+def failure_of(error: BaseException) -> Failure:
+    """Return what is stored of an exception."""
+    kind = type(error)
+    told = traceback.TracebackException.from_exception(error)
+    text = _storable(f"{kind.__name__}: {told}".removesuffix(": "))[:_TEXT_MAX]
+    trace = _storable("".join(told.format()))[-_TRACEBACK_MAX:]
+    try:
+        arguments = codec.encode(error.args)
+    except InvalidArgumentError:
+        return Failure(text, trace)
+    if len(arguments) > _ARGUMENTS_BYTES_MAX:
+        return Failure(text, trace)
+    return Failure(text, trace, kind.__module__, kind.__qualname__, arguments)
+
+
+def _storable(text: str) -> str:
+    return text.encode(errors="backslashreplace").decode()
+
+
+def exception_of(failure: Failure, what: str) -> Exception:
+    """Return the worker's exception if this process can make it again, and else a `JobFailedError`."""
+    error = _made_again(failure) or JobFailedError(f"{what} has failed for good: {failure.text}")
+    if failure.traceback:
+        error.add_note(f"The worker of {what} told:\n{failure.traceback.rstrip()}")
+    return error
+
+
+def _made_again(failure: Failure) -> Exception | None:
+    # Nothing is imported, so whoever can write to a queue can't make its readers run other code.
+    kind: object = sys.modules.get(failure.module)
+    for name in failure.name.split("."):
+        kind = getattr(kind, "__dict__", {}).get(name)
+    # A coroutine can't raise StopIteration.
+    if isinstance(kind, type) and issubclass(kind, Exception) and not issubclass(kind, StopIteration):
+        with suppress(Exception):  # its constructor wants other arguments; the caller gets JobFailedError
+            error = kind(*codec.decode(failure.arguments))
+            if failure_of(error).text == failure.text:
+                return error
+    return None
