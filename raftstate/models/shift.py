@@ -63,11 +63,14 @@ class _Try:
 
     def __init__(self, job: AsyncJob) -> None:
         self.job = job
+        self.may_interrupt = True
+        """False once it was interrupted, or its function has ended."""
 
     def stop(self) -> None:
         """Interrupt the function, unless it has ended."""
-        if not self.job.is_stopped:
-            self.job.is_stopped = True
+        self.job.is_stopped = True
+        if self.may_interrupt:
+            self.may_interrupt = False
             self.task.cancel()
 
 
@@ -235,7 +238,7 @@ class Shift:
             after = self._failed(job, late if limit.expired() else failure_of(error))
         else:
             after = self._done(job, result)
-        each.job.is_stopped = True  # from here on, nothing interrupts it
+        each.job.is_stopped, each.may_interrupt = True, False
         # Nobody else takes the job of a worker that is alive.
         await self._patiently(lambda: self._rows.move(job, after))
 

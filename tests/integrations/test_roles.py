@@ -57,6 +57,18 @@ async def conversations(store: raftstate.Client, _: raftstate.AsyncClient) -> No
     chat.erase()
 
 
+async def one_queue(store: raftstate.Client, _: raftstate.AsyncClient) -> None:
+    mail = store.queue("mail", keep=0)
+    mail.add("x" * 2_000, group="g")
+    mail.add(delay=60).cancel()
+    mail.work(lambda job: job.step("one", job.log, "hello"), ttl=60, until_empty=True)
+    assert mail.stats().dead == 0
+
+
+async def together(store: raftstate.Client, _: raftstate.AsyncClient) -> None:
+    store.together(lambda t: t.put(b"\x07together\x00own key", b""))
+
+
 async def langgraph(store: raftstate.Client, _: raftstate.AsyncClient) -> None:
     pytest.importorskip("langgraph.graph")
     from langgraph.graph import START, MessagesState, StateGraph
@@ -132,6 +144,8 @@ USES: dict[str, Use] = {
     "a worker of the workflow `ingest`, without events": one_workflow,
     "all workflows": workflows,
     "all conversations, and `erase` to erase one": conversations,
+    "the queue `mail`: to add jobs and to work": one_queue,
+    "`together`, besides the keys that its function uses": together,
     "LangGraph: threads, store and cache": langgraph,
     "FastMCP": fastmcp,
     "OpenAI Agents SDK": openai,
@@ -175,6 +189,16 @@ async def test_the_rights_in_the_docs_are_enough(closed: Closed, what: str) -> N
     with raftstate.connect(closed.address, token=token) as store:
         async with raftstate.connect_async(closed.address, token=token) as async_store:
             await USES[what](store, async_store)
+
+
+def test_a_role_without_the_keys_of_a_queue_is_told_the_right(closed: Closed) -> None:
+    token = closed.token_for("mailer", shlex.split(ROWS["the queue `mail`: to add jobs and to work"]))
+    with raftstate.connect(closed.address, token=token) as store:
+        for use in (store.queue("other").add, lambda: store.queue("other").work(print)):
+            with pytest.raises(PermissionDeniedError, match=re.escape(r"\x07queue\x00\x07other\x00")):
+                use()
+        with pytest.raises(PermissionDeniedError, match=re.escape(r"\x07together\x00")):
+            store.together(lambda t: t.queue("mail").add())
 
 
 def test_whoever_may_read_a_prefix_may_mirror_it(closed: Closed) -> None:
