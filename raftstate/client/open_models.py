@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterator
 from datetime import timedelta
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, TypeVar, cast
 
 from raftstate.sync_face import Run, SyncFace, SyncIterator, opening
 
@@ -203,7 +203,10 @@ def _queue(inner: AsyncQueue, run: Run) -> Queue:
     return Queue(inner, run)
 
 
-class SyncModelCalls(SyncFace[ModelCalls]):
+M_co = TypeVar("M_co", bound=ModelCalls, covariant=True)
+
+
+class SyncModelCalls(SyncFace[M_co]):
     """The same for threads."""
 
     workflows = opening(ModelCalls.workflows, SyncIterator[str])

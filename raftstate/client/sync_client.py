@@ -33,13 +33,13 @@ from raftstate.client.txn import Txn
 from raftstate.errors import ClosedError, FailedPreconditionError, IndefiniteError, InvalidArgumentError
 from raftstate.exit_cleanup import at_end
 from raftstate.loop_calls import Call
-from raftstate.sync_face import SyncFace, blocking, opening
+from raftstate.sync_face import blocking, opening
 from raftstate.threads import on_own_thread
 
 T = TypeVar("T")
 
 
-class Client(SyncModelCalls, SyncFace[AsyncClient]):
+class Client(SyncModelCalls[AsyncClient]):
     """A client that any number of threads may share.
 
     Use it in a `with` block, or call `close`. Otherwise it is closed when the process ends.
@@ -49,8 +49,6 @@ class Client(SyncModelCalls, SyncFace[AsyncClient]):
 
     `open_store`: opens an embedded store at once. The client then runs on the store's thread.
     """
-
-    _async: AsyncClient
 
     def __init__(
         self,

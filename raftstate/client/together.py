@@ -39,7 +39,7 @@ from raftstate.errors import (
     RaftstateError,
 )
 from raftstate.pb.v1 import txn_pb2
-from raftstate.sync_face import SyncFace, blocking
+from raftstate.sync_face import blocking
 
 if TYPE_CHECKING:
     from raftstate.client.async_client import AsyncClient
@@ -327,10 +327,8 @@ class AsyncTogether(ModelCalls):
         raise lost
 
 
-class Together(SyncModelCalls, SyncFace[AsyncTogether]):
+class Together(SyncModelCalls[AsyncTogether]):
     """The store as a function of `Client.together` sees it; see `AsyncTogether`."""
-
-    _async: AsyncTogether
 
     get = blocking(AsyncTogether.get)
     range = blocking(AsyncTogether.range)

@@ -6,7 +6,6 @@ import asyncio
 import inspect
 from collections.abc import Callable
 from datetime import UTC, datetime
-from functools import cached_property
 from typing import Any, NamedTuple
 
 import msgspec
@@ -62,7 +61,8 @@ class AsyncJob:
         self._rows = rows
         self._rules = rules
         self._record = record
-        self._data = data
+        self.data: Any = codec.decode(data)
+        """What `add` was given."""
         self._lines = 0
         self._steps: set[str] = set()
         self.id = record.id
@@ -83,11 +83,6 @@ class AsyncJob:
     def _what(self) -> str:
         return f"job {self.id!r:.80} of queue {self._rules.name!r:.80}"
 
-    @cached_property
-    def data(self) -> Any:
-        """What `add` was given."""
-        return codec.decode(self._data)
-
     @property
     def status(self) -> Status:
         """One of "waiting", "running", "done", "dead" and "cancelled"; "scheduled" for a schedule."""
@@ -101,7 +96,7 @@ class AsyncJob:
     @property
     def error(self) -> str | None:
         """Why its last try has failed; None: it has not."""
-        return self._record.failure and self._record.failure.text
+        return None if self._record.failure is None else self._record.failure.text
 
     @property
     def traceback(self) -> str | None:
@@ -178,8 +173,9 @@ class AsyncJob:
             record = self._record = found[0] if found and not found[0].has_expired else await self._read(None)
             if record.status == "scheduled":
                 raise FailedPreconditionError(f"{self._what} is a schedule; only the jobs that it adds end")
-            if record.status in ENDED or (record := await self._until_ended(page.revision, end)) is not None:
-                return self._outcome(record)
+            ended = record if record.status in ENDED else await self._until_ended(page.revision, end)
+            if ended is not None:
+                return self._outcome(ended)
 
     async def _until_ended(self, revision: int, end: float | None) -> JobRecord | None:
         """Return the job when it ends after this revision; None: it must be read again."""
