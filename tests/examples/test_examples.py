@@ -33,6 +33,13 @@ PRINTED = {
         "the steps that are stored: raftstate workflow timeline question-7 --url raftstate://",
         "  6     answer",
     ],
+    "shop.py": [
+        "killed the web server",
+        "killed the worker",
+        "killed the leader",
+        "eve: 6 books, 6 answers, each once and in order: True",
+        "ann is logged out everywhere: True",
+    ],
     "grow.py": [
         "n2 has caught up, and votes",
         "n3 has caught up, and votes",
