@@ -6,7 +6,8 @@ from collections.abc import AsyncIterator, Iterator
 from datetime import timedelta
 from typing import TYPE_CHECKING, TypeVar, cast
 
-from raftstate.sync_face import Run, SyncFace, SyncIterator, opening
+from raftstate.client.open_files import FileCalls, SyncFileCalls
+from raftstate.sync_face import Run, SyncIterator, opening
 
 if TYPE_CHECKING:
     from raftstate.models import AsyncConversation, AsyncQueue, AsyncWorkflow, Conversation, Queue, Workflow
@@ -16,7 +17,7 @@ if TYPE_CHECKING:
     from raftstate.models.web_session import AsyncWebSession, WebSession
 
 
-class ModelCalls:
+class ModelCalls(FileCalls):
     """A client's access to the state models, which are imported on first use."""
 
     def workflows(self) -> AsyncIterator[str]:
@@ -206,7 +207,7 @@ def _queue(inner: AsyncQueue, run: Run) -> Queue:
 M_co = TypeVar("M_co", bound=ModelCalls, covariant=True)
 
 
-class SyncModelCalls(SyncFace[M_co]):
+class SyncModelCalls(SyncFileCalls[M_co]):
     """The same for threads."""
 
     workflows = opening(ModelCalls.workflows, SyncIterator[str])

@@ -96,6 +96,11 @@ class AsyncTogether(ModelCalls):
         self._is_committed = False
         self._one_at_a_time = asyncio.Lock()
 
+    @property
+    def is_one_commit(self) -> bool:
+        """Whether writes still become a part of the one commit."""
+        return self._is_open
+
     # ---- for the function
 
     async def get(

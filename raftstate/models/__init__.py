@@ -8,6 +8,8 @@ from raftstate.models.checkpoints import Checkpoint
 from raftstate.models.conversation import AsyncConversation, conversations
 from raftstate.models.differences import Difference, Undecided
 from raftstate.models.events import AsyncEvents, Event, Events, NewEvent
+from raftstate.models.file_objects import AsyncFileReader, AsyncFileWriter
+from raftstate.models.files import FileInfo
 from raftstate.models.job import AsyncJob, LogLine
 from raftstate.models.messages import Edit, Message
 from raftstate.models.names import names
@@ -26,6 +28,8 @@ from raftstate.models.workflow import AsyncWorkflow, Merged, Restored
 __all__ = [
     "AsyncConversation",
     "AsyncEvents",
+    "AsyncFileReader",
+    "AsyncFileWriter",
     "AsyncJob",
     "AsyncQueue",
     "AsyncWebSession",
@@ -39,6 +43,7 @@ __all__ = [
     "Edit",
     "Event",
     "Events",
+    "FileInfo",
     "Job",
     "LogLine",
     "Merged",

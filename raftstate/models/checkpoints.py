@@ -14,6 +14,7 @@ from raftstate.errors import DataLossError, InvalidArgumentError
 from raftstate.models import codec
 from raftstate.models.chain import Link, Packed, stored_bytes
 from raftstate.models.instants import is_datetime
+from raftstate.models.large_rows import bytes_in_pieces
 from raftstate.models.tuples import unpack
 
 Kind = Literal["base", "delta"]
@@ -33,7 +34,7 @@ class Checkpoint(msgspec.Struct, frozen=True):
         created_at: the time on the writer's clock.
         checksum: xxh3-128 of the encoded state, in hexadecimal.
         size: bytes of the encoded state.
-        stored_bytes: bytes of the row.
+        stored_bytes: bytes of the row, and of its pieces if it is large.
         kind: "base" holds the whole state, "delta" the difference to an earlier one.
         metadata: the metadata saved with it.
         tag: its tag, unless a later checkpoint has taken that over.
@@ -66,7 +67,7 @@ class Record(msgspec.Struct, array_like=True, frozen=True, tag=1):
         checksum: the checksum of the encoded state.
         chain_bytes: the size of all differences that a restore reads. Older releases read this.
         metadata: encoded.
-        payload: see `delta`.
+        payload: see `delta`, and `large_rows`.
         position: see `chain`.
         bases: the checkpoints that a restore may need: ids, or sequence numbers of checkpoints by the same
             writer.
@@ -112,8 +113,9 @@ def read_row(key: bytes, value: bytes, revision: int) -> tuple[Checkpoint, Recor
     """Return a row's checkpoint, as a description and as stored. Raises DataLossError."""
     checkpoint_id = id_of_key(key)
     record = decode_record(f"checkpoint {checkpoint_id}", value)
+    stored = len(value) + bytes_in_pieces(record.payload)
     try:
-        return describe(checkpoint_id, revision, record, len(value)), record
+        return describe(checkpoint_id, revision, record, stored), record
     except DataLossError as error:
         raise DataLossError(f"checkpoint {checkpoint_id} has unreadable metadata: {error.message}") from error
 
@@ -126,23 +128,19 @@ def decode_record(what: str, value: bytes) -> Record:
     return record
 
 
-def encode_row(record: Record) -> bytes:
-    """Encode a row. If it is too large, raises an InvalidArgumentError that names the largest part."""
-    row = msgspec.msgpack.encode(record)
-    if len(row) <= ROW_BYTES_MAX:
-        return row
-    limit = f"the limit of both together is {ROW_BYTES_MAX:,}"
-    if len(record.metadata) > len(record.payload):
+def encode_row(record: Record, payload: bytes) -> bytes:
+    """Encode a row with this payload. Raises InvalidArgumentError if it is too large.
+
+    A large payload then goes into pieces. So users get this error only for their metadata.
+    """
+    row = msgspec.msgpack.encode(msgspec.structs.replace(record, payload=payload))
+    if len(row) > ROW_BYTES_MAX:
         raise InvalidArgumentError(
-            f"the metadata takes {len(record.metadata):,} bytes; {limit}, the state compressed."
-            " Keep metadata small: it is not compressed, and list returns it",
+            f"the metadata takes {len(record.metadata):,} bytes; the limit of a checkpoint's row is"
+            f" {ROW_BYTES_MAX:,}. Keep metadata small: it is not compressed, and list returns it",
             field="metadata",
         )
-    raise InvalidArgumentError(
-        f"the state takes {len(record.payload):,} bytes compressed ({record.size:,} before), its metadata"
-        f" {len(record.metadata):,}; {limit}. Keep large data elsewhere and its address in the state",
-        field="state",
-    )
+    return row
 
 
 def parse_id(checkpoint_id: str) -> tuple[int, bytes]:

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from functools import partial
 
 import msgspec
 
@@ -20,6 +21,7 @@ from raftstate.errors import DataLossError, InvalidArgumentError, OutOfRangeErro
 from raftstate.models.chain import pack
 from raftstate.models.change import Change, claim_ended, commit, commit_all, unmoved
 from raftstate.models.checkpoints import Pruned, encode_row, link_of, parse_id, with_state
+from raftstate.models.large_rows import Planned
 from raftstate.models.rows import TOGETHER, CheckpointRows
 
 _DELETED_AT_ONCE = 100
@@ -29,8 +31,8 @@ _DELETED_AT_ONCE = 100
 async def delete_checkpoints(rows: CheckpointRows, ids: Sequence[str], timeout: float | None) -> int:
     """Delete checkpoints and return their number. All that remain can be restored.
 
-    If a remaining checkpoint can't be stored whole, because it is damaged or too large, everything that it
-    depends on stays.
+    If a remaining checkpoint can't be stored whole, because it is damaged or its metadata fills its row,
+    everything that it depends on stays.
 
     Args:
         rows: the workflow's rows.
@@ -52,6 +54,7 @@ async def delete_checkpoints(rows: CheckpointRows, ids: Sequence[str], timeout: 
     deletes = [Change((), (Delete(rows.key(each)),)) for each in ids if each in doomed]
     if not await commit_all(rows.store, deletes, at_once=_DELETED_AT_ONCE, timeout=timeout):
         raise claim_ended()
+    await rows.pieces.clear(timeout)
     return len(deletes)
 
 
@@ -76,25 +79,29 @@ async def _free(
     """
     needed: set[str] = set()
 
-    async def prepare() -> Change:
+    async def plan() -> Planned | None:
         row = await rows.store.get(rows.key(checkpoint_id), timeout=timeout)
         if row is None:
-            return Change()
+            return None
         try:
             _, record = rows.read(row)
         except DataLossError:
-            return Change()  # it can't be restored anyway
+            return None  # it can't be restored anyway
         if record.base not in doomed:
-            return Change()
+            return None
         try:
             loaded = await rows.load(checkpoint_id, timeout)
-            whole = encode_row(with_state(record, await pack(loaded.state, None), ""))
-        except (DataLossError, InvalidArgumentError, OutOfRangeError):
+            whole = with_state(record, await pack(loaded.state, None), "")
+        except (DataLossError, OutOfRangeError):
             needed.update((record.base, *link_of(checkpoint_id, record).bases))
-            return Change()
-        return Change((unmoved(row.key, row),), (Put(row.key, whole),))
+            return None
+        return Planned(whole.payload, partial(encode_row, whole), Change((unmoved(row.key, row),)))
 
-    await commit(rows.store, prepare, timeout=timeout)
+    try:
+        await rows.writer(checkpoint_id, timeout).commit(plan)
+    except InvalidArgumentError:  # its metadata leaves no room in the row
+        _, record = await rows.fetch(checkpoint_id, timeout)
+        needed.update(filter(None, (record.base, *link_of(checkpoint_id, record).bases)))
     return needed
 
 

@@ -28,6 +28,7 @@ class Report(msgspec.Struct, frozen=True):
         duration_s: the duration of the call.
         checkpoint: the checkpoint with its sizes; None unless the outcome is "done".
         error: the exception that the call raised, or None.
+        autosave: whether `autosave` made this save, and not a call of the program.
     """
 
     workflow: str
@@ -36,6 +37,7 @@ class Report(msgspec.Struct, frozen=True):
     duration_s: float
     checkpoint: Checkpoint | None = None
     error: BaseException | None = None
+    autosave: bool = False
 
 
 Listener = Callable[[Report], object]
@@ -56,7 +58,7 @@ class Reporter:
         self._workflow = workflow
         self.listener = listener
 
-    async def watch(self, operation: Operation, work: Awaitable[T]) -> T:
+    async def watch(self, operation: Operation, work: Awaitable[T], *, autosave: bool = False) -> T:
         """Await a save or restore, report the outcome and return the result. None means that there was
         nothing to restore, which is not reported.
         """
@@ -65,11 +67,12 @@ class Reporter:
             done = await work
         except BaseException as error:
             outcome: Outcome = "conflict" if isinstance(error, ConflictError) else "failed"
-            self._tell(Report(self._workflow, operation, outcome, time.perf_counter() - begun_s, None, error))
+            duration_s = time.perf_counter() - begun_s
+            self._tell(Report(self._workflow, operation, outcome, duration_s, None, error, autosave))
             raise
         if done is not None:
             duration_s = time.perf_counter() - begun_s
-            self._tell(Report(self._workflow, operation, "done", duration_s, done.checkpoint))
+            self._tell(Report(self._workflow, operation, "done", duration_s, done.checkpoint, None, autosave))
         return done
 
     def _tell(self, report: Report) -> None:

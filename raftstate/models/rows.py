@@ -3,6 +3,7 @@
     ("workflow", name, "checkpoint", -sequence, writer)    a checkpoint
     ("workflow", name, "tag", tag)                         which checkpoint has a tag
     ("workflow", name, "pruned")                           which checkpoints new ones must not build on
+    ("workflow", name, "piece" | "note", ...)              what does not fit into a row; see `large_rows`
 
 The negated sequence sorts the newest first, so finding it is a range of one key. `writer` is a random id of
 the object that saved the checkpoint. So two writers that don't know of each other never overwrite each
@@ -35,6 +36,8 @@ from raftstate.models.checkpoints import (
     read_row,
 )
 from raftstate.models.codec import decode_row
+from raftstate.models.large_rows import RowWriter, whole_payload
+from raftstate.models.pieces import Pieces
 from raftstate.models.scan import scan
 from raftstate.models.store import Row, Store
 from raftstate.models.tuples import Element, pack, prefix_range
@@ -72,11 +75,19 @@ class CheckpointRows:
         self.span = prefix_range((*self.prefix, "checkpoint"))
         self._key_begin = pack((*self.prefix, "checkpoint"))
         self.pruned_key = pack((*self.prefix, "pruned"))
+        self.pieces = Pieces(store, self.prefix)
 
     def key(self, checkpoint_id: str) -> bytes:
         """Return the key of a checkpoint. Raises InvalidArgumentError if the id is malformed."""
         sequence, writer = parse_id(checkpoint_id)
         return self._key_begin + pack((-sequence, writer))
+
+    def writer(self, checkpoint_id: str, timeout: float | None) -> RowWriter:
+        """Return a writer for the row of a checkpoint."""
+        return RowWriter(self.pieces, self.key(checkpoint_id), self._named(checkpoint_id), timeout)
+
+    def _named(self, checkpoint_id: str) -> str:
+        return f"checkpoint {checkpoint_id} of {self.workflow!r}"
 
     def tag_key(self, tag: str) -> bytes:
         """Return the key of a tag."""
@@ -190,8 +201,7 @@ class CheckpointRows:
         found: dict[str, tuple[Checkpoint, Record]] = {}
 
         async def read(ids: tuple[str, ...]) -> dict[str, Link]:
-            rows = await asyncio.gather(*(self.store.get(self.key(id), timeout=timeout) for id in {*ids}))
-            read = [self.read(row) for row in rows if row is not None]
+            read = [*filter(None, await asyncio.gather(*(self._fetch_whole(id, timeout) for id in {*ids})))]
             found.update({checkpoint.id: (checkpoint, record) for checkpoint, record in read})
             return {checkpoint.id: link_of(checkpoint.id, record) for checkpoint, record in read}
 
@@ -203,6 +213,15 @@ class CheckpointRows:
         if checkpoint.tag is not None:
             checkpoint = _with_tag(checkpoint, await self.tagged(checkpoint.tag, timeout))
         return Loaded(loaded.state, loaded.chain, checkpoint, record, measured=(last or loaded).measured)
+
+    async def _fetch_whole(self, id: str, timeout: float | None) -> tuple[Checkpoint, Record] | None:
+        """Return a checkpoint with its payload, even if that is in pieces; None: it does not exist."""
+        while (row := await self.store.get(self.key(id), timeout=timeout)) is not None:
+            checkpoint, record = self.read(row)
+            payload = await whole_payload(self.pieces, row, record.payload, self._named(id), timeout)
+            if payload is not None:
+                return checkpoint, msgspec.structs.replace(record, payload=payload)
+        return None
 
     async def damaged(self, timeout: float | None) -> builtins.list[Damaged]:
         """Return the checkpoints that can't be restored, newest first."""

@@ -28,7 +28,7 @@ from raftstate.models.migrations import Migrations
 from raftstate.models.reports import Listener
 from raftstate.models.rows import Loaded
 from raftstate.models.sigterm import Sigterm
-from raftstate.models.steps import Kept, Options, decode_step, encode_step, step_key
+from raftstate.models.steps import Kept, Options, get_step, kept_in, put_step, step_key, step_record, step_row
 from raftstate.models.store import Store
 from raftstate.models.tuples import pack
 from raftstate.models.workflow import (
@@ -270,7 +270,7 @@ class AsyncWorkflowRun(AsyncWorkflow):
         if not isinstance(error, self.options.keep_errors):
             raise error
         kept = Kept(name, str(error), type(error).__qualname__)
-        await self._store.put(step_key(self._rows, name), await encode_step(self.name, self._now(), kept))
+        await put_step(self._rows, await step_record(self.name, self._now(), kept), None)
         raise kept.failure() from error
 
     def forget_step(self, name: str) -> None:
@@ -294,9 +294,9 @@ class AsyncWorkflowRun(AsyncWorkflow):
             )
         self._begun.add(name)
         try:
-            row = await self._store.get(key)
-            if row is not None:
-                return decode_step(row.value)
+            record = await get_step(self._rows, key, None)
+            if record is not None:
+                return kept_in(record)
             self._claim.held()  # don't start work whose result can't be stored
             if self._strict:
                 await self._check_order(name)
@@ -323,9 +323,9 @@ class AsyncWorkflowRun(AsyncWorkflow):
 
     async def end_step(self, name: str, result: object) -> Kept:
         """Store the result of a step, and return it as it will be restored."""
-        row = await encode_step(self.name, self._now(), Kept(name, result, None))
+        record = await step_record(self.name, self._now(), Kept(name, result, None))
         if self.options.with_checkpoint:
-            self._waiting[step_key(self._rows, name)] = row
+            self._waiting[step_key(self._rows, name)] = step_row(record, record.payload)
         else:
-            await self._store.put(step_key(self._rows, name), row)
-        return decode_step(row)
+            await put_step(self._rows, record, None)
+        return kept_in(record)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from datetime import datetime
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -17,7 +18,7 @@ from raftstate.calls.operations import Put
 from raftstate.errors import DataLossError, FailedPreconditionError, InvalidArgumentError, OutOfRangeError
 from raftstate.models import codec, delta
 from raftstate.models.chain import Chain, Measured, checksum, pack, reach
-from raftstate.models.change import Change, commit
+from raftstate.models.change import Change
 from raftstate.models.checkpoints import (
     Pruned,
     Record,
@@ -29,6 +30,7 @@ from raftstate.models.checkpoints import (
     with_state,
 )
 from raftstate.models.instants import real_datetime
+from raftstate.models.large_rows import Planned
 from raftstate.models.migrations import schema_of
 from raftstate.models.rows import CheckpointRows, Loaded
 
@@ -99,28 +101,29 @@ class Saver:
             schema=schema,
         )
         attempts = 0
-        record, row, chain, measured = draft, b"", Chain(), Measured()
+        record, chain, measured = draft, Chain(), Measured()
 
-        async def prepare() -> Change:
-            nonlocal attempts, record, row, chain, measured
+        async def plan() -> Planned:
+            nonlocal attempts, record, chain, measured
             if attempts:
                 await self._look_again(timeout)
             attempts += 1
             packed = await pack(encoded, self._base() if attempts <= _ATTEMPTS else None)
             record = with_state(draft, packed, self._writer)
             chain, measured = packed.chain, packed.measured
-            row = encode_row(record)
-            puts = [Put(self._rows.key(checkpoint_id), row)]
+            puts = []
             if tag is not None:
                 holder = msgspec.msgpack.encode(Tag(self._rows.workflow, tag, checkpoint_id))
                 puts.append(Put(self._rows.tag_key(tag), holder))
             # Reserve the sequence before writing: if the answer is lost, the key may be taken.
             self.sequence = sequence
             change = Change(self._stands(chain), tuple(puts))
-            return change if beside is None else change + await beside()
+            change = change if beside is None else change + await beside()
+            return Planned(record.payload, partial(encode_row, record), change)
 
-        revision = await commit(self._rows.store, prepare, timeout=timeout)
-        checkpoint = describe(checkpoint_id, revision, record, len(row))
+        writer = self._rows.writer(checkpoint_id, timeout)
+        revision = await writer.commit(plan)
+        checkpoint = describe(checkpoint_id, revision, record, writer.stored_bytes)
         chain = (*chain, link_of(checkpoint_id, record))
         self.last = Loaded(encoded, chain, checkpoint, record, measured=measured)
         return self.last

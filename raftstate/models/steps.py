@@ -8,6 +8,7 @@ A result is written once, in a transaction that compares the claim, and never ch
 from __future__ import annotations
 
 from datetime import datetime
+from functools import partial
 from typing import Any, NamedTuple
 
 import msgspec
@@ -18,6 +19,7 @@ from raftstate.models.arguments import name_component
 from raftstate.models.chain import checksum
 from raftstate.models.checkpoints import ROW_BYTES_MAX
 from raftstate.models.instants import is_datetime, real_datetime
+from raftstate.models.large_rows import SMALL_BYTES_MAX, Planned, RowWriter, bytes_in_pieces, whole_payload
 from raftstate.models.rows import CheckpointRows
 from raftstate.models.scan import scan
 from raftstate.models.tuples import pack, prefix_range
@@ -102,36 +104,77 @@ def step_key(rows: CheckpointRows, name: str) -> bytes:
     return pack((*rows.prefix, "step", name_component(name, "step", NAME_BYTES_MAX)))
 
 
-async def encode_step(workflow: str, done_at: datetime, kept: Kept) -> bytes:
-    """Encode the row of a step."""
+async def step_record(workflow: str, done_at: datetime, kept: Kept) -> StepRecord:
+    """Return the record of a step."""
     result = codec.encode(kept.value, "result")
-    payload = await delta.in_thread(len(result), delta.compress, result)
-    record = StepRecord(
+    return StepRecord(
         workflow=workflow,
         name=kept.name,
         done_at=real_datetime(done_at),
         size=len(result),
         checksum=checksum(result),
-        payload=payload,
+        payload=await delta.in_thread(len(result), delta.compress, result),
         error=kept.error,
     )
-    row = msgspec.msgpack.encode(record)
+
+
+async def encode_step(workflow: str, done_at: datetime, kept: Kept) -> bytes:
+    """Encode a step as one row. Raises InvalidArgumentError if it is too large."""
+    record = await step_record(workflow, done_at, kept)
+    return step_row(record, record.payload)
+
+
+def step_row(record: StepRecord, payload: bytes) -> bytes:
+    """Encode the row of a step with this payload. Raises InvalidArgumentError if it is too large."""
+    row = msgspec.msgpack.encode(msgspec.structs.replace(record, payload=payload))
     if len(row) > ROW_BYTES_MAX:
         raise InvalidArgumentError(
-            f"the result of step {kept.name!r:.80} takes {len(payload):,} bytes compressed ({len(result):,}"
-            f" before); the limit is {ROW_BYTES_MAX:,}. Keep large data elsewhere and return its address",
+            f"the result of step {record.name!r:.80} takes {len(payload):,} bytes compressed"
+            f" ({record.size:,} before); the limit for one row is {ROW_BYTES_MAX:,}. Only a step without"
+            " with_checkpoint can have a larger result",
             field="result",
         )
     return row
 
 
+async def put_step(rows: CheckpointRows, record: StepRecord, timeout: float | None) -> None:
+    """Store a step, in pieces if it is too large for a row."""
+    key = step_key(rows, record.name)
+    if len(record.payload) <= SMALL_BYTES_MAX:
+        await rows.store.put(key, step_row(record, record.payload), timeout=timeout)
+        return
+
+    async def plan() -> Planned:
+        return Planned(record.payload, partial(step_row, record))
+
+    await RowWriter(rows.pieces, key, _named(record), timeout).commit(plan)
+
+
+async def get_step(rows: CheckpointRows, key: bytes, timeout: float | None) -> StepRecord | None:
+    """Return a step with its payload, even if that is in pieces; None: it has no result."""
+    while (row := await rows.store.get(key, timeout=timeout)) is not None:
+        record = _decode(row.value)
+        payload = await whole_payload(rows.pieces, row, record.payload, _named(record), timeout)
+        if payload is not None:
+            return msgspec.structs.replace(record, payload=payload)
+    return None
+
+
 def decode_step(value: bytes) -> Kept:
-    """Decode the row of a step and verify it. Raises DataLossError."""
-    record = _decode(value)
+    """Decode a row that `encode_step` has made, and verify it. Raises DataLossError."""
+    return kept_in(_decode(value))
+
+
+def kept_in(record: StepRecord) -> Kept:
+    """Return the result in a record, verified. Raises DataLossError."""
     encoded = delta.decompress(record.payload, record.size)
     if checksum(encoded) != record.checksum:
-        raise DataLossError(f"step {record.name!r} of {record.workflow!r} is damaged: its checksum differs")
+        raise DataLossError(f"{_named(record)} is damaged: its checksum differs")
     return Kept(record.name, codec.decode(encoded), record.error)
+
+
+def _named(record: StepRecord) -> str:
+    return f"step {record.name!r} of {record.workflow!r}"
 
 
 async def list_steps(rows: CheckpointRows, timeout: float | None) -> list[Step]:
@@ -149,9 +192,11 @@ async def copy_steps(
     """Copy the results of all steps done up to this revision of the store to another workflow."""
     async for row in scan(source.store, *prefix_range((*source.prefix, "step")), timeout=timeout):
         if row.mod_revision <= revision:
-            record = msgspec.structs.replace(_decode(row.value), workflow=target.workflow)
-            copy = msgspec.msgpack.encode(record)
-            await target.store.put(step_key(target, record.name), copy, timeout=timeout)
+            record: StepRecord | None = _decode(row.value)
+            if record is not None and bytes_in_pieces(record.payload):
+                record = await get_step(source, row.key, timeout)
+            if record is not None:
+                await put_step(target, msgspec.structs.replace(record, workflow=target.workflow), timeout)
 
 
 def _decode(value: bytes) -> StepRecord:

@@ -169,3 +169,10 @@ class Store(Protocol):
     def lease(self, ttl: float) -> Lease:
         """Return a lease that lives for `ttl` seconds unless renewed. Nothing is sent yet."""
         ...
+
+
+def is_together(store: Store) -> bool:
+    """Return whether this is the store of a function of `together`. That has no leases, and all that it
+    writes must fit into one commit.
+    """
+    return getattr(store, "is_one_commit", False)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
+from raftstate.models.files import clear_files
 from raftstate.models.queue import clear_queues
 from raftstate.models.session_rows import clear_sessions
 from raftstate.models.store import Store
@@ -15,6 +16,7 @@ Clear = Callable[[Store, float | None], Awaitable[int]]
 _KINDS: dict[str, Clear] = {
     "sessions": clear_sessions,
     "jobs": clear_queues,
+    "files": clear_files,
 }
 
 

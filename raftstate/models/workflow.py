@@ -126,7 +126,7 @@ class AsyncWorkflow:
 
         Raises:
             InvalidArgumentError: the state contains something that can't be saved, or is too large (64 MiB
-                encoded, 8 MiB stored).
+                encoded).
             FailedPreconditionError: the last state has been through migrations, and this program has none.
             IndefiniteError: the answer was lost. If the checkpoint was saved, `list` shows it. The next call
                 saves its state under another id.
@@ -182,7 +182,8 @@ class AsyncWorkflow:
             async with self._lock:
                 return await self._saver.save(encoded, codec.encode(None), None, timeout)
 
-        return AsyncAutosave(self._encode, lambda encoded: self._reporter.watch("save", save(encoded)), every)
+        watch = self._reporter.watch
+        return AsyncAutosave(self._encode, lambda encoded: watch("save", save(encoded), autosave=True), every)
 
     @overload
     async def restore(

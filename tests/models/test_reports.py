@@ -39,6 +39,10 @@ async def test_each_save_and_restore_is_reported_with_its_outcome() -> None:
         ("w", "save", "failed", None, lost.value),
         ("f", "save", "done", (await fork.list())[0], None),
     ]
+    assert [each.error for each in heard if each.autosave] == [lost.value]
+    async with workflow.autosave() as autosave:
+        autosave.set(3)
+    assert (heard[-1].outcome, heard[-1].autosave) == ("done", True)
     assert all(each.duration_s > 0 for each in heard)
 
 

@@ -268,11 +268,6 @@ async def test_a_state_over_the_size_limit_is_refused_and_the_chain_continues(
 ) -> None:
     store = MemoryStore()
     workflow = writer(store)
-    with pytest.raises(
-        InvalidArgumentError,
-        match=r"takes 8,4\d\d,\d\d\d bytes compressed .*limit of both together is 8,388,608",
-    ):
-        await workflow.checkpoint(os.urandom((8 << 20) + 100_000))
     monkeypatch.setattr(delta, "STATE_BYTES_MAX", 1_000)
     with pytest.raises(InvalidArgumentError, match="takes 1,004 bytes encoded; the limit is 1,000"):
         await workflow.checkpoint("x" * 1_001)

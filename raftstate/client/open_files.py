@@ -1,0 +1,126 @@
+"""The calls for files: for asyncio, and for threads."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from datetime import timedelta
+from typing import IO, TYPE_CHECKING, Any, Literal, TypeVar, cast, overload
+
+from raftstate.sync_face import SyncFace, SyncIterator, blocking, opening
+
+if TYPE_CHECKING:
+    from raftstate.models import AsyncFileReader, AsyncFileWriter, FileInfo
+    from raftstate.models.store import Store
+
+Reading = Literal["r", "rb", "rt"]
+Writing = Literal["w", "wb", "wt", "a", "ab", "at", "x", "xb", "xt"]
+
+
+class FileCalls:
+    """A client's access to files, whose model is imported on first use."""
+
+    @overload
+    def file(
+        self,
+        name: str,
+        mode: Reading = "r",
+        *,
+        encoding: str | None = None,
+        errors: str | None = None,
+        newline: str | None = None,
+        timeout: float | None = None,
+    ) -> AsyncFileReader: ...
+    @overload
+    def file(
+        self,
+        name: str,
+        mode: Writing,
+        *,
+        keep: float | timedelta | None = None,
+        encoding: str | None = None,
+        errors: str | None = None,
+        newline: str | None = None,
+        timeout: float | None = None,
+    ) -> AsyncFileWriter: ...
+    def file(
+        self,
+        name: str,
+        mode: str = "r",
+        *,
+        keep: float | timedelta | None = None,
+        encoding: str | None = None,
+        errors: str | None = None,
+        newline: str | None = None,
+        timeout: float | None = None,
+    ) -> AsyncFileReader | AsyncFileWriter:
+        """Return a file of any size, to use in `async with`. Nothing is sent yet.
+
+        Args:
+            name: the file's name, not empty.
+            mode: "r" reads, "w" replaces, "a" appends, and "x" writes a file that must not exist. With "b"
+                after it, the file takes or returns bytes, else text.
+            keep: the file is deleted this long after its last write, as seconds or a timedelta. None: never;
+                but an append leaves the file's own `keep`.
+            encoding: of the text; None: UTF-8.
+            errors: as for Python's `open`.
+            newline: how text is read, as for Python's `open`: None, "" or a line feed. Line ends are always
+                written as they are.
+            timeout: seconds for each request to the store; None: the client's.
+
+        Returns:
+            See `raftstate.models.AsyncFileReader` and `raftstate.models.AsyncFileWriter`.
+
+        Raises:
+            InvalidArgumentError: an argument is malformed.
+        """
+        from raftstate.models.file_objects import open_file
+
+        return open_file(cast("Store", self), name, mode, keep, encoding, errors, newline, timeout)
+
+    def files(self, prefix: str = "", *, timeout: float | None = None) -> AsyncIterator[FileInfo]:
+        """Return the files whose names begin with `prefix`, in the order of their names, as an async
+        iterator.
+        """
+        from raftstate.models.files import Files
+
+        return Files(cast("Store", self), timeout).listed(prefix)
+
+    async def delete_file(self, name: str, *, timeout: float | None = None) -> bool:
+        """Delete a file. Return whether there was one. Readers that have it open can read on."""
+        from raftstate.models.files import Files
+
+        return await Files(cast("Store", self), timeout).delete(name)
+
+
+F_co = TypeVar("F_co", bound=FileCalls, covariant=True)
+
+
+class SyncFileCalls(SyncFace[F_co]):
+    """The same for threads."""
+
+    def file(
+        self,
+        name: str,
+        mode: str = "r",
+        *,
+        keep: float | timedelta | None = None,
+        encoding: str | None = None,
+        errors: str | None = None,
+        newline: str | None = None,
+        timeout: float | None = None,
+    ) -> IO[Any]:
+        """Open a file of any size, as Python's `open` does. See `AsyncClient.file` for the arguments.
+
+        Raises:
+            FileNotFoundError: with "r", there is no such file.
+            FileExistsError: with "x", there is one.
+            InvalidArgumentError: an argument is malformed.
+        """
+        from raftstate.models.file_objects import open_file
+        from raftstate.models.sync_files import sync_file
+
+        store = cast("Store", self._async)
+        return sync_file(open_file(store, name, mode, keep, encoding, errors, newline, timeout), self._run)
+
+    files = opening(FileCalls.files, SyncIterator["FileInfo"])
+    delete_file = blocking(FileCalls.delete_file)
