@@ -22,7 +22,7 @@ from raftstate.client.mirror import AsyncMirror
 from raftstate.client.nodes import NodeCalls
 from raftstate.client.open_models import ModelCalls
 from raftstate.client.times import TimeCalls
-from raftstate.client.together import AsyncTogether, OutdatedError
+from raftstate.client.together import AsyncTogether
 from raftstate.client.url import require_nodes
 from raftstate.client.users import UserCalls
 from raftstate.client.watch import AsyncWatch, watch_request
@@ -242,8 +242,9 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
                 result = await running
                 if await attempt.commit():
                     return result
-            except OutdatedError:
-                continue
+            except Exception:
+                if not attempt.is_outdated:
+                    raise
             finally:
                 attempt.end()
 

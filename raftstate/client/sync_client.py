@@ -27,7 +27,7 @@ from raftstate.client.mirror import Mirror
 from raftstate.client.open_models import SyncModelCalls
 from raftstate.client.scan import Scan
 from raftstate.client.sync_watch import Watch
-from raftstate.client.together import AsyncTogether, OutdatedError, Together
+from raftstate.client.together import AsyncTogether, Together
 from raftstate.client.transport import Transport
 from raftstate.client.txn import Txn
 from raftstate.errors import ClosedError, FailedPreconditionError, IndefiniteError, InvalidArgumentError
@@ -169,8 +169,9 @@ class Client(SyncModelCalls[AsyncClient]):
                 result = function(Together(attempt, self._run))
                 if self._run(attempt.commit()):
                     return result
-            except OutdatedError:
-                continue
+            except Exception:
+                if not attempt.is_outdated:
+                    raise
             finally:
                 attempt.end()
 

@@ -94,6 +94,8 @@ class AsyncTogether(ModelCalls):
         self._written: dict[bytes, KeyValue | None] = {}
         self._is_open = True
         self._is_committed = False
+        self.is_outdated = False
+        """Whether a read has raised `OutdatedError`. The function may have caught or wrapped that."""
         self._one_at_a_time = asyncio.Lock()
 
     @property
@@ -114,6 +116,7 @@ class AsyncTogether(ModelCalls):
             try:
                 self._seen[key] = await self._client.get(key, revision=self._revision, timeout=timeout)
             except OutOfRangeError as error:
+                self.is_outdated = True
                 raise OutdatedError from error
         return self._written[key] if key in self._written else self._seen[key]
 
@@ -132,7 +135,7 @@ class AsyncTogether(ModelCalls):
         """Return the pairs of an interval or a prefix; see `AsyncClient.range`.
 
         The function runs again if somebody puts a key among these meanwhile, but not if somebody deletes one.
-        If that matters, `get` the key.
+        If that matters, `get` the key. Without `skip_count`, the keys behind `limit` count as read, too.
         """
         query = Range(start, end, prefix=prefix, limit=limit).query
         first, last = query.key, None if query.range_end == limits.ALL_KEYS else query.range_end
@@ -146,6 +149,7 @@ class AsyncTogether(ModelCalls):
             )
             count = 0 if skip_count else page.count + await self._added(ours)
         except OutOfRangeError as error:
+            self.is_outdated = True
             raise OutdatedError from error
         rows: dict[bytes, KeyValue | None] = {row.key: row for row in page.kvs}
         rows |= {key: row for key, row in ours.items() if not page.more or key <= page.kvs[-1].key}
@@ -154,7 +158,7 @@ class AsyncTogether(ModelCalls):
         if more and not kvs:  # this function has deleted all that fit into a reply
             return await self.range(page.kvs[-1].key + b"\x00", last, limit=limit, **asked)
         if not last or first < last:
-            self._ranges.add((first, kvs[-1].key + b"\x00" if more else query.range_end))
+            self._ranges.add((first, kvs[-1].key + b"\x00" if more and skip_count else query.range_end))
         if keys_only:
             kvs = tuple(KeyValue(row.key, b"", *_numbers(row)) for row in kvs)
         return RangeResult(kvs, more, count, _UNCOMMITTED + self._steps)
@@ -284,7 +288,7 @@ class AsyncTogether(ModelCalls):
     async def commit(self) -> bool:
         """Write everything in one step. Return False if something that was read has changed."""
         self._is_open = False
-        self._is_committed = not self._written or await self._commit()
+        self._is_committed = not self.is_outdated and (not self._written or await self._commit())
         return self._is_committed
 
     async def _commit(self) -> bool:

@@ -6,6 +6,7 @@ import asyncio
 import inspect
 from collections.abc import Callable
 from datetime import UTC, datetime
+from functools import cached_property
 from typing import Any, NamedTuple
 
 import msgspec
@@ -61,8 +62,7 @@ class AsyncJob:
         self._rows = rows
         self._rules = rules
         self._record = record
-        self.data: Any = codec.decode(data)
-        """What `add` was given."""
+        self._data = data
         self._lines = 0
         self._steps: set[str] = set()
         self.id = record.id
@@ -82,6 +82,11 @@ class AsyncJob:
     @property
     def _what(self) -> str:
         return f"job {self.id!r:.80} of queue {self._rules.name!r:.80}"
+
+    @cached_property
+    def data(self) -> Any:
+        """What `add` was given. Raises `DataLossError` if this release can't read it."""
+        return codec.decode(self._data)
 
     @property
     def status(self) -> Status:

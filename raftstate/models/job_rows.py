@@ -23,6 +23,7 @@ jobs ran twice or not at all when clocks differed.
 
 from __future__ import annotations
 
+import asyncio
 import time
 from datetime import UTC, datetime
 from typing import Literal
@@ -35,6 +36,7 @@ from raftstate.models import cron
 from raftstate.models.change import Change, unmoved
 from raftstate.models.failures import Failure
 from raftstate.models.records import ListRow, Record, Records, id_component, now_ms
+from raftstate.models.scan import PART_KEYS
 from raftstate.models.store import Store
 from raftstate.models.tuples import Element
 
@@ -149,8 +151,22 @@ class JobRows(Records[JobRecord]):
             change = await self._next_turn(old.group, timeout)
         if old is not None and new is None:
             start, end = self.span("of", id_component(old.id, "job"))
+            await self._thin_out(old, end, timeout)
             change += Change((), (Delete(start, range_end=end),))
         return self.change(old, new) + change
+
+    async def _thin_out(self, job: JobRecord, end: bytes, timeout: float | None) -> None:
+        """Delete a long log and many steps in portions. The store refuses a transaction with too many."""
+        start = self.key_in(job.id, "log")  # the data come before it, and stay to the last
+        while True:
+            page = await self.store.range(
+                start, end, limit=PART_KEYS, keys_only=True, skip_count=True, timeout=timeout
+            )
+            if not page.more:
+                return
+            part = Delete(start, range_end=page.kvs[-1].key + b"\x00")
+            if not await self.commit(Change((self.unmoved(job),), (part,)), timeout):
+                return
 
     async def _next_turn(self, group: str, timeout: float | None) -> Change:
         """Return the change that lets the next job of a group run, or ends the group."""
@@ -234,7 +250,9 @@ class JobRows(Records[JobRecord]):
                     start, end, limit=_CLEARED_AT_ONCE, skip_count=True, timeout=timeout
                 )
                 jobs = await self.of(page.kvs, timeout=timeout)
-                change = sum([await self.prepare(job, None) for job in jobs], Change())
+                change = sum(
+                    await asyncio.gather(*(self.prepare(job, None, timeout) for job in jobs)), Change()
+                )
                 if not jobs or not await self.commit(change, timeout):
                     break
                 cleared, more = cleared + len(jobs), page.more

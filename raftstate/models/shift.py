@@ -98,6 +98,8 @@ class Shift:
         self._tasks: set[asyncio.Task[None]] = set()
         self._taking: asyncio.Task[None] | None = None
         self._is_out = False
+        self._looks = 0
+        """How often it has begun to look for jobs that were taken from it."""
         self.over: asyncio.Future[Exception | None] = self._loop.create_future()
         """Gets the error after which the shift can't go on; None: the queue is empty."""
 
@@ -107,12 +109,15 @@ class Shift:
         self._id = self._lease.id
         self._key = self._rows.key("workers", self._id)
         self._finder = JobFinder(self._rows, self._id)
-        name = f"process {os.getpid()} on {socket.gethostname()}".encode()
-        await self._rows.commit(Change((), (Put(self._key, name, lease=self._id),)))
+        await self._sign()
         self._taking = self._spawn(self._patiently(lambda: self._take_jobs(until_empty)))
         for work in (self._follow_workers, self._clear_expired):
             self._spawn(self._patiently(work))
-        self._spawn(self._mind_lease())
+        self._spawn(self._mind_lease(self._taking))
+
+    async def _sign(self) -> None:
+        name = f"process {os.getpid()} on {socket.gethostname()}".encode()
+        await self._rows.commit(Change((), (Put(self._key, name, lease=self._id),)))
 
     async def end(self, grace_s: float) -> None:
         """Take no more jobs, give those that run `grace_s` seconds, and put the rest back."""
@@ -125,14 +130,14 @@ class Shift:
                     each.stop()
                 await self._until_none_runs(self._ttl_s)
                 with suppress(RaftstateError):  # then others put them back, when the lease has ended
-                    await self._give_back()
+                    await self._give_all_back()
         finally:
             for task in self._tasks:
                 task.cancel()
             with suppress(RaftstateError):  # without renewals, it ends by itself
                 await self._lease.__aexit__(None, None, None)
 
-    async def _until_none_runs(self, timeout_s: float) -> None:
+    async def _until_none_runs(self, timeout_s: float | None) -> None:
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 while self._tries:
@@ -176,7 +181,9 @@ class Shift:
                 await self._give_back()
             if len(self._tries) >= self._size:
                 self._try_ended.clear()
-                await self._try_ended.wait()
+                with suppress(TimeoutError):
+                    async with asyncio.timeout_at(check_s):
+                        await self._try_ended.wait()
                 continue
             jobs = await self._finder.look(self._size - len(self._tries))
             if not jobs and until_empty and not self._tries and await self._rows.is_empty():
@@ -200,12 +207,28 @@ class Shift:
                 return
         data = await self._rows.data_of(job)
         mine = replace(job, status="running", worker=self._id, tries=job.tries + 1, started_ms=now_ms())
-        if data is not None and (revision := await self._move_while_alive(job, mine)):
+        looks = self._looks
+        if data is not None and (revision := await self._move_while_alive(job, mine)) and self._has_lease():
             mine = replace(mine, revision=revision)
             each = self._tries[job.id] = _Try(AsyncJob(self._rows, self._rules, mine, data))
             each.job.token = revision
             each.task = self._spawn(self._run(each, mine))
             each.task.add_done_callback(lambda _: self._forget(job.id))
+            if self._looks != looks:  # that look did not know of this job
+                self._spawn(self._patiently(lambda: self._stop_if_taken(each)))
+
+    def _has_lease(self) -> bool:
+        """Return False if the lease may have ended, as after a pause of this process."""
+        try:
+            self._lease.check()
+        except LeaseNotFoundError:
+            return False
+        return True
+
+    async def _stop_if_taken(self, each: _Try) -> None:
+        job = await self._rows.stored(each.job.id)
+        if job is None or job.revision != each.job.token:
+            each.stop()
 
     async def _move_while_alive(self, old: JobRecord, new: JobRecord) -> int:
         """Take a job or give it back, unless this worker's lease has ended. Return the revision, or 0."""
@@ -224,6 +247,11 @@ class Shift:
                     job, replace(job, status="waiting", worker=0, tries=job.tries - 1)
                 )
 
+    async def _give_all_back(self) -> None:
+        # A claim that was cut off may still be on its way. It can't come after a later write.
+        await self._sign()
+        await self._give_back()
+
     # ---- running a job
 
     async def _run(self, each: _Try, job: JobRecord) -> None:
@@ -231,12 +259,18 @@ class Shift:
         try:
             async with limit:
                 result = await self._function(each.job)
-        except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - it is recorded
-            if each.job.is_stopped or each.task.cancelling():
+        except (SystemExit, KeyboardInterrupt, GeneratorExit):
+            raise
+        except BaseException as error:  # noqa: BLE001 - it is recorded
+            # `cancelling` alone says nothing: before Python 3.13, a task group that fails leaves it set.
+            is_cancelled = isinstance(error, asyncio.CancelledError) and each.task.cancelling()
+            if each.job.is_stopped or (is_cancelled and not limit.expired()):
                 return
             late = Failure(f"it took longer than {self._rules.timeout_s} s")
             after = self._failed(job, late if limit.expired() else failure_of(error))
         else:
+            if each.job.is_stopped:
+                return  # it may have left its work half done
             after = self._done(job, result)
         each.job.is_stopped, each.may_interrupt = True, False
         # Nobody else takes the job of a worker that is alive.
@@ -281,6 +315,7 @@ class Shift:
 
     async def _look_at_workers(self) -> None:
         rows, tries = self._rows, list(self._tries.values())
+        self._looks += 1
         listed = [rows.elements(row.key)[1] async for row in scan(rows.store, *rows.span("workers"))]
         workers = [worker for worker in listed if isinstance(worker, int)]
         if self._id not in workers:
@@ -306,18 +341,20 @@ class Shift:
             after = self._failed(job, Failure("its worker died, or lost its lease"))
             await rows.move(job, replace(after, due_ms=0))
 
-    async def _mind_lease(self) -> None:
-        """Stop the jobs of groups as soon as the lease may have ended, because the next ones may begin then.
-        Other jobs go on: if the whole cluster is out, nobody takes them.
+    async def _mind_lease(self, taking: asyncio.Task[None]) -> None:
+        """Wind the shift up as soon as the lease may have ended, because it is not renewed after that.
+
+        Jobs of groups are stopped, since the next ones may begin. The others go on: if the whole cluster is
+        out, nobody takes them.
         """
-        while True:
-            await asyncio.sleep(self._ttl_s / 10)
-            try:
-                self._lease.check()
-            except LeaseNotFoundError:
-                for each in self._tries.values():
-                    if each.job.group is not None:
-                        each.stop()
+        error = await self._lease.wait_ended()
+        taking.cancel()
+        for each in self._tries.values():
+            if each.job.group is not None:
+                each.stop()
+        await self._until_none_runs(None)
+        await self._patiently(self._give_all_back)
+        raise error
 
     async def _clear_expired(self) -> None:
         while True:

@@ -73,6 +73,10 @@ class Lease(Protocol):
         """Raise `LeaseNotFoundError` if the lease has ended, or may have."""
         ...
 
+    async def wait_ended(self) -> Exception:
+        """Wait until `check` raises, and return that error."""
+        ...
+
 
 class Event(Protocol):
     """A change to a key."""

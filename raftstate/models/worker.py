@@ -38,8 +38,8 @@ class AsyncWorker:
     async def __aenter__(self) -> Self:
         if self._shift is not None:
             raise FailedPreconditionError("this worker has begun before; make a new one")
-        self._sigterm.begin(asyncio.current_task())
         shift = self._shift = self._new_shift()
+        self._sigterm.begin(asyncio.current_task())
         try:
             # Without patience: a wrong URL or a missing right should show at once.
             await shift.begin(self._until_empty)

@@ -30,8 +30,11 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
 
 
 @pytest.fixture
-async def store(tmp_path: Path) -> AsyncIterator[raftstate.AsyncClient]:
+async def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[raftstate.AsyncClient]:
+    """An embedded store whose leases outlast any stall of the machine."""
     async with raftstate.connect_async(f"embedded:{tmp_path}", timeout=60) as store:
+        lease = store.lease
+        monkeypatch.setattr(store, "lease", lambda ttl=None, **others: lease(ttl and 600, **others))
         yield store
 
 

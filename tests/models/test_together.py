@@ -6,6 +6,7 @@ import asyncio
 import itertools
 import random
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -98,6 +99,66 @@ async def test_a_function_that_can_never_win_is_told_why(
         await store.together(save)
 
 
+@pytest.mark.parametrize("handling", ["caught", "wrapped"])
+async def test_it_runs_again_whatever_the_function_makes_of_a_compaction(
+    store: raftstate.AsyncClient, handling: str
+) -> None:
+    attempts = []
+
+    async def save(t: AsyncTogether) -> None:
+        attempts.append(t)
+        await t.put("first half", b"")
+        if len(attempts) == 1:
+            await store.compact((await store.put("k", b"new")).revision)
+        try:
+            await t.put("second half", (await t.get("k")).value)
+        except Exception as error:
+            if handling == "wrapped":
+                raise KeyError from error
+
+    await store.together(save)
+    assert (await store.get("second half")).value == b"new"
+
+
+async def test_a_count_covers_the_keys_behind_the_limit(store: raftstate.AsyncClient) -> None:
+    queue, counts = store.queue("q"), []
+
+    async def add_up_to_three(t: AsyncTogether) -> None:
+        counts.append((await t.queue("q").stats()).waiting)
+        if len(counts) == 1:
+            await queue.add()
+        if counts[-1] < 3:
+            await t.queue("q").add()
+
+    await asyncio.gather(queue.add(), queue.add())
+    await store.together(add_up_to_three)
+    assert (counts, (await queue.stats()).waiting) == ([2, 3], 3)
+
+
+async def test_no_model_stores_the_placeholder_of_a_revision(store: raftstate.AsyncClient) -> None:
+    async def save(t: AsyncTogether) -> list[object]:
+        chat, workflow = t.conversation("c", owner="ann"), t.workflow("w")
+        for number in range(2):
+            await chat.append(number, id=f"m{number}", pending=True)
+            await workflow.checkpoint({"n": number}, tag=f"t{number}", events=[{"type": "turn"}])
+        await chat.edit("m0", "edited")
+        await chat.fork("d")
+        await workflow.fork("v")
+        async with t.session(None) as session:
+            session.log_in("ann")
+        job = await t.queue("q").add(group="g")
+        await job.cancel()
+        return [chat, workflow, session, job]
+
+    chat, workflow, session, job = await store.together(save)
+    await chat.append(2)
+    await workflow.checkpoint({"n": 2})
+    session["n"] = 2
+    assert (await session.save(), await job.retry(), await chat.length()) == (True, True, 3)
+    placeholder = together._UNCOMMITTED.to_bytes(8)[:7]
+    assert [row for row in (await store.range(prefix="")).kvs if placeholder in row.key + row.value] == []
+
+
 async def test_transactions_over_three_models_are_done_once_although_answers_are_lost(
     store: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -120,13 +181,19 @@ async def test_transactions_over_three_models_are_done_once_although_answers_are
         await t.conversation("c").append("hi")
         await t.queue("q").add()
         await t.put(f"row/{random.random()}", b"")
+        async with t.session(session.id) as visit:
+            visit["cart"].append("book")
 
+    async with store.session(None) as session:
+        session["cart"] = []
+    monkeypatch.setattr(together, "time", SimpleNamespace(time=lambda: 2e9))  # midnight brings a new mark
     monkeypatch.setattr(store, "_execute", unreliably)
     for _ in range(100):
         await store.together(save)
     assert await store.conversation("c").length() == 100
     assert (await store.queue("q").stats()).waiting == 100
     assert (await store.range(prefix="row/")).count == 100
+    assert [each["cart"] async for each in store.sessions()] == [["book"] * 100]
     assert (await store.range(prefix=MARKS)).count == 1
 
 
