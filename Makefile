@@ -84,7 +84,7 @@ test-peers: $(VENV)/.peers  ## Play the schedules on pysyncobj that are played o
 	@$(PY) -m pytest -q tests/peers
 
 # ARGS=openai-agents runs that one alone.
-test-integrations: $(VENV)/.dev  ## Run the suites of agent frameworks on three nodes, each in an environment of its own.
+test-integrations: $(VENV)/.dev  ## Run the suites of agent frameworks and Django on three nodes, each in an environment of its own.
 	@$(PY) -m tests.integrations $(ARGS)
 
 cases: $(VENV)/.dev  ## List the cases, ways in which real systems broke, each with the tests that guard against it.

@@ -5,6 +5,7 @@
     python -m bench write --concurrency 1,64,256,1024 --seconds 5
     python -m bench idle --peers etcd
     python -m bench agents --json -
+    python -m bench sessions
     python -m bench lag
     python -m bench failover --times 25 --peers etcd
     python -m bench growth
@@ -23,7 +24,7 @@ from typing import Any
 
 from rich.console import Console
 
-from bench import agents, compare, failover, growth, idle, lag, recovery, suite
+from bench import agents, compare, failover, growth, idle, lag, recovery, sessions, suite
 from bench.output import commit, describe_machine, progress, write_json
 from bench.systems import UnavailableError
 
@@ -31,6 +32,7 @@ ALONE = {
     "all": suite,
     "idle": idle,
     "agents": agents,
+    "sessions": sessions,
     "lag": lag,
     "failover": failover,
     "growth": growth,

@@ -63,7 +63,7 @@ def postgres_saver(scratch: Path) -> Iterator[Any]:
     """
     from langgraph.checkpoint.postgres import PostgresSaver
 
-    with _postgres(scratch) as address, PostgresSaver.from_conn_string(address) as saver:
+    with postgres(scratch) as address, PostgresSaver.from_conn_string(address) as saver:
         saver.setup()
         yield saver
 
@@ -92,7 +92,7 @@ def _postgres_programs() -> Path | None:
 
 
 @contextmanager
-def _postgres(scratch: Path) -> Iterator[str]:
+def postgres(scratch: Path) -> Iterator[str]:
     """Run a PostgreSQL server on loopback. Yield its connection string."""
     programs = _postgres_programs()
     assert programs is not None

@@ -236,6 +236,7 @@ ALLOWED: dict[str, set[str]] = {
         "__init__",
         "calls",
         "cli",
+        "sync_face",
         "owner",
         "doctor",
         "server",

@@ -37,6 +37,7 @@ _COMMANDS = {
     "workflow": _Source("workflow", "app"),
     "conversation": _Source("conversation", "app"),
     "queue": _Source("queue", "app"),
+    "session": _Source("session", "app"),
     "upkeep": _Source("upkeep", "upkeep"),
     "compact": _Source("txn", "compact"),
     "erase": _Source("erase", "erase"),

@@ -14,9 +14,7 @@ An ended session leaves no mark: a late request compares the record that it has 
 
 from __future__ import annotations
 
-import asyncio
 import hashlib
-import random
 import re
 from base64 import b32encode
 from collections.abc import AsyncIterator
@@ -27,7 +25,8 @@ from raftstate.calls.operations import Delete
 from raftstate.models import records
 from raftstate.models.arguments import owner_component
 from raftstate.models.change import Change, commit
-from raftstate.models.records import ListRow, Record, Records
+from raftstate.models.expiring import Expiring
+from raftstate.models.records import ListRow, Record
 from raftstate.models.scan import scan
 from raftstate.models.store import Row, Store
 from raftstate.models.tuples import unpack
@@ -35,9 +34,6 @@ from raftstate.models.tuples import unpack
 HANDLE_LENGTH, SECRET_LENGTH = 14, 26
 """In letters of 5 bits. Together they fit the 40 characters that Django's tables have for an id."""
 _LETTERS = re.compile("[a-z2-7]*")
-_CLEARED_PER_NEW = 2
-"""More than one, so that expired sessions go faster than new ones come."""
-_AT_ONCE = 100
 
 
 class SessionRecord(Record, frozen=True, omit_defaults=True):
@@ -76,17 +72,14 @@ def hashed(secret: str) -> bytes:
 
 
 def _lists(record: SessionRecord) -> list[ListRow]:
-    owned: list[ListRow] = [("owner", owner_component(record.owner, "session"))] if record.owner else []
-    return [("until", record.until_ms), *owned]
+    return [("owner", owner_component(record.owner, "session"))] if record.owner else []
 
 
-class SessionRows(Records[SessionRecord]):
+class SessionRows(Expiring[SessionRecord]):
     """All sessions of a store. `timeout` is for each request."""
 
     def __init__(self, store: Store, timeout: float | None) -> None:
-        super().__init__(store, ("web session",), SessionRecord, _lists, what="session")
-        self.store = store
-        self.timeout = timeout
+        super().__init__(store, "web session", SessionRecord, timeout, _lists)
 
     async def read(self, handle: str) -> Found | None:
         """Return a session, even if it has expired; None: there is none."""
@@ -109,41 +102,21 @@ class SessionRows(Records[SessionRecord]):
                 seen.add(record.id)
                 yield record
 
-    async def end(self, handle: str, *, only_expired: bool = False) -> bool:
+    def removal(self, record: SessionRecord) -> Change:
+        """Return the change that deletes a session with its values."""
+        start, end = self.span("record", record.id)
+        return self.change(record, None) + Change((), (Delete(start, range_end=end),))
+
+    async def end(self, handle: str) -> bool:
         """Delete a session. Return whether there was one."""
 
         async def prepare() -> Change:
             record = await self.stored(handle, timeout=self.timeout)
-            if record is None or (only_expired and not record.has_expired):
-                return Change()
-            start, end = self.span("record", handle)
-            return self.change(record, None) + Change((), (Delete(start, range_end=end),))
+            return Change() if record is None else self.removal(record)
 
         return bool(await commit(self.store, prepare, timeout=self.timeout))
-
-    async def clear_some(self) -> None:
-        """Delete a few expired sessions. They are drawn at random, so that callers rarely meet."""
-        due = await self.store.range(*self._due(), limit=_AT_ONCE, skip_count=True, timeout=self.timeout)
-        await self._clear(random.sample(due.kvs, min(len(due.kvs), _CLEARED_PER_NEW)))
-
-    async def clear_all(self) -> int:
-        """Delete all expired sessions, and return their number."""
-        (start, end), count = self._due(), 0
-        while True:
-            due = await self.store.range(start, end, limit=_AT_ONCE, skip_count=True, timeout=self.timeout)
-            count += await self._clear(list(due.kvs))
-            if not due.more:
-                return count
-            start = due.kvs[-1].key + b"\x00"
-
-    def _due(self) -> tuple[bytes, bytes]:
-        return self.span("until")[0], self.key("until", records.now_ms() + 1)
-
-    async def _clear(self, due: list[Row]) -> int:
-        handles = (str(self.elements(row.key)[-1]) for row in due)
-        return sum(await asyncio.gather(*(self.end(handle, only_expired=True) for handle in handles)))
 
 
 async def clear_sessions(store: Store, timeout: float | None) -> int:
     """Delete all expired sessions, and return their number."""
-    return await SessionRows(store, timeout).clear_all()
+    return await SessionRows(store, timeout).clear_expired()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
+from raftstate.models.cache_rows import clear_cache
 from raftstate.models.files import clear_files
 from raftstate.models.queue import clear_queues
 from raftstate.models.session_rows import clear_sessions
@@ -17,6 +18,7 @@ _KINDS: dict[str, Clear] = {
     "sessions": clear_sessions,
     "jobs": clear_queues,
     "files": clear_files,
+    "cache": clear_cache,
 }
 
 

@@ -1,4 +1,4 @@
-"""Runs the tests of agent frameworks on raftstate: `python -m tests.integrations [NAME...]`.
+"""Runs the tests of agent and web frameworks on raftstate: `python -m tests.integrations [NAME...]`.
 
 Each framework gets its own virtual environment in out/integrations. The tests run on three nodes whose leader
 is killed repeatedly.
@@ -28,7 +28,8 @@ class Framework(NamedTuple):
         tests: a pattern for raftstate's own tests of the integration.
         source: the package whose source archive contains `suite`. Empty: `suite` is in this folder.
         suite: files that run the framework's own tests.
-        plugin: a pytest plugin that makes the tests from `source` use raftstate.
+        plugin: a pytest plugin that makes the tests from `source` use raftstate. Empty: `suite` imports
+            these tests, and runs in the folder of `source`.
         packages: more packages that the tests need.
     """
 
@@ -47,6 +48,12 @@ FRAMEWORKS = {
         plugin="suite_openai_agents",
     ),
     "claude-agent-sdk": Framework("tests/integrations/test_claude_agent_sdk.py"),
+    "django": Framework(
+        "tests/integrations/test_web_*.py",
+        source="django",
+        suite=(str(Path(__file__).with_name("suite_django.py")), "-c", os.devnull, "--rootdir", "."),
+        packages=("fastapi", "httpx2"),  # for the middleware, which has no extra
+    ),
     "fastmcp": Framework("tests/integrations/test_fastmcp.py"),
     "langgraph": Framework(
         "tests/integrations/test_langgraph*.py",
@@ -107,11 +114,13 @@ def run(name: str, framework: Framework) -> bool:
         "tests/examples",
         "tests/compat/test_frameworks.py",
     )
-    ours = (*tests, *shared, "-k", "integrations or agents.md or langgraph.md or _agent or frameworks")
+    chosen = "integrations or agents.md or langgraph.md or sessions.md or _agent or frameworks"
+    ours = (*tests, *shared, "-k", chosen)
     passes = run_tests(python, ROOT, *ours)
     if framework.source:
         folder = fetch(python, framework.source)
-        passes = run_tests(python, folder, "-p", framework.plugin, *framework.suite) and passes
+        plugin = ("-p", framework.plugin) if framework.plugin else ()
+        passes = run_tests(python, folder, *plugin, *framework.suite) and passes
     elif framework.suite:
         # Without raftstate's pytest settings, which disable the plugins that these suites need.
         options = ("-c", os.devnull, "--rootdir", ".")

@@ -12,6 +12,7 @@ import pytest
 
 import raftstate
 from raftstate.errors import PermissionDeniedError
+from raftstate.models.cache_rows import CacheRows, Entry
 from raftstate.owner import read_owner_token
 from raftstate.supervisor import free_ports
 from tests.docs.pages import ROOT
@@ -67,6 +68,21 @@ async def one_queue(store: raftstate.Client, _: raftstate.AsyncClient) -> None:
 
 async def together(store: raftstate.Client, _: raftstate.AsyncClient) -> None:
     store.together(lambda t: t.put(b"\x07together\x00own key", b""))
+
+
+async def web_sessions(store: raftstate.Client, _: raftstate.AsyncClient) -> None:
+    with store.session() as session:
+        session["cart"] = ["book"]
+        session.log_in("ann")
+    with store.session(session.id, migrations=[dict]) as session:
+        session["cart"].append("pen")
+    assert [each.end() for each in store.sessions(owner="ann")] == [True]
+
+
+async def django_cache(_: raftstate.Client, store: raftstate.AsyncClient) -> None:
+    rows = CacheRows(store)
+    await rows.update("k", lambda _: Entry("k", until_ms=1))
+    assert await rows.clear_expired() == 1
 
 
 async def langgraph(store: raftstate.Client, _: raftstate.AsyncClient) -> None:
@@ -146,6 +162,8 @@ USES: dict[str, Use] = {
     "all conversations, and `erase` to erase one": conversations,
     "the queue `mail`: to add jobs and to work": one_queue,
     "`together`, besides the keys that its function uses": together,
+    "all web sessions, also those of Django": web_sessions,
+    "Django's cache": django_cache,
     "LangGraph: threads, store and cache": langgraph,
     "FastMCP": fastmcp,
     "OpenAI Agents SDK": openai,
@@ -199,6 +217,15 @@ def test_a_role_without_the_keys_of_a_queue_is_told_the_right(closed: Closed) ->
                 use()
         with pytest.raises(PermissionDeniedError, match=re.escape(r"\x07together\x00")):
             store.together(lambda t: t.queue("mail").add())
+
+
+def test_a_role_without_the_right_to_web_sessions_is_told_which_it_lacks(closed: Closed) -> None:
+    with (
+        raftstate.connect(closed.address, token=closed.token_for("shop", ["rw shop/"])) as store,
+        pytest.raises(PermissionDeniedError, match=r"lacks the right r to .*x07web session"),
+        store.session() as session,
+    ):
+        session["cart"] = ["book"]
 
 
 def test_whoever_may_read_a_prefix_may_mirror_it(closed: Closed) -> None:

@@ -1,0 +1,113 @@
+"""Web sessions for Starlette, FastAPI and other ASGI frameworks. It needs none of them."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Awaitable, Callable, Iterable, MutableMapping
+from datetime import timedelta
+from functools import partial
+from typing import Any, Literal
+
+import raftstate
+from raftstate.errors import InvalidArgumentError
+from raftstate.models.arguments import check_whole
+from raftstate.models.migrations import Migrations
+
+Message = MutableMapping[str, Any]
+Receive = Callable[[], Awaitable[Message]]
+Send = Callable[[Message], Awaitable[None]]
+
+_STARTS = frozenset({"http.response.start", "websocket.accept", "websocket.http.response.start"})
+"""The messages that carry the headers of a response."""
+
+
+class SessionMiddleware:
+    """Reads the visitor's session into `request.session`, and saves it before the response leaves.
+
+        app.add_middleware(SessionMiddleware, store=raftstate.connect_async())
+
+    Nothing is saved if the application raises, or answers with a status from 500 up. If the save fails, its
+    error takes the place of the response.
+
+    Args:
+        app: the application.
+        store: a client for asyncio.
+        keep: how long a session lives without being used; a number is in seconds.
+        migrations: see `AsyncClient.session`.
+        cookie: the cookie's name. Scripts can't read it.
+        max_age: how many seconds the browser keeps the cookie after its id was made; None: until the browser
+            is closed. The default is the most that browsers allow, so that `keep` decides.
+        secure: send the cookie only over HTTPS.
+        same_site: whether requests that other sites cause have the cookie.
+        path: the paths that get the cookie.
+        domain: the domain whose hosts get the cookie; None: only this host.
+
+    Raises:
+        InvalidArgumentError: an argument is wrong.
+    """
+
+    def __init__(
+        self,
+        app: Callable[[Message, Receive, Send], Awaitable[None]],
+        store: raftstate.AsyncClient,
+        *,
+        keep: float | timedelta = timedelta(days=14),
+        migrations: Migrations | None = None,
+        cookie: str = "session",
+        max_age: int | None = 400 * 86_400,
+        secure: bool = True,
+        same_site: Literal["lax", "strict", "none"] = "lax",
+        path: str = "/",
+        domain: str | None = None,
+    ) -> None:
+        if not isinstance(store, raftstate.AsyncClient):
+            raise InvalidArgumentError(
+                f"store must be a client of raftstate.connect_async, got {type(store).__name__}",
+                field="store",
+            )
+        store.session(keep=keep, migrations=migrations)  # checks both now, not at the first request
+        _check(cookie, "cookie", r"[\w.-]+", "letters, digits and _.-")
+        _check(path, "path", r"/[!-:<-~]*", "a path that begins with /")
+        _check(same_site, "same_site", "lax|strict" + "|none" * secure, "lax, strict or, with secure, none")
+        if domain is not None:
+            _check(domain, "domain", r"[\w.-]+", "the name of a domain")
+        if max_age is not None:
+            check_whole(max_age, "max_age", 1)
+        self._app = app
+        self._open = partial(store.session, keep=keep, migrations=migrations)
+        self._cookie = cookie
+        self._lifetime = "" if max_age is None else f"; Max-Age={max_age}"
+        self._flags = f"; Path={path}; HttpOnly; SameSite={same_site.title()}"
+        self._flags += ("; Secure" if secure else "") + (f"; Domain={domain}" if domain else "")
+
+    async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
+        """Serve a request."""
+        if scope["type"] not in ("http", "websocket"):
+            await self._app(scope, receive, send)
+            return
+        session = scope["session"] = await self._open(self._id_in(scope["headers"])).__aenter__()
+        came_with = session.id if session.stored else None
+
+        async def save_and_send(message: Message) -> None:
+            if message["type"] in _STARTS:
+                headers = [*message.get("headers", ()), (b"vary", b"Cookie")]
+                # A dead id is left in the browser: by now, the answer to a login may have replaced it.
+                if message.get("status", 0) < 500 and await session.save():
+                    id = session.id if session.stored else None
+                    if id != came_with:
+                        value = "; Max-Age=0" if id is None else id + self._lifetime
+                        headers.append((b"set-cookie", f"{self._cookie}={value}{self._flags}".encode()))
+                message = {**message, "headers": headers}
+            await send(message)
+
+        await self._app(scope, receive, save_and_send)
+
+    def _id_in(self, headers: Iterable[tuple[bytes, bytes]]) -> str | None:
+        cookies = b";".join(value for name, value in headers if name == b"cookie").decode("latin-1")
+        pairs = (cookie.strip().partition("=") for cookie in cookies.split(";"))
+        return next((value for name, _, value in pairs if name == self._cookie), None)
+
+
+def _check(text: str, field: str, pattern: str, wanted: str) -> None:
+    if not isinstance(text, str) or not re.fullmatch(pattern, text, re.ASCII):
+        raise InvalidArgumentError(f"{field} must be {wanted}; got {text!r:.80}", field=field)

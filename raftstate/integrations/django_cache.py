@@ -1,0 +1,143 @@
+"""A cache for Django: `"BACKEND": "raftstate.integrations.django_cache.RaftCache"`."""
+
+from __future__ import annotations
+
+import asyncio
+import pkgutil
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, cast
+
+from asgiref.sync import sync_to_async
+from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
+from django.core.exceptions import ImproperlyConfigured
+from msgspec.structs import replace
+
+from raftstate.errors import InvalidArgumentError
+from raftstate.integrations.django_client import client
+from raftstate.models import codec, records
+from raftstate.models.cache_rows import CacheRows, Entry
+from raftstate.models.store import Store
+
+_Make = Callable[[Entry | None], Entry | None]
+
+
+class _Plain:
+    """Stores plain data. Unlike with pickle, whoever can write to the cache can't run code in its readers."""
+
+    @staticmethod
+    def dumps(value: Any) -> bytes:
+        try:  # fragments of templates are of a subclass of str
+            return codec.encode(str.__str__(value) if isinstance(value, str) else value, "value")
+        except InvalidArgumentError as error:
+            raise InvalidArgumentError(
+                f'{error}. Or give the cache "OPTIONS": {{"SERIALIZER": "pickle"}}', field="value"
+            ) from None
+
+    @staticmethod
+    def loads(raw: bytes) -> Any:
+        return codec.decode(raw)
+
+
+class RaftCache(BaseCache):
+    """See Django's `BaseCache`. `add`, `incr` and `touch` are atomic across all processes.
+
+    Args:
+        location: the URL of the store; empty: the one in the setting RAFTSTATE.
+        params: the cache's settings. OPTIONS may name a SERIALIZER, such as "pickle": a module or an object
+            with `dumps` and `loads` for bytes.
+    """
+
+    def __init__(self, location: str, params: dict[str, Any]) -> None:
+        super().__init__(params)
+        self._url = location
+        name = params.get("OPTIONS", {}).get("SERIALIZER")
+        try:
+            serializer: Any = _Plain if name is None else pkgutil.resolve_name(name)
+            self._dumps, self._loads = serializer.dumps, serializer.loads
+        except (AttributeError, ImportError, TypeError, ValueError) as error:
+            raise ImproperlyConfigured(
+                f"the cache's SERIALIZER must name something with dumps and loads, got {name!r}: {error}"
+            ) from error
+
+    def get(self, key: Any, default: Any = None, version: int | None = None) -> Any:
+        """Return the value of a key, or `default`."""
+        return self.get_many([key], version).get(key, default)
+
+    def get_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
+        """Return the values of those keys that have one."""
+        ids = {key: self.make_and_validate_key(key, version) for key in keys}
+        entries = self._for_each(CacheRows.get, [(id,) for id in ids.values()])
+        return {key: self._loads(entry.value) for key, entry in zip(ids, entries, strict=True) if entry}
+
+    def set(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> None:
+        """Store a value for `timeout` seconds; None: for ever."""
+        self.set_many({key: value}, timeout, version)
+
+    def set_many(
+        self, data: Mapping[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> list[Any]:
+        """Store values. Return no failed keys, because a failure raises."""
+        entries = [self._entry(key, value, timeout, version) for key, value in data.items()]
+        self._for_each(CacheRows.update, [(entry.id, lambda _, entry=entry: entry) for entry in entries])
+        return []
+
+    def add(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
+        """Store a value unless the key has one. Return whether it was stored."""
+        entry = self._entry(key, value, timeout, version)
+        return self._update(entry.id, lambda old: old or entry)[0] is None
+
+    def touch(self, key: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
+        """Give a key a new timeout. Return whether it has a value."""
+        id, until_ms = self.make_and_validate_key(key, version), self._until_ms(timeout)
+        return self._update(id, lambda old: old and replace(old, until_ms=until_ms))[0] is not None
+
+    def incr(self, key: Any, delta: int = 1, version: int | None = None) -> Any:
+        """Add to a value, and return the sum. Its timeout stays. Raises ValueError if there is no value."""
+        _, new = self._update(
+            self.make_and_validate_key(key, version),
+            lambda old: old and replace(old, value=self._dumps(self._loads(old.value) + delta)),
+        )
+        if new is None:
+            raise ValueError(f"the cache has no key {key!r}")
+        return self._loads(new.value)
+
+    async def aincr(self, key: Any, delta: int = 1, version: int | None = None) -> Any:
+        """See `incr`. Django's own version is not atomic."""
+        return await sync_to_async(self.incr)(key, delta, version)
+
+    def delete(self, key: Any, version: int | None = None) -> bool:
+        """Delete a key. Return whether it had a value."""
+        return self._update(self.make_and_validate_key(key, version), lambda _: None)[0] is not None
+
+    def delete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
+        """Delete keys."""
+        ids = [self.make_and_validate_key(key, version) for key in keys]
+        self._for_each(CacheRows.update, [(id, lambda _: None) for id in ids])
+
+    def clear(self) -> None:
+        """Delete the entries of all caches in the store, whatever their KEY_PREFIX."""
+        self._for_each(lambda rows: rows.clear(*rows.span("record")), [()])
+
+    def _entry(self, key: Any, value: Any, timeout: Any, version: int | None) -> Entry:
+        id = self.make_and_validate_key(key, version)
+        return Entry(id, self._until_ms(timeout), value=self._dumps(value))
+
+    def _until_ms(self, timeout: Any) -> int:
+        seconds = self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
+        if seconds is None:
+            return 0
+        return records.now_ms() + round(seconds * 1_000) if seconds > 0 else 1  # past by every clock
+
+    def _update(self, id: str, make: _Make) -> tuple[Entry | None, Entry | None]:
+        [(old, new)] = self._for_each(CacheRows.update, [(id, make)])
+        return old, new
+
+    def _for_each(self, call: Callable[..., Any], arguments: list[tuple[Any, ...]]) -> list[Any]:
+        """Make calls of `CacheRows` at the same time, so that they travel together."""
+        store = client(self._url)
+        rows = CacheRows(cast(Store, store._async))
+
+        async def call_all() -> list[Any]:
+            return await asyncio.gather(*(call(rows, *each) for each in arguments))
+
+        return store._run(call_all())

@@ -1,0 +1,144 @@
+"""A session engine for Django: `SESSION_ENGINE = "raftstate.integrations.django_sessions"`.
+
+Its sessions are those of `store.session`, and are merged in the same way. The user who has logged in is their
+owner. As with Django's own engines, only a save moves the deadline.
+"""
+
+from __future__ import annotations
+
+from typing import Any, cast
+
+from asgiref.sync import sync_to_async
+from django.contrib.sessions.backends.base import CreateError, SessionBase, UpdateError
+from django.contrib.sessions.exceptions import SessionInterrupted
+
+from raftstate.integrations.django_client import client
+from raftstate.models.session_contents import Contents
+from raftstate.models.session_rows import SessionRows
+from raftstate.models.session_visit import Visit
+from raftstate.models.store import Store
+
+_USER = "_auth_user_id"
+"""Where `django.contrib.auth` notes the user. Importing it from there would require that app."""
+
+
+class _Visit(Visit):
+    has_fixed_end = False
+
+    def deadline(self, now_ms: int, keep_ms: int) -> int:
+        if self.has_fixed_end or keep_ms <= 0:
+            return max(1, now_ms + keep_ms)
+        return super().deadline(now_ms, keep_ms)
+
+
+class _Values(Contents):
+    """The dict that Django keeps for a request."""
+
+    def __init__(self, key: str | None, serializer: Any) -> None:
+        """Read a session. If the key is unknown, begin a new one."""
+        super().__init__()
+        # Programs rely on what the serializer does to values, as on JSON making keys into text.
+        self._convert = lambda value: serializer().loads(serializer().dumps(value))
+        self.visit = _Visit(_rows(), key if isinstance(key, str) else "", 0, None)
+        if self.visit.handle:
+            client()._run(self.visit.load(self))
+        else:
+            self.visit.begin(self)
+
+
+def _rows() -> SessionRows:
+    return SessionRows(cast(Store, client()._async), None)
+
+
+class SessionStore(SessionBase):
+    """See Django's `SessionBase`."""
+
+    _session_key: str | None
+    _session_cache: dict[str, Any]
+
+    def load(self) -> dict[str, Any]:
+        """Read the session. Forget a key that is unknown."""
+        values = _Values(self.session_key, self.serializer)
+        if values.visit.record is None:
+            self._session_key = None
+        return values
+
+    def exists(self, session_key: str | None) -> bool:
+        """Return whether a key opens a session."""
+        return _Values(session_key, self.serializer).visit.record is not None
+
+    def setdefault(self, key: str, value: Any) -> Any:
+        """Return the value of a key, which gets `value` if it has none."""
+        if key not in self._session:
+            self.modified = True
+        return self._session.setdefault(key, value)  # so that the dict knows it for a default
+
+    async def asetdefault(self, key: str, value: Any) -> Any:
+        """See `setdefault`."""
+        await self._aget_session()
+        return self.setdefault(key, value)
+
+    def create(self) -> None:
+        """Save the values under a new key."""
+        self._save(self._moved_to(None))
+        self.modified = True
+
+    def save(self, must_create: bool = False) -> None:
+        """Write what has changed.
+
+        Raises:
+            CreateError: `must_create`, and the session exists.
+            UpdateError: the session has ended meanwhile.
+        """
+        if must_create and self.exists(self.session_key):
+            raise CreateError
+        if must_create:
+            self.create()
+        elif not self._save(self._values()):
+            raise UpdateError
+
+    def cycle_key(self) -> None:
+        """Give the session a new key. Raises `SessionInterrupted` if its user has logged out meanwhile."""
+        values = self._values()
+        values.visit.log_in(values.visit.owner, values)
+        if not self._save(values):
+            raise SessionInterrupted("the session has ended while this request was under way")
+        self.modified = True
+
+    async def acycle_key(self) -> None:
+        """See `cycle_key`."""
+        await sync_to_async(self.cycle_key)()
+
+    def delete(self, session_key: str | None = None) -> None:
+        """End the session with this key; None: this session."""
+        values = _Values(session_key or self.session_key, self.serializer)
+        client()._run(values.visit.end(values))
+
+    @classmethod
+    def clear_expired(cls) -> None:
+        """Delete all expired sessions, for `manage.py clearsessions`."""
+        client()._run(_rows().clear_expired())
+
+    def _values(self) -> _Values:
+        """Return the session's dict. Django has put a plain one in its place if it is new or was cleared."""
+        values = self._session
+        if isinstance(values, _Values) and (self.session_key or values.visit.record is None):
+            return values
+        return self._moved_to(self.session_key)
+
+    def _moved_to(self, key: str | None) -> _Values:
+        values = _Values(key, self.serializer)
+        values.clear()
+        values.update(self._get_session(no_load=True))
+        self._session_cache = values
+        return values
+
+    def _save(self, values: _Values) -> bool:
+        visit, user = values.visit, values.get(_USER)
+        visit.owner = None if user is None else str(user)
+        visit.keep_ms = round(self.get_expiry_age() * 1_000)
+        visit.has_fixed_end = isinstance(values.get("_session_expiry"), str)
+        is_saved = client()._run(visit.save(values, even_empty=True))
+        if is_saved:
+            self._session_key = visit.handle + visit.secret
+        return is_saved

@@ -1,0 +1,151 @@
+"""Tests the middleware for web sessions: with plain ASGI, and in FastAPI."""
+
+import re
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+import pytest
+
+import raftstate
+from raftstate.errors import InvalidArgumentError
+from raftstate.integrations.asgi import SessionMiddleware
+from raftstate.models import AsyncWebSession
+
+View = Callable[[AsyncWebSession], Awaitable[object]]
+
+
+@pytest.fixture
+async def store(url: str) -> Any:
+    async with raftstate.connect_async(url, timeout=60) as store:
+        await store.delete("", prefix=True)
+        yield store
+
+
+async def ask(
+    store: raftstate.AsyncClient, view: View, id: str = "", status: int = 200, **options: Any
+) -> tuple[str | None, list[dict[str, Any]]]:
+    """Make a request. Return the cookie that it sets, and all sessions as they were when its answer left."""
+    answers: list[Any] = []
+
+    async def app(scope: Any, _: Any, send: Any) -> None:
+        await view(scope["session"])
+        await send({"type": "http.response.start", "status": status, "headers": [(b"vary", b"Accept")]})
+
+    async def send(message: Any) -> None:
+        assert [value for name, value in message["headers"] if name == b"vary"] == [b"Accept", b"Cookie"]
+        answers.append(dict(message["headers"]).get(b"set-cookie", b"").decode() or None)
+        answers.append([each async for each in store.sessions()])
+
+    headers = [(b"cookie", b"broken; \xff=1"), (b"cookie", f"my_session=x; session={id}; b=2".encode())]
+    await SessionMiddleware(app, store, **options)({"type": "http", "headers": headers}, None, send)
+    cookie, sessions = answers
+    return cookie, sessions
+
+
+async def look(session: AsyncWebSession) -> None:
+    session.get("cart")
+
+
+async def buy(session: AsyncWebSession) -> None:
+    session.setdefault("cart", []).append("book")
+
+
+async def log_in(session: AsyncWebSession) -> None:
+    session.log_in("ann")
+
+
+def id_in(cookie: str | None) -> str:
+    match = re.fullmatch(
+        r"session=(\w{40}); Max-Age=34560000; Path=/; HttpOnly; SameSite=Lax; Secure", cookie
+    )
+    assert match, cookie
+    return match[1]
+
+
+async def test_the_session_is_saved_before_the_answer_and_the_cookie_follows_its_id(store: Any) -> None:
+    assert await ask(store, look) == (None, [])
+    cookie, sessions = await ask(store, buy, "a" * 40)
+    assert sessions == [{"cart": ["book"]}]
+    old = id_in(cookie)
+    assert await ask(store, buy, old) == (None, [{"cart": ["book", "book"]}])
+    new = id_in((await ask(store, log_in, old))[0])
+    assert (await ask(store, look, old))[0] is None  # it would delete the new cookie
+    assert await ask(store, AsyncWebSession.end, new) == (
+        "session=; Max-Age=0; Path=/; HttpOnly; SameSite=Lax; Secure",
+        [],
+    )
+
+
+async def test_a_request_that_fails_or_comes_too_late_saves_nothing(store: Any) -> None:
+    assert await ask(store, buy, status=503) == (None, [])
+    id = id_in((await ask(store, log_in))[0])
+
+    async def late(session: AsyncWebSession) -> None:
+        await store.session(id).end()
+        session.log_in("ann")
+
+    assert await ask(store, late, id) == (None, [])
+
+
+async def test_the_cookie_has_the_chosen_attributes(store: Any) -> None:
+    options = {"max_age": None, "secure": False, "same_site": "strict", "path": "/a", "domain": "example.org"}
+    cookie, _ = await ask(store, buy, cookie="sid", **options)
+    assert re.fullmatch(r"sid=\w{40}; Path=/a; HttpOnly; SameSite=Strict; Domain=example.org", cookie)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"store": "127.0.0.1:1"},
+        {"keep": -1},
+        {"cookie": "a b"},
+        {"path": "/; Secure"},
+        {"domain": ""},
+        {"max_age": 0},
+        {"same_site": "none", "secure": False},
+    ],
+)
+async def test_wrong_options_are_refused_at_the_start(options: dict[str, Any]) -> None:
+    async with raftstate.connect_async("127.0.0.1:1") as unused:
+        with pytest.raises(InvalidArgumentError, match=f"^{next(iter(options))} must be"):
+            SessionMiddleware(look, **{"store": unused, **options})
+
+
+def test_fastapi_has_the_session_in_all_kinds_of_endpoints(url: str) -> None:
+    fastapi = pytest.importorskip("fastapi")
+    from contextlib import asynccontextmanager
+
+    from fastapi.testclient import TestClient
+
+    store = raftstate.connect_async(url, timeout=60)
+
+    @asynccontextmanager
+    async def lifespan(_: Any) -> Any:
+        async with store:
+            yield
+
+    app = fastapi.FastAPI(lifespan=lifespan)
+    app.add_middleware(SessionMiddleware, store=store)
+
+    @app.post("/count")
+    def count(request: fastapi.Request) -> Any:
+        request.session["n"] = request.session.get("n", 0) + 1
+        return {"n": request.session["n"], "all": request.session}
+
+    @app.post("/wrong")
+    async def wrong(request: fastapi.Request) -> None:
+        request.session["n"] = {"a set"}
+
+    @app.websocket("/socket")
+    async def socket(websocket: fastapi.WebSocket) -> None:
+        websocket.session["n"] += 10
+        await websocket.accept()
+        await websocket.send_json(websocket.session)
+        await websocket.close()
+
+    with TestClient(app, base_url="https://testserver", raise_server_exceptions=False) as browser:
+        assert [browser.post("/count").json()["n"] for _ in range(2)] == [1, 2]
+        assert browser.post("/wrong").status_code == 500
+        with browser.websocket_connect("wss://testserver/socket") as connection:
+            assert connection.receive_json() == {"n": 12}
+        assert browser.post("/count").json() == {"n": 13, "all": {"n": 13}}

@@ -1,0 +1,171 @@
+"""Tests what Django's own suites (suite_django.py) leave out: logins, requests that meet, and settings."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+import raftstate
+from raftstate.errors import InvalidArgumentError
+from raftstate.models import records
+from tests.docs.pages import blocks
+
+django = pytest.importorskip("django")
+
+from django.conf import settings  # noqa: E402
+from django.contrib import auth  # noqa: E402
+from django.contrib.sessions.backends.base import CreateError  # noqa: E402
+from django.contrib.sessions.exceptions import SessionInterrupted  # noqa: E402
+from django.contrib.sessions.middleware import SessionMiddleware  # noqa: E402
+from django.core.exceptions import ImproperlyConfigured  # noqa: E402
+from django.core.management import call_command  # noqa: E402
+from django.http import HttpResponse  # noqa: E402
+from django.template import Context, Engine  # noqa: E402
+from django.test import RequestFactory, override_settings  # noqa: E402
+
+from raftstate.integrations import django_client  # noqa: E402
+from raftstate.integrations.django_cache import RaftCache  # noqa: E402
+from raftstate.integrations.django_sessions import SessionStore  # noqa: E402
+
+
+@pytest.fixture
+def store(url: str) -> Iterator[raftstate.Client]:
+    if not settings.configured:
+        settings.configure(SECRET_KEY="for tests")
+        django.setup()
+    shown: dict[str, Any] = {}
+    [block] = (each for each in blocks("python") if each.text.startswith("# settings.py"))
+    exec(block.text, {}, shown)
+    with override_settings(
+        INSTALLED_APPS=["django.contrib.sessions"],
+        **shown | {"RAFTSTATE": {"URL": url, "TIMEOUT": 60}},
+    ):
+        django_client.client().delete("", prefix=True)
+        yield django_client.client()
+        django_client.close()
+
+
+@pytest.fixture
+def clock_ms(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """Return steps whose sum is the time."""
+    steps = [records.now_ms()]
+    monkeypatch.setattr(records, "now_ms", lambda: sum(steps))
+    return steps
+
+
+def ask(view: Any, key: str = "") -> str | None:
+    """Make a request. Return the key in the cookie that it sets."""
+
+    def respond(request: Any) -> HttpResponse:
+        view(request)
+        return HttpResponse()
+
+    request = RequestFactory().get("/", headers={"cookie": f"sessionid={key}"} if key else {})
+    cookie = SessionMiddleware(respond)(request).cookies.get("sessionid")
+    return None if cookie is None else cookie.value
+
+
+def log_in(request: Any) -> None:
+    field = SimpleNamespace(value_to_string=lambda _: "7")
+    user = SimpleNamespace(_meta=SimpleNamespace(pk=field), get_session_auth_hash=lambda: "hash")
+    auth.login(request, user, "a backend")
+
+
+def test_a_login_keeps_the_cart_changes_the_key_and_names_the_owner(store: raftstate.Client) -> None:
+    assert ask(lambda request: request.session.get("cart")) is None
+    old = ask(lambda request: request.session.update({"cart": ["book"]}))
+    new = ask(log_in, old)
+    assert (SessionStore().exists(old), SessionStore(new)["cart"]) == (False, ["book"])
+    with pytest.raises(CreateError):
+        SessionStore(new).save(must_create=True)
+    assert [(each.owner, each["cart"]) for each in store.sessions()] == [("7", ["book"])]
+    assert ask(auth.logout, new) == ""
+    assert list(store.sessions()) == []
+
+
+@pytest.mark.parametrize("late", [lambda session: session.update({"a": 1}), SessionStore.cycle_key])
+def test_a_late_request_does_not_undo_a_logout_everywhere(store: raftstate.Client, late: Any) -> None:
+    def view(request: Any) -> None:
+        assert request.session["_auth_user_id"] == "7"
+        assert [each.end() for each in store.sessions(owner="7")] == [True]
+        late(request.session)
+
+    key = ask(log_in)
+    with pytest.raises(SessionInterrupted):
+        ask(view, key)
+    assert list(store.sessions()) == []
+
+
+@pytest.mark.usefixtures("store")
+def test_requests_that_meet_are_merged_and_values_go_through_the_serializer() -> None:
+    key = ask(lambda request: request.session.update({"by number": {1: (2,)}}))
+    sessions = [SessionStore(key) for _ in range(3)]
+    for session in sessions:
+        session.setdefault("cart", []).append("book")
+        session["n"] = session.get("n", 0) + 1
+    for session in sessions:
+        session.save()
+    assert SessionStore(key).load() == {"by number": {"1": [2]}, "cart": ["book"] * 3, "n": 3}
+    assert ask(lambda request: request.session.clear(), key) == key
+    assert SessionStore(key).load() == {}
+
+
+def test_a_fixed_end_holds_and_clearsessions_deletes(store: raftstate.Client, clock_ms: list[int]) -> None:
+    key = ask(lambda request: request.session.set_expiry(timedelta(days=10)))
+    clock_ms.append(9 * 86_400_000)
+    assert SessionStore().exists(key)
+    clock_ms.append(86_400_000)
+    assert not SessionStore().exists(key)
+    call_command("clearsessions")
+    assert store.range(prefix="\x07web session").kvs == ()
+
+
+@pytest.mark.usefixtures("store")
+def test_add_and_incr_are_atomic() -> None:
+    cache = RaftCache("", {"TIMEOUT": None})
+    with ThreadPoolExecutor(8) as threads:
+        assert sum(threads.map(lambda _: cache.add("n", 0), range(8))) == 1
+        assert sorted(threads.map(lambda _: cache.incr("n"), range(16))) == list(range(1, 17))
+
+    async def count() -> list[int]:
+        return await asyncio.gather(*(cache.aincr("n") for _ in range(4)))
+
+    assert sorted(asyncio.run(count())) == [17, 18, 19, 20]
+
+
+def test_expired_entries_go_with_new_ones_and_upkeep(store: raftstate.Client, clock_ms: list[int]) -> None:
+    cache = RaftCache("", {})
+    cache.set_many({f"{'long' * 30}{number}": number for number in range(5)}, 60)
+    clock_ms.append(60_000)
+    cache.set("new", 1)
+    assert (store.upkeep()["cache"], cache.get("new")) == (3, 1)
+    cache.clear()
+    assert store.range(prefix="\x07django cache").kvs == ()
+
+
+@pytest.mark.usefixtures("store", "clock_ms")
+def test_fragments_of_templates_need_no_pickle_and_other_objects_name_it() -> None:
+    engine = Engine(libraries={"cache": "django.templatetags.cache"})
+    template = engine.from_string("{% load cache %}{% cache 60 part %}<b>{{ n }}</b>{% endcache %}")
+    assert [template.render(Context({"n": n})) for n in (1, 2)] == ["<b>1</b>"] * 2
+    with pytest.raises(InvalidArgumentError, match='"SERIALIZER": "pickle"'):
+        RaftCache("", {}).set("page", HttpResponse())
+
+
+@pytest.mark.usefixtures("store")
+def test_wrong_settings_are_explained() -> None:
+    for wrong, said in (
+        ("a URL", "got str"),
+        ({"url": ""}, r"got \['url'\]"),
+        ({"TIMEOUT": 0}, "timeout must"),
+    ):
+        with override_settings(RAFTSTATE=wrong), pytest.raises(ImproperlyConfigured, match=said):
+            django_client.client()
+    with pytest.raises(ImproperlyConfigured, match="SERIALIZER must name"):
+        RaftCache("", {"OPTIONS": {"SERIALIZER": "math"}})
