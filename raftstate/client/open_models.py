@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterator
 from datetime import timedelta
+from types import EllipsisType
 from typing import TYPE_CHECKING, TypeVar, cast
 
 from raftstate.client.open_files import FileCalls, SyncFileCalls
@@ -86,12 +87,17 @@ class ModelCalls(FileCalls):
         return session(cast("Store", self), id, keep, migrations, timeout)
 
     def sessions(
-        self, *, owner: str | None = None, migrations: Migrations | None = None, timeout: float | None = None
+        self,
+        *,
+        owner: str | EllipsisType = ...,
+        migrations: Migrations | None = None,
+        timeout: float | None = None,
     ) -> AsyncIterator[AsyncWebSession]:
         """Return web sessions with their values, as an async iterator. Their ids are unknown.
 
         Args:
-            owner: only this owner's sessions; None: all.
+            owner: only this owner's sessions; left out: all. None is refused, so that `owner=session.owner`
+                of a visitor who has not logged in can't end everybody's sessions.
             migrations: as for `session`; None: the values are as they were saved.
             timeout: in seconds, for each request to the store; None: the client's.
         """

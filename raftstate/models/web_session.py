@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime, timedelta
-from types import TracebackType
+from types import EllipsisType, TracebackType
 from typing import Self
 
 from raftstate.errors import InvalidArgumentError
@@ -180,11 +180,13 @@ def session(
 
 
 async def sessions(
-    store: Store, owner: str | None, migrations: Migrations | None, timeout: float | None
+    store: Store, owner: str | EllipsisType, migrations: Migrations | None, timeout: float | None
 ) -> AsyncIterator[AsyncWebSession]:
     """Yield sessions with their values; see `ModelCalls.sessions`."""
     rows, migrations = SessionRows(store, timeout), _checked(migrations)
-    async for record in rows.living(owner):
+    if owner is not ...:
+        owner_component(owner, "session")
+    async for record in rows.living(None if owner is ... else owner):
         found = await rows.read(record.id)
         if found is not None:
             listed = AsyncWebSession(Visit(rows, "", record.keep_ms, migrations))

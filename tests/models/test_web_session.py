@@ -121,6 +121,13 @@ async def test_no_late_request_undoes_a_logout_everywhere(store: Store) -> None:
     assert (await writer.save(), await renewer.save(), store.rows) == (False, False, {})
 
 
+async def test_a_visitor_without_a_login_can_t_log_everybody_out(store: Store) -> None:
+    await stored(store, {}, "ann")
+    visitor = await opened(store, None)
+    with pytest.raises(InvalidArgumentError, match="owner must be a str that is not empty, got None"):
+        await anext(store.sessions(owner=visitor.owner))
+
+
 async def test_after_its_end_a_session_is_a_new_one(store: Store) -> None:
     old = await stored(store, {"a": 1}, "ann")
     async with store.session(old) as session:
