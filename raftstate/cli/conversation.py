@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json as jsonlib
+from collections.abc import Iterable
 from typing import Annotated
 
 import msgspec
@@ -10,8 +11,10 @@ import typer
 from rich.text import Text
 
 from raftstate.cli.common import group, new_table, print_json, print_table, print_text, printable
+from raftstate.cli.periods import SinceOption, UntilOption, period_of
 from raftstate.cli.remote import ClusterOptions
-from raftstate.errors import OutOfRangeError
+from raftstate.errors import InvalidArgumentError, OutOfRangeError
+from raftstate.models.filters import Period
 
 app = group("conversation", "Read and erase conversations.")
 
@@ -23,28 +26,43 @@ def list_conversations(
     options: ClusterOptions,
     owner: Annotated[str | None, typer.Option(show_default=False)] = None,
     pending: bool = False,
+    newest: Annotated[int | None, typer.Option(min=1, metavar="COUNT", show_default=False)] = None,
+    since: SinceOption = None,
+    until: UntilOption = None,
 ) -> None:
     """List conversations. With --json, one object per line.
+
+    --since and --until look at the time of the last message.
 
     Args:
         owner: Show only this owner's conversations.
         pending: Show only conversations with unanswered messages.
+        newest: Show only so many of the owner's, the newest first. This reads no others.
     """
-    table = new_table("conversation", "owner", "messages", "pending", "last")
+    period = period_of(since, until)
+    if newest is not None and (owner is None or pending):
+        raise InvalidArgumentError("--newest needs --owner, and does not go with --pending", field="newest")
+    table = new_table("conversation", "owner", "messages", "pending", "last", "title")
     with options.client() as client:
-        for name in client.conversations(owner=owner, pending=pending):
+        names: Iterable[str] = client.conversations(owner=owner, pending=pending)
+        if owner is not None and newest is not None:
+            recent = client.recent_conversations(owner, newest, since=period.since, until=period.until)
+            names, period = [each.name for each in recent], Period()
+        for name in names:
             chat = client.conversation(name)
-            whose, waiting, last = chat.owner(), len(chat.pending()), chat.latest(1)
+            last = chat.latest(1)
             length, last_at = (last[0].position, last[0].created_at) if last else (0, None)
+            if not period.is_open and (last_at is None or not period.has(last_at)):
+                continue
+            whose, waiting, title = chat.owner(), len(chat.pending()), chat.title()
             if options.json:
                 fields = {"name": name, "owner": whose, "messages": length, "pending": waiting}
-                print_json({**fields, "last_at": last_at and last_at.isoformat()})
+                print_json({**fields, "last_at": last_at and last_at.isoformat(), "title": title})
                 continue
+            when = f"{last_at:%Y-%m-%d %H:%M:%S}" if last_at else ""
             # Use Text for names, because a str would be parsed as markup.
-            names = (Text(printable(text.encode())) for text in (name, whose or ""))
-            table.add_row(
-                *names, f"{length:,}", f"{waiting:,}", f"{last_at:%Y-%m-%d %H:%M:%S}" if last_at else ""
-            )
+            cells = (name, whose or "", f"{length:,}", f"{waiting:,}", when, title or "")
+            table.add_row(*(Text(printable(text.encode())) for text in cells))
     if table.rows:
         print_table(table)
 

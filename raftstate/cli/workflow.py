@@ -11,6 +11,7 @@ import typer
 from rich.text import Text
 
 from raftstate.cli.common import group, new_table, print_json, print_table, print_text, printable
+from raftstate.cli.periods import SinceOption, UntilOption, period_of
 from raftstate.cli.remote import ClusterOptions
 from raftstate.client import Client
 from raftstate.errors import (
@@ -21,20 +22,44 @@ from raftstate.errors import (
 )
 from raftstate.integrations.langgraph_rows import CHECKPOINT, span
 from raftstate.models import Step, Workflow
+from raftstate.models.log_rows import OPEN
 
 app = group("workflow", "Inspect workflows, restore checkpoints, and delete old data.")
 
 NameArgument = Annotated[str, typer.Argument(help="The workflow's name.", show_default=False)]
 IdOption = Annotated[str | None, typer.Option("--id", help="The checkpoint's id.", show_default="the newest")]
 TagOption = Annotated[str | None, typer.Option(help="The checkpoint's tag.", show_default=False)]
+MetadataOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="KEY=VALUE",
+        help="Only with this in the metadata. VALUE is JSON, or else text. May be repeated.",
+        show_default=False,
+    ),
+]
 _TIME = "%Y-%m-%d %H:%M:%S"
 
 
 @app.command("list")
-def list_workflows(options: ClusterOptions) -> None:
-    """Print the names of all workflows."""
+def list_workflows(
+    options: ClusterOptions,
+    status: Annotated[str | None, typer.Option(metavar="running|idle", show_default=False)] = None,
+    tag: Annotated[str | None, typer.Option(show_default=False)] = None,
+    metadata: MetadataOption = None,
+    since: SinceOption = None,
+    until: UntilOption = None,
+) -> None:
+    """Print the names of workflows.
+
+    --metadata looks at the newest checkpoint; --since and --until at the last checkpoint, step or event.
+
+    Args:
+        status: Only those that a worker has claimed, or only the others.
+        tag: Only those that have a checkpoint with this tag.
+    """
+    filters: dict[str, Any] = {"status": status, "tag": tag, **_filters(metadata, since, until)}
     with options.client() as client:
-        for name in client.workflows():
+        for name in client.workflows(**filters):
             options.tell(name, printable(name.encode()))
 
 
@@ -43,15 +68,26 @@ def show(
     options: ClusterOptions,
     name: NameArgument,
     limit: Annotated[int, typer.Option(min=1)] = 20,
+    tag: TagOption = None,
+    metadata: MetadataOption = None,
+    since: SinceOption = None,
+    until: UntilOption = None,
 ) -> None:
     """Show who has claimed a workflow, its finished steps, and its newest checkpoints.
+
+    The filters choose among the checkpoints.
 
     Args:
         limit: Maximum number of checkpoints.
     """
+    filters = _filters(metadata, since, until)
     with options.client() as client:
         workflow = _open(client, name)
-        owner, steps, checkpoints = workflow.owner(), workflow.steps(), workflow.list(limit)
+        owner, steps, checkpoints = (
+            workflow.owner(),
+            workflow.steps(),
+            workflow.list(limit, tag=tag, **filters),
+        )
     if options.json:
         print_json(
             {
@@ -72,6 +108,44 @@ def show(
         sizes = (f"{each.size:,} bytes", f"{each.stored_bytes:,} bytes")
         table.add_row(each.id, f"{each.created_at:{_TIME}}", *sizes, _text(each.tag or ""))
     print_table(table)
+
+
+@app.command()
+def events(
+    options: ClusterOptions,
+    name: NameArgument,
+    limit: Annotated[int, typer.Option(min=1)] = 100,
+    type: Annotated[str | None, typer.Option(show_default=False)] = None,
+    correlation_id: Annotated[str | None, typer.Option(show_default=False)] = None,
+    since: SinceOption = None,
+    until: UntilOption = None,
+) -> None:
+    """Show the last events of a workflow. With --json, one object per line.
+
+    Args:
+        limit: Maximum number of events.
+        type: Only events of this type.
+        correlation_id: Only events with this correlation id.
+    """
+    period = period_of(since, until)
+    with options.client() as client:
+        found = _open(client, name).events.list(
+            before=OPEN,
+            limit=limit,
+            type=type,
+            correlation_id=correlation_id,
+            since=period.since,
+            until=period.until,
+        )
+    table = new_table("event", "time", "type", "correlation", "data", right=["event"])
+    for event in found:
+        if options.json:
+            print_json(_plain(event))
+            continue
+        texts = event.type, event.correlation_id or "", jsonlib.dumps(_plain(event.data), ensure_ascii=False)
+        table.add_row(str(event.position), f"{event.at:{_TIME}}", *map(_text, texts))
+    if table.rows:
+        print_table(table)
 
 
 @app.command()
@@ -242,6 +316,20 @@ def delete(options: ClusterOptions, name: NameArgument) -> None:
             raise _unknown(name)
     if options.json:
         print_json({"deleted": name})
+
+
+def _filters(metadata: list[str] | None, since: str | None, until: str | None) -> dict[str, Any]:
+    """Return the arguments that these options stand for. Raises InvalidArgumentError."""
+    wanted = {}
+    for pair in metadata or ():
+        key, equals, text = pair.partition("=")
+        if not equals:
+            raise InvalidArgumentError(f"--metadata takes KEY=VALUE, got {pair!r:.80}", field="metadata")
+        try:
+            wanted[key] = jsonlib.loads(text)
+        except ValueError:
+            wanted[key] = text
+    return {"metadata": wanted, **period_of(since, until)._asdict()}
 
 
 def _open(client: Client, name: str) -> Workflow:

@@ -252,7 +252,8 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
         """Delete everything that has outlived its `keep`, in all models.
 
         Nobody sees such things any more, and each model deletes a few of its own as it is used. This frees
-        the room of the rest. Call it now and then, as `raftstate upkeep` does.
+        the room of the rest. Call it now and then, as `raftstate upkeep` does. It also enters what older
+        releases have written into `recent_conversations`.
 
         Args:
             timeout: in seconds, for each request; None: the client's.

@@ -2,16 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterator
-from datetime import timedelta
+from collections.abc import AsyncIterator, Iterator, Mapping
+from datetime import datetime, timedelta
 from types import EllipsisType
-from typing import TYPE_CHECKING, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast
 
 from raftstate.client.open_files import FileCalls, SyncFileCalls
-from raftstate.sync_face import Run, SyncIterator, opening
+from raftstate.sync_face import Run, SyncIterator, blocking, opening
 
 if TYPE_CHECKING:
-    from raftstate.models import AsyncConversation, AsyncQueue, AsyncWorkflow, Conversation, Queue, Workflow
+    from raftstate.models import (
+        AsyncConversation,
+        AsyncQueue,
+        AsyncWorkflow,
+        Conversation,
+        ConversationSummary,
+        Queue,
+        Workflow,
+    )
     from raftstate.models.migrations import Migrations
     from raftstate.models.reports import Listener
     from raftstate.models.store import Store
@@ -21,11 +29,28 @@ if TYPE_CHECKING:
 class ModelCalls(FileCalls):
     """A client's access to the state models, which are imported on first use."""
 
-    def workflows(self) -> AsyncIterator[str]:
-        """Return the names of all workflows, as an async iterator."""
-        from raftstate.models import names
+    def workflows(
+        self,
+        *,
+        status: Literal["running", "idle"] | None = None,
+        tag: str | None = None,
+        metadata: Mapping[Any, Any] | None = None,
+        since: datetime | None = None,
+        until: datetime | None = None,
+    ) -> AsyncIterator[str]:
+        """Return the names of workflows, as an async iterator. Filters cost a few reads for each workflow.
 
-        return names(cast("Store", self), "workflow")
+        Args:
+            status: only those that a worker has claimed ("running"), or only the others ("idle").
+            tag: only those that have a checkpoint with this tag.
+            metadata: only those whose newest checkpoint has these keys and values in its metadata.
+            since: only those whose last checkpoint, step or event is from this moment on.
+            until: only those whose last checkpoint, step or event is from before this moment.
+        """
+        from raftstate.models.filters import Period
+        from raftstate.models.workflow_lists import workflows
+
+        return workflows(cast("Store", self), status, tag, metadata, Period(since, until))
 
     def workflow(
         self,
@@ -33,6 +58,7 @@ class ModelCalls(FileCalls):
         *,
         migrations: Migrations | None = None,
         on_checkpoint: Listener | None = None,
+        keep: float | timedelta | None = None,
     ) -> AsyncWorkflow:
         """Return a workflow, which is a named chain of checkpoints. Nothing is sent yet, and the workflow
         need not exist.
@@ -47,6 +73,9 @@ class ModelCalls(FileCalls):
                 has succeeded or failed. An `AsyncClient` calls it on its event loop. A `Client` calls it soon
                 afterwards on a separate thread, where it can't use the client. If it raises, the error is
                 logged, and the workflow continues.
+            keep: how long the workflow lives after its last write, in seconds or as a timedelta. It never
+                expires while it is claimed. The next write stores this for all programs. `math.inf`: for
+                ever. None: as it is stored, or else for ever.
 
         Returns:
             See `raftstate.models.AsyncWorkflow`.
@@ -55,8 +84,12 @@ class ModelCalls(FileCalls):
             InvalidArgumentError: the name is empty or not a str.
         """
         from raftstate.models import AsyncWorkflow
+        from raftstate.models.keeping import keep_ms_of
+        from raftstate.models.workflow_life import WorkflowLife
 
-        return AsyncWorkflow(cast("Store", self), name, migrations=migrations, on_checkpoint=on_checkpoint)
+        store = cast("Store", self)
+        life = WorkflowLife(store, name, keep_ms_of(keep))
+        return AsyncWorkflow(store, name, migrations=migrations, on_checkpoint=on_checkpoint, life=life)
 
     def session(
         self,
@@ -116,7 +149,40 @@ class ModelCalls(FileCalls):
 
         return conversations(cast("Store", self), owner, pending)
 
-    def conversation(self, name: str, *, owner: str | None = None) -> AsyncConversation:
+    async def recent_conversations(
+        self,
+        owner: str,
+        limit: int = 20,
+        *,
+        since: datetime | None = None,
+        until: datetime | None = None,
+        timeout: float | None = None,
+    ) -> list[ConversationSummary]:
+        """Return an owner's conversations with title, time and last message, the newest first. This reads
+        only what it returns.
+
+        Conversations that an older release has written take their place with the next `upkeep`.
+
+        Args:
+            owner: whose conversations.
+            limit: how many, at most.
+            since: only those whose `updated_at` is from this moment on.
+            until: only those from before this moment. For the next page, pass the last `updated_at`.
+            timeout: seconds for each request to the store.
+        """
+        from raftstate.models.conversation_lists import recent
+        from raftstate.models.filters import Period
+
+        return await recent(cast("Store", self), owner, limit, Period(since, until), timeout)
+
+    def conversation(
+        self,
+        name: str,
+        *,
+        owner: str | None = None,
+        title: str | None = None,
+        keep: float | timedelta | None = None,
+    ) -> AsyncConversation:
         """Return a conversation: an ordered list of messages, each stored once. Nothing is sent yet.
 
         Args:
@@ -124,6 +190,10 @@ class ModelCalls(FileCalls):
             owner: the conversation's owner, which the first message stores. Later calls with another owner
                 raise `InvalidArgumentError`. This guards against mistakes, but not against programs that name
                 no owner. None: accept any owner; a new conversation gets none.
+            title: the title of a new conversation, which the first message stores. `set_title` changes it.
+            keep: how long the conversation lives after its last message, edit or new title, in seconds or as
+                a timedelta. The next of these stores it for all programs. `math.inf`: for ever. None: as it
+                is stored, or else for ever.
 
         Returns:
             See `raftstate.models.AsyncConversation`.
@@ -133,7 +203,7 @@ class ModelCalls(FileCalls):
         """
         from raftstate.models import AsyncConversation
 
-        return AsyncConversation(cast("Store", self), name, owner)
+        return AsyncConversation(cast("Store", self), name, owner, title=title, keep=keep)
 
     def queues(self) -> AsyncIterator[str]:
         """Return the names of all queues that have jobs or workers, as an async iterator."""
@@ -221,6 +291,7 @@ class SyncModelCalls(SyncFileCalls[M_co]):
     session = opening(ModelCalls.session, _session)
     sessions = opening(ModelCalls.sessions, _sessions)
     conversations = opening(ModelCalls.conversations, SyncIterator[str])
+    recent_conversations = blocking(ModelCalls.recent_conversations)
     conversation = opening(ModelCalls.conversation, _conversation)
     queues = opening(ModelCalls.queues, SyncIterator[str])
     queue = opening(ModelCalls.queue, _queue)

@@ -31,10 +31,20 @@ from raftstate.client import AsyncClient, Client
 from raftstate.connecting import connect_async
 from raftstate.errors import ConflictError, FailedPreconditionError, InvalidArgumentError
 from raftstate.integrations.clients import WithClient
+from raftstate.integrations.langgraph_configs import (
+    WORKER,
+    Config,
+    config_of,
+    is_replay,
+    is_run,
+    place_of,
+    within_of,
+    worker_of,
+)
 from raftstate.integrations.langgraph_deltas import has_deltas, history, needed
+from raftstate.integrations.langgraph_reading import ThreadSummary
 from raftstate.integrations.langgraph_removal import (
     copy_thread,
-    delete_thread,
     forget_runs,
     remove,
     threads_of,
@@ -49,23 +59,19 @@ from raftstate.integrations.langgraph_rows import (
     pack_time,
     unpack_time,
 )
-from raftstate.integrations.langgraph_threads import Draft, Threads, Within, Worker, Written
+from raftstate.integrations.langgraph_threads import Draft, Threads, Written
 from raftstate.integrations.langgraph_transcripts import additions_of, pointers_of, transcript_of
+from raftstate.integrations.langgraph_turns import Worker
 from raftstate.integrations.langgraph_values import Tree, pack_leaf, pack_tree, unpack_tree
+from raftstate.models.graph_life import delete_thread
+from raftstate.models.keeping import Keep, keep_ms_of
 
 T = TypeVar("T")
-Config = dict[str, Any]
 
-_WORKER = "__pregel_raftstate_worker"
-"""Config key with the `Worker`, set when a run reads the checkpoint at which it begins. LangGraph keeps names
-with __pregel_ out of metadata and of what it streams.
-"""
 _TURNS = 20
 """Within so many turns of the event loop, a run that was left or cancelled begins to store its next step, if
 there is one. LangGraph 1.3 needs up to 7.
 """
-_REPLAY = "__pregel_replay_state"
-"""LangGraph's config key for a subgraph whose parent runs again from an earlier checkpoint."""
 
 
 class AsyncRaftSaver(BaseCheckpointSaver):
@@ -82,18 +88,23 @@ class AsyncRaftSaver(BaseCheckpointSaver):
         store: a URL as `raftstate.connect` takes it, or a client, which stays open when this is closed. None:
             the environment variable RAFTSTATE_URL, else the nodes of `raftstate dev`.
         serde: turns values into bytes; None: LangGraph's own, without pickle.
+        keep: how long a thread lives after this saver last wrote to it, in seconds or as a timedelta;
+            `math.inf`: for ever. None: as other savers have set it, or else for ever.
     """
 
-    def __init__(self, store: str | AsyncClient | None = None, *, serde: Any = None) -> None:
+    def __init__(
+        self, store: str | AsyncClient | None = None, *, serde: Any = None, keep: Keep = None
+    ) -> None:
         super().__init__(serde=serde)
+        keep_ms = keep_ms_of(keep)
         client = store if isinstance(store, AsyncClient) else connect_async(store)
         self._owned = None if client is store else client
-        self._threads = Threads(client)
+        self._threads = Threads(client, keep_ms)
 
     @classmethod
-    def from_conn_string(cls, conn_string: str, *, serde: Any = None) -> Self:
+    def from_conn_string(cls, conn_string: str, *, serde: Any = None, keep: Keep = None) -> Self:
         """Return a saver for a URL, to be entered by `with`, as LangGraph's own savers are made."""
-        return cls(conn_string, serde=serde)
+        return cls(conn_string, serde=serde, keep=keep)
 
     async def __aenter__(self) -> Self:
         return self
@@ -127,13 +138,13 @@ class AsyncRaftSaver(BaseCheckpointSaver):
         A run begins with this call. It waits for what this client is still storing in the thread, such as the
         last step of a run that was stopped.
         """
-        is_storing = _is_run(config)
+        is_storing = is_run(config)
         while is_storing:
             for _ in range(_TURNS):
                 await asyncio.sleep(0)
-            is_storing = await self._do(self._threads.unfinished.finish(_place(config)))
+            is_storing = await self._do(self._threads.unfinished.finish(place_of(config)))
         entry = await self._do(self._get(config))
-        return None if entry is None else self._tuple(entry, begins=_is_run(config))
+        return None if entry is None else self._tuple(entry, begins=is_run(config))
 
     async def alist(
         self,
@@ -156,8 +167,16 @@ class AsyncRaftSaver(BaseCheckpointSaver):
                 return
             entries = await self._do(self._list(each, filter, before, limit))
             for entry in entries:
-                yield self._tuple(entry, begins=_is_replay(config))
+                yield self._tuple(entry, begins=is_replay(config))
             limit = None if limit is None else limit - len(entries)
+
+    async def athreads(self) -> AsyncIterator[ThreadSummary]:
+        """Yield all threads in the order of their ids, each with the time of its newest checkpoint. Unlike
+        `alist`, this reads no checkpoints.
+        """
+        found = self._threads.summaries()
+        while (thread := await self._do(_next(found))) is not None:
+            yield thread
 
     async def aput(self, config: Config, checkpoint: Any, metadata: Any, new_versions: Any) -> Config:
         """Store a checkpoint that follows the one in `config`, and return the config of the new one.
@@ -167,7 +186,7 @@ class AsyncRaftSaver(BaseCheckpointSaver):
         """
         place, draft = self._draft(config, checkpoint, metadata, new_versions)
         self._check_same(draft, await self._do(self._threads.put(place, draft)))
-        return _config(place, draft.id)
+        return config_of(place, draft.id)
 
     async def aput_writes(
         self, config: Config, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = ""
@@ -180,7 +199,7 @@ class AsyncRaftSaver(BaseCheckpointSaver):
 
         Raises `raftstate.InvalidArgumentError`, a ValueError, if there are fewer.
         """
-        found = await self._do(self._threads.transcript(_place(config), tuple(ref)))
+        found = await self._do(self._threads.transcript(place_of(config), tuple(ref)))
         return transcript_of(ref, *found, self.serde)
 
     async def aget_delta_channel_history(self, *, config: Config, channels: Sequence[str]) -> dict[str, Any]:
@@ -189,7 +208,7 @@ class AsyncRaftSaver(BaseCheckpointSaver):
 
     async def adelete_thread(self, thread_id: str) -> None:
         """Delete a thread. A run that works on it can't store anything from then on, and raises."""
-        await self._do(delete_thread(self._threads, str(thread_id)))
+        await self._do(self._delete(thread_id))
 
     async def adelete_for_runs(self, run_ids: Sequence[str]) -> None:
         """Delete the checkpoints of some runs, and what tasks wrote after them.
@@ -228,14 +247,14 @@ class AsyncRaftSaver(BaseCheckpointSaver):
     def _draft(
         self, config: Config, checkpoint: Any, metadata: Any, new_versions: Any
     ) -> tuple[Namespace, Draft]:
-        place, names = _place(config), config["configurable"]
+        place, names = place_of(config), config["configurable"]
         parent = names.get("checkpoint_id") or None
-        worker = _worker(names)
+        worker = worker_of(names)
         heads: tuple[str | None, ...] = (parent,)
         if worker.newest != worker.first:
             heads += (worker.newest,)
         # Tools that copy threads name the place of each checkpoint.
-        if not _is_run(config) or (parent is None and _is_replay(config)):
+        if not is_run(config) or (parent is None and is_replay(config)):
             heads = ()
         additions = additions_of(checkpoint["channel_values"], new_versions, self.serde)
         pointers = {each.channel: each.pointer for each in additions}
@@ -259,7 +278,7 @@ class AsyncRaftSaver(BaseCheckpointSaver):
             checkpoint["id"],
             parent,
             heads,
-            _within(names),
+            within_of(names),
             run,
             worker,
             has_deltas(parent, metadata, values),
@@ -289,13 +308,13 @@ class AsyncRaftSaver(BaseCheckpointSaver):
 
     def _tuple(self, entry: Entry, *, begins: bool = False) -> Any:
         """Return a checkpoint. `begins`: a run starts from the result."""
-        config = _config(entry.place, entry.id)
+        config = config_of(entry.place, entry.id)
         content = entry.content
         frame, metadata, values = (
             unpack_tree(tree, self.serde) for tree in (content.checkpoint, content.metadata, content.values)
         )
         if begins:
-            config["configurable"][_WORKER] = Worker(
+            config["configurable"][WORKER] = Worker(
                 uuid4().hex,
                 entry.id,
                 entry.head or entry.id,
@@ -308,15 +327,15 @@ class AsyncRaftSaver(BaseCheckpointSaver):
             config=config,
             checkpoint=frame,
             metadata=metadata,
-            parent_config=None if entry.parent is None else _config(entry.place, entry.parent),
+            parent_config=None if entry.parent is None else config_of(entry.place, entry.parent),
             pending_writes=[
                 (task, write.channel, unpack_tree(write.value, self.serde)) for task, _, write in entry.writes
             ],
         )
 
     def _get(self, config: Config) -> Coroutine[Any, Any, Entry | None]:
-        place, checkpoint_id = _place(config), config["configurable"].get("checkpoint_id") or None
-        return (self._threads.begin if _is_run(config) else self._threads.get)(place, checkpoint_id)
+        place, checkpoint_id = place_of(config), config["configurable"].get("checkpoint_id") or None
+        return (self._threads.begin if is_run(config) else self._threads.get)(place, checkpoint_id)
 
     def _put_writes(
         self, config: Config, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str
@@ -325,10 +344,10 @@ class AsyncRaftSaver(BaseCheckpointSaver):
             Write(WRITES_IDX_MAP.get(channel, index), channel, self._pack(value))
             for index, (channel, value) in enumerate(writes)
         )
-        place, names = _place(config), config["configurable"]
+        place, names = place_of(config), config["configurable"]
         new = TaskWrites(task_path, packed)
-        worker = _worker(names) if _is_run(config) else None
-        written = Written(place, names["checkpoint_id"], _within(names), task_id, new, worker)
+        worker = worker_of(names) if is_run(config) else None
+        written = Written(place, names["checkpoint_id"], within_of(names), task_id, new, worker)
         return self._threads.put_writes(written)
 
     async def _configs(self) -> list[Config]:
@@ -344,7 +363,7 @@ class AsyncRaftSaver(BaseCheckpointSaver):
     ) -> list[Entry]:
         wanted = self._matches(filter) if filter else None
         older_than = before["configurable"].get("checkpoint_id") if before else None
-        place, names = _place(config), config["configurable"]
+        place, names = place_of(config), config["configurable"]
         if names.get("checkpoint_id"):
             entry = await self._get(config)
             is_wanted = entry is not None and (wanted is None or wanted(entry.content.metadata))
@@ -359,6 +378,9 @@ class AsyncRaftSaver(BaseCheckpointSaver):
             return all(metadata.get(key) == value for key, value in filter.items())
 
         return matches
+
+    async def _delete(self, thread_id: str) -> None:
+        await delete_thread(self._threads.store, namespace_of(thread_id, "").thread)
 
     async def _delete_for_runs(self, run_ids: Collection[str]) -> None:
         runs = set(map(str, run_ids))
@@ -391,7 +413,7 @@ class AsyncRaftSaver(BaseCheckpointSaver):
             )
         for thread in map(str, thread_ids):
             if strategy == "delete":
-                await delete_thread(self._threads, thread)
+                await self._delete(thread)
                 continue
             for place, stored in (await self._threads.metadata(thread)).items():
                 newest = (await self._threads.head(place)).id
@@ -403,7 +425,7 @@ class AsyncRaftSaver(BaseCheckpointSaver):
                     )
 
     async def _history(self, config: Config, channels: Sequence[str]) -> dict[str, Any]:
-        place = _place(config)
+        place = place_of(config)
         checkpoint_id = config["configurable"].get("checkpoint_id") or (await self._threads.head(place)).id
         if checkpoint_id is None:
             return {channel: {"writes": []} for channel in channels}
@@ -420,9 +442,10 @@ class RaftSaver(WithClient, AsyncRaftSaver):
     Arguments, results and errors are those of `AsyncRaftSaver`; the client is one of `raftstate.connect`.
     """
 
-    def __init__(self, store: str | Client | None = None, *, serde: Any = None) -> None:
+    def __init__(self, store: str | Client | None = None, *, serde: Any = None, keep: Keep = None) -> None:
+        keep_ms_of(keep)  # before a client is opened
         self._open(store)
-        super().__init__(self.client._async, serde=serde)
+        super().__init__(self.client._async, serde=serde, keep=keep)
 
     def setup(self) -> None:  # type: ignore[override]  # as PostgresSaver and AsyncPostgresSaver have it
         """Do nothing: there are no tables to create. Programs that used PostgresSaver call this."""
@@ -434,7 +457,7 @@ class RaftSaver(WithClient, AsyncRaftSaver):
     def get_tuple(self, config: Config) -> Any:
         """See `AsyncRaftSaver.aget_tuple`."""
         entry = self.client._run(self._get(config))
-        return None if entry is None else self._tuple(entry, begins=_is_run(config))
+        return None if entry is None else self._tuple(entry, begins=is_run(config))
 
     def list(
         self,
@@ -450,14 +473,20 @@ class RaftSaver(WithClient, AsyncRaftSaver):
                 return
             entries = self.client._run(self._list(each, filter, before, limit))
             for entry in entries:
-                yield self._tuple(entry, begins=_is_replay(config))
+                yield self._tuple(entry, begins=is_replay(config))
             limit = None if limit is None else limit - len(entries)
+
+    def threads(self) -> Iterator[ThreadSummary]:
+        """See `AsyncRaftSaver.athreads`."""
+        found = self._threads.summaries()
+        while (thread := self.client._run(_next(found))) is not None:
+            yield thread
 
     def put(self, config: Config, checkpoint: Any, metadata: Any, new_versions: Any) -> Config:
         """See `AsyncRaftSaver.aput`."""
         place, draft = self._draft(config, checkpoint, metadata, new_versions)
         self._check_same(draft, self.client._run(self._threads.put(place, draft)))
-        return _config(place, draft.id)
+        return config_of(place, draft.id)
 
     def put_writes(
         self, config: Config, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = ""
@@ -467,7 +496,7 @@ class RaftSaver(WithClient, AsyncRaftSaver):
 
     def get_transcript(self, *, config: Config, ref: Any) -> Any:
         """See `AsyncRaftSaver.aget_transcript`."""
-        found = self.client._run(self._threads.transcript(_place(config), tuple(ref)))
+        found = self.client._run(self._threads.transcript(place_of(config), tuple(ref)))
         return transcript_of(ref, *found, self.serde)
 
     def get_delta_channel_history(self, *, config: Config, channels: Sequence[str]) -> dict[str, Any]:
@@ -476,7 +505,7 @@ class RaftSaver(WithClient, AsyncRaftSaver):
 
     def delete_thread(self, thread_id: str) -> None:
         """See `AsyncRaftSaver.adelete_thread`."""
-        self.client._run(delete_thread(self._threads, str(thread_id)))
+        self.client._run(self._delete(thread_id))
 
     def delete_for_runs(self, run_ids: Sequence[str]) -> None:
         """See `AsyncRaftSaver.adelete_for_runs`."""
@@ -491,37 +520,5 @@ class RaftSaver(WithClient, AsyncRaftSaver):
         self.client._run(self._prune(thread_ids, strategy))
 
 
-def _place(config: Config) -> Namespace:
-    names = config.get("configurable") or {}
-    if names.get("thread_id") is None:
-        raise InvalidArgumentError(
-            'the config names no thread; give {"configurable": {"thread_id": "..."}}', field="thread_id"
-        )
-    return namespace_of(names["thread_id"], names.get("checkpoint_ns") or "")
-
-
-def _is_run(config: Config) -> bool:
-    """Whether LangGraph calls for a run: it completes the config of one.
-
-    A graph may be bound to some of these keys. Then `get_state` passes them, too.
-    """
-    return config.keys() >= {"callbacks", "metadata", "recursion_limit", "tags"}
-
-
-def _worker(names: dict[str, Any]) -> Worker:
-    return Worker(*names.get(_WORKER, ()))
-
-
-def _is_replay(config: Config | None) -> bool:
-    return config is not None and config["configurable"].get(_REPLAY) is not None
-
-
-def _within(names: dict[str, Any]) -> Within:
-    """Return the checkpoints of the graphs that contain a subgraph."""
-    around = names.get("checkpoint_map") or {}
-    return [(namespace_of(names["thread_id"], namespace), each) for namespace, each in around.items()]
-
-
-def _config(place: Namespace, checkpoint_id: str) -> Config:
-    names = {"thread_id": place.thread, "checkpoint_ns": place.namespace, "checkpoint_id": checkpoint_id}
-    return {"configurable": names}
+async def _next(items: AsyncIterator[T]) -> T | None:
+    return await anext(items, None)

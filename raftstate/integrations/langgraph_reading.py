@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable, Collection, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Sequence
+from datetime import datetime
 from typing import NamedTuple
 
 import msgspec
@@ -11,13 +12,13 @@ import msgspec
 from raftstate.errors import DataLossError
 from raftstate.integrations.langgraph_rows import (
     CHECKPOINT,
-    KIND,
     PIECE,
     Entry,
     Namespace,
     Pointer,
     Write,
     content_of,
+    made_at,
     piece_name,
     read_checkpoint,
     read_writes,
@@ -28,7 +29,8 @@ from raftstate.integrations.langgraph_transcripts import Entries
 from raftstate.integrations.langgraph_transcripts import read as read_transcript
 from raftstate.integrations.langgraph_values import Pieces, Tree, fill, grow, names_in
 from raftstate.models.chain import Link, Loaded, load
-from raftstate.models.names import names
+from raftstate.models.graph_life import KIND, ThreadLife
+from raftstate.models.names import asked, names
 from raftstate.models.scan import scan
 from raftstate.models.store import Store
 
@@ -51,6 +53,14 @@ class Head(NamedTuple):
 
     id: str | None
     turn: int
+
+
+class ThreadSummary(NamedTuple):
+    """A thread in a list. `updated_at`: when its newest checkpoint was made; None if a tool chose the id."""
+
+    thread_id: str
+    checkpoint_id: str
+    updated_at: datetime | None
 
 
 Written = list[tuple[str, str, Write]]
@@ -78,8 +88,15 @@ class Reader:
         )
 
     async def get(self, place: Namespace, checkpoint_id: str | None) -> Entry | None:
-        """Return a checkpoint (None: the newest), or None if there is none."""
-        head = await self.head(place)
+        """Return a checkpoint (None: the newest), or None if there is none, or the thread has expired."""
+        head, has_expired = await asyncio.gather(self.head(place), self.has_expired(place.thread))
+        return None if has_expired else await self._at(place, checkpoint_id, head)
+
+    async def has_expired(self, thread: str) -> bool:
+        """Return whether a thread has outlived its `keep`."""
+        return await ThreadLife(self.store, thread).has_expired(None)
+
+    async def _at(self, place: Namespace, checkpoint_id: str | None, head: Head) -> Entry | None:
         wanted = checkpoint_id or head.id
         return None if wanted is None else await self._entry(place, wanted, {}, head, None)
 
@@ -100,6 +117,8 @@ class Reader:
             limit: how many, at most.
             wanted: selects checkpoints by their metadata; None: all.
         """
+        if await self.has_expired(thread):
+            return []
         start, end = span(thread, CHECKPOINT, *(() if namespace is None else (namespace,)))
         if namespace is not None and before is not None:
             start = Namespace(thread, namespace).checkpoint_key(before) + b"\x00"
@@ -143,6 +162,16 @@ class Reader:
     async def names(self) -> list[str]:
         """Return all threads."""
         return [name async for name in names(self.store, KIND)]
+
+    async def summaries(self) -> AsyncIterator[ThreadSummary]:
+        """Yield the threads that have a checkpoint, in the order of their names. No checkpoint is read."""
+
+        async def newest(thread: str) -> str | None:
+            return None if await self.has_expired(thread) else (await self.head(Namespace(thread, ""))).id
+
+        async for thread, checkpoint_id in asked(names(self.store, KIND), newest):
+            if checkpoint_id is not None:
+                yield ThreadSummary(thread, checkpoint_id, made_at(checkpoint_id))
 
     async def links(self, thread: str, *namespace: str) -> dict[Namespace, dict[str, Link]]:
         """Return all checkpoints of a thread, or of one namespace, by id, the newest of each place first."""

@@ -14,10 +14,7 @@ import raftstate
 from raftstate.errors import ConflictError
 from raftstate.integrations.langgraph_reading import Reader
 from raftstate.integrations.langgraph_rows import (
-    HEAD,
-    KIND,
     PIECE,
-    RUN,
     WRITE,
     Namespace,
     Pointer,
@@ -26,7 +23,6 @@ from raftstate.integrations.langgraph_rows import (
     piece_name,
     read_writes,
     run_digest,
-    run_keys,
     run_span,
     span,
     write_checkpoint,
@@ -37,38 +33,11 @@ from raftstate.integrations.langgraph_values import names_in
 from raftstate.integrations.portions import PART_BYTES, PART_ITEMS
 from raftstate.models.chain import Link
 from raftstate.models.change import Change, commit_all, unmoved
-from raftstate.models.scan import PART_KEYS, scan
+from raftstate.models.graph_life import HEAD, KIND, RUN, ThreadLife, run_keys
+from raftstate.models.keeping import WRITTEN
+from raftstate.models.scan import scan
 from raftstate.models.store import Row, Store
 from raftstate.models.tuples import pack, unpack
-
-
-async def delete_thread(threads: Threads, thread: str) -> None:
-    """Delete a thread with all its namespaces. A run that works on it can't store checkpoints from then
-    on.
-    """
-    store, place = threads.store, namespace_of(thread, "")
-    (start, end), (first, last) = span(thread), place.head_span()
-    while True:
-        head, unchanged = await _unchanged(store, place)
-        txn = store.txn().when(unchanged)
-        if head is not None:
-            await txn.then(
-                raftstate.Put(place.ended_key(head), b""), raftstate.Delete(first, range_end=last)
-            ).commit()
-            continue
-        if not await _try_forget_runs(store, thread, unchanged):
-            continue
-        rows = await store.range(start, end, limit=PART_KEYS, keys_only=True, skip_count=True)
-        part = raftstate.Delete(start, range_end=rows.kvs[-1].key + b"\x00" if rows.more else end)
-        if (await txn.then(part).commit()).succeeded and not rows.more:
-            return
-
-
-async def _try_forget_runs(store: Store, thread: str, unchanged: raftstate.Compare) -> bool:
-    """Delete the index rows of a thread's runs."""
-    runs = [unpack(row.key)[-1] async for row in scan(store, *span(thread, RUN), keys_only=True)]
-    changes = [Change((), tuple(map(raftstate.Delete, run_keys(run, thread)))) for run in runs]
-    return await commit_all(store, changes, unchanged)
 
 
 async def threads_of(threads: Threads, runs: Collection[str]) -> dict[str, list[Row]]:
@@ -175,6 +144,8 @@ async def _stored_anew(
 async def copy_thread(threads: Threads, source: str, target: str) -> None:
     """Copy a thread as it is now. Raises ConflictError if the target has any data."""
     store, source, target = threads.store, namespace_of(source, "").thread, namespace_of(target, "").thread
+    for each in (source, target):
+        await ThreadLife(store, each).clear(None)
     start, end = span(target)
     if (await store.range(start, end, limit=1, keys_only=True, skip_count=True)).kvs:
         raise ConflictError(f"can't copy to thread {target!r}: there is one; delete it first")
@@ -183,6 +154,8 @@ async def copy_thread(threads: Threads, source: str, target: str) -> None:
     heads: list[Change] = []
     async for row in scan(store, *span(source), at_once=True):
         _, _, kind, *rest = unpack(row.key)
+        if kind == WRITTEN:
+            continue
         if kind == RUN:
             await store.txn().then(*(raftstate.Put(key, b"") for key in run_keys(rest[0], target))).commit()
             continue
@@ -197,4 +170,7 @@ async def copy_thread(threads: Threads, source: str, target: str) -> None:
         size_bytes += put.size_bytes
     if puts:
         await store.txn().then(*puts).commit()
-    await commit_all(store, heads)  # last, so that nobody sees half a copy
+    # Last, so that nobody sees half a copy.
+    await commit_all(store, heads)
+    if heads and (stamp := threads.stamp(target)):
+        await store.txn().then(*stamp).commit()

@@ -7,6 +7,7 @@
     ("graph", thread, "run", id)                   a run of LangGraph that stored checkpoints here
     ("graph", thread, "t", namespace, name, last)  messages, see `langgraph_transcripts`
     ("graph", thread, "w", namespace, id, task)    what a task wrote after a checkpoint
+    ("graph", thread, "written")                   how long it is kept, see `models.keeping`
     ("langgraph-ended", digest)                    nothing that follows this checkpoint is stored
     ("langgraph-run", id, thread)                  the threads of a run
 
@@ -16,7 +17,6 @@ one, as in workflows.
 
 from __future__ import annotations
 
-import hashlib
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from typing import Any, NamedTuple, cast
@@ -29,14 +29,12 @@ from raftstate.integrations.langgraph_values import FRAME, Tree, grow, shrink
 from raftstate.models.chain import Link, Loaded
 from raftstate.models.checkpoints import ROW_BYTES_MAX
 from raftstate.models.codec import decode_row
+from raftstate.models.graph_life import HEAD, KIND, RUNS, digest, ended_key
 from raftstate.models.store import Row
 from raftstate.models.tuples import Element, pack, prefix_range, unpack
 
-KIND = "graph"
-CHECKPOINT, HEAD, PIECE, RUN, TRANSCRIPT, WRITE = "c", "head", "p", "run", "t", "w"
+CHECKPOINT, PIECE, TRANSCRIPT, WRITE = "c", "p", "t", "w"
 """Kinds of a thread's rows. The names are short because many keys contain them."""
-RUNS = "langgraph-run"
-_ENDED = "langgraph-ended"
 _UUID_EPOCH = datetime(1582, 10, 15, tzinfo=UTC)
 _MICROSECOND = timedelta(microseconds=1)
 _NAMES_BYTES_MAX = 360
@@ -81,12 +79,8 @@ class Namespace(NamedTuple):
         return prefix_range((KIND, self.thread, WRITE, self.namespace, _descending(checkpoint_id)))
 
     def ended_key(self, checkpoint_id: str) -> bytes:
-        """Return the key whose presence forbids to store anything after a checkpoint.
-
-        A copy of the thread has the same checkpoints, so the key depends on the place, too. It stays when the
-        thread is deleted, so it doesn't tell the name.
-        """
-        return pack((_ENDED, _digest(pack((*self, checkpoint_id)))))
+        """Return the key whose presence forbids to store anything after a checkpoint."""
+        return ended_key(*self, checkpoint_id)
 
     def transcript_key(self, name: str, last: int) -> bytes:
         """Return the key of entries of a transcript, up to the last of them."""
@@ -115,19 +109,14 @@ def namespace_of(thread: object, namespace: object) -> Namespace:
     return place
 
 
-def run_keys(digest: Element, thread: str) -> tuple[bytes, bytes]:
-    """Return the index keys of a run: one lists its threads, the other lists the runs of a thread."""
-    return pack((RUNS, digest, thread)), pack((KIND, thread, RUN, digest))
-
-
-def run_span(digest: Element) -> tuple[bytes, bytes]:
-    """Return the range [start, end) of the keys that list a run's threads."""
-    return prefix_range((RUNS, digest))
+def run_span(run: Element) -> tuple[bytes, bytes]:
+    """Return the range [start, end) of the keys that list the threads of a run, by its digest."""
+    return prefix_range((RUNS, run))
 
 
 def run_digest(run: str) -> bytes:
     """Return a run's id as it is stored in keys. It is hashed, since programs choose ids of any length."""
-    return _digest(run.encode(errors="surrogatepass"))
+    return digest(run.encode(errors="surrogatepass"))
 
 
 def span(thread: str | None = None, *more: Element) -> tuple[bytes, bytes]:
@@ -196,6 +185,14 @@ def pack_time(checkpoint_id: str, time: Any) -> Any:
 def unpack_time(checkpoint_id: str, time: Any) -> Any:
     """Return what was given to `pack_time`."""
     return (_time_of(checkpoint_id) + time * _MICROSECOND).isoformat() if isinstance(time, int) else time
+
+
+def made_at(checkpoint_id: str) -> datetime | None:
+    """Return when a checkpoint was made; None: its id is not one of LangGraph's, which hold the time."""
+    with suppress(ValueError):
+        if UUID(checkpoint_id).version == 6:
+            return _time_of(checkpoint_id)
+    return None
 
 
 def _time_of(checkpoint_id: str) -> datetime:
@@ -298,10 +295,6 @@ def read_writes(row: Row) -> tuple[str, TaskWrites]:
 def written_after(row: Row) -> str:
     """Return the checkpoint after which a task wrote the content of a row."""
     return _ascending(unpack(row.key)[-2])
-
-
-def _digest(name: bytes) -> bytes:
-    return hashlib.blake2b(name, digest_size=16).digest()
 
 
 def _short(name: str) -> Element:

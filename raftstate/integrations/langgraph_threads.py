@@ -9,6 +9,7 @@ them. So in threads with such channels, these writes take part in that check, se
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Sequence
 from typing import Any, NamedTuple, TypeVar
@@ -21,7 +22,6 @@ from raftstate.errors import ConflictError, InvalidArgumentError
 from raftstate.integrations.langgraph_reading import Reader
 from raftstate.integrations.langgraph_rows import (
     CHECKPOINT,
-    HEAD,
     PIECE,
     TRANSCRIPT,
     WRITE,
@@ -33,19 +33,19 @@ from raftstate.integrations.langgraph_rows import (
     content_of,
     read_writes,
     run_digest,
-    run_keys,
     span,
     write_checkpoint,
     write_row,
 )
 from raftstate.integrations.langgraph_transcripts import Addition, check_again, check_free, plan
+from raftstate.integrations.langgraph_turns import Turn, Worker
 from raftstate.integrations.langgraph_unfinished import unfinished_of
 from raftstate.integrations.langgraph_values import PART_BYTES, Cutter, Pieces, names_in, shrink
 from raftstate.integrations.patience import patient
 from raftstate.integrations.portions import parts
 from raftstate.models.chain import Link, Loaded, checksum, pack
 from raftstate.models.delta import in_thread
-from raftstate.models.store import Row
+from raftstate.models.graph_life import HEAD, ThreadLife, run_keys
 
 NO_TASK = "00000000-0000-0000-0000-000000000000"
 """LangGraph's task id for what comes from outside a graph. It stores such writes again, with the new ones."""
@@ -57,24 +57,6 @@ seconds.
 
 Within = Sequence[tuple[Namespace, str]]
 """Checkpoints of the graphs around a subgraph."""
-
-
-class Worker(NamedTuple):
-    """A run of a graph in one place.
-
-    Attributes:
-        name: differs from run to run; "": there was no checkpoint when it began.
-        first: the checkpoint at which it began.
-        newest: the newest one then. If that was another, the run is a fork, and has not fallen behind.
-        turn: `Entry.turn` then.
-        has_deltas: whether the graph had delta channels then.
-    """
-
-    name: str = ""
-    first: str | None = None
-    newest: str | None = None
-    turn: int = 0
-    has_deltas: bool = False
 
 
 class Draft(NamedTuple):
@@ -161,46 +143,6 @@ class Change(NamedTuple):
 E = TypeVar("E", EarlyWrites, EarlyCheckpoint)
 
 
-class Turn:
-    """Whether a worker may go on in a place with delta channels.
-
-    There a row names the worker that has stored something last. A worker is refused if another one has stored
-    something since it began. Other places have no such row, and all may go on.
-
-    Args:
-        place: the place.
-        worker: the worker.
-        is_last: whether the row names this one, as far as is known without a look at it.
-    """
-
-    def __init__(self, place: Namespace, worker: Worker, is_last: bool) -> None:
-        self._key, self._name = place.worker_key(), worker.name.encode()
-        self._worker, self._revision = worker, None if is_last else worker.turn
-
-    def compare(self) -> raftstate.Compare:
-        """Return a compare that holds if the row is as expected."""
-        last = raftstate.where(self._key)
-        return last.value == self._name if self._revision is None else last.mod_revision == self._revision
-
-    def change(self, has_deltas: bool | None = None) -> list[raftstate.Put | raftstate.Delete]:
-        """Return what names this worker in the row, or removes the row when there are no delta channels any
-        more.
-
-        `has_deltas`: whether there are some; None: as before.
-        """
-        has_row = self._revision != 0
-        if has_deltas or (has_deltas is None and (has_row or self._worker.has_deltas)):
-            return [raftstate.Put(self._key, self._name)]
-        return [raftstate.Delete(self._key)] if has_row else []
-
-    def is_over(self, row: Row | None) -> bool:
-        """Return whether the row tells that another worker has gone on. If not, expect it as it is."""
-        self._revision = 0 if row is None else self._worker.turn
-        if row is not None and row.value == self._name:
-            self._revision = None
-        return row is not None and self._revision not in (None, row.mod_revision)
-
-
 class Expected:
     """What must be there for a checkpoint to be stored, as far as is known.
 
@@ -245,10 +187,12 @@ class Threads(Reader):
 
     Args:
         client: of the store.
+        keep_ms: for the threads that it writes to; None: it leaves that as it is.
     """
 
-    def __init__(self, client: AsyncClient) -> None:
+    def __init__(self, client: AsyncClient, keep_ms: int | None = None) -> None:
         super().__init__(patient(client))
+        self._keep_ms = keep_ms
         self.unfinished = unfinished_of(client)
         self._early: dict[tuple[Namespace, str], list[EarlyWrites]] = {}
         self._early_inner: dict[str, list[EarlyCheckpoint]] = {}
@@ -256,9 +200,23 @@ class Threads(Reader):
 
     async def begin(self, place: Namespace, checkpoint_id: str | None) -> Entry | None:
         """Return the checkpoint at which a run begins, as `get` does, but after this client has stored what
-        earlier runs have left to it.
+        earlier runs have left to it. A thread that has expired is deleted, and begins anew.
         """
-        return await self.unfinished.settled(place, lambda: self.get(place, checkpoint_id))
+
+        async def get() -> Entry | None:
+            if place.namespace:  # the graph around it has looked at the thread
+                return await self._at(place, checkpoint_id, await self.head(place))
+            life = ThreadLife(self.store, place.thread)
+            head, has_expired = await asyncio.gather(self.head(place), life.clear(None))
+            if self._keep_ms is not None and life.seen is None:
+                await life.clear_others()
+            return None if has_expired else await self._at(place, checkpoint_id, head)
+
+        return await self.unfinished.settled(place, get)
+
+    def stamp(self, thread: str) -> list[raftstate.Put]:
+        """Return what lets the time to keep a thread begin anew, to go with a write."""
+        return [] if self._keep_ms is None else [ThreadLife(self.store, thread).stamp(self._keep_ms)]
 
     async def put(self, place: Namespace, draft: Draft) -> Entry | None:
         """Store a checkpoint as the newest, and return None. If one with this id exists, return that instead.
@@ -267,6 +225,8 @@ class Threads(Reader):
         Raises InvalidArgumentError or TranscriptConflictError when additions to transcripts don't fit.
         """
         with self.unfinished.storing(place):
+            if not draft.heads and draft.parent is None:  # no run, so nobody has called `begin`
+                await ThreadLife(self.store, place.thread).clear(None)
             is_new = await self._put(place, draft)
             self._stored_count += 1
             self._early_inner.pop(draft.id, None)
@@ -296,6 +256,7 @@ class Threads(Reader):
                 raftstate.Put(place.head_key(), draft.id.encode()),
                 raftstate.Delete(place.ended_key(draft.id)),
                 *expected.turn.change(draft.has_deltas),
+                *self.stamp(place.thread),
             )
             done = await txn.otherwise(*expected.reads()).commit()
             if done.succeeded:
@@ -435,7 +396,7 @@ class Threads(Reader):
                 raftstate.where(key).mod_revision == revision,
             )
             txn = self.store.txn().when(*stands)
-            txn = txn.then(raftstate.Put(key, value), *pieces)
+            txn = txn.then(raftstate.Put(key, value), *pieces, *self.stamp(place.thread))
             if turn is not None:
                 txn = txn.when(turn.compare()).then(*turn.change())
             txn = txn.otherwise(*map(raftstate.Get, (key, checkpoint_key, place.worker_key(), *ends)))

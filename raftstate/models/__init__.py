@@ -5,7 +5,8 @@ have messages. Events and messages are kept in logs, which store each entry once
 """
 
 from raftstate.models.checkpoints import Checkpoint
-from raftstate.models.conversation import AsyncConversation, conversations
+from raftstate.models.conversation import AsyncConversation
+from raftstate.models.conversation_lists import ConversationSummary, conversations
 from raftstate.models.differences import Difference, Undecided
 from raftstate.models.events import AsyncEvents, Event, Events, NewEvent
 from raftstate.models.file_objects import AsyncFileReader, AsyncFileWriter
@@ -38,6 +39,7 @@ __all__ = [
     "AsyncWorkflowRun",
     "Checkpoint",
     "Conversation",
+    "ConversationSummary",
     "Damaged",
     "Difference",
     "Edit",

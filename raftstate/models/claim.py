@@ -176,6 +176,7 @@ class FencedStore:
         self._claim = claim
         self.get, self.range = store.get, store.range
         self.watch, self.lease = store.watch, store.lease
+        self.lost = claim.lost
 
     async def put(self, key: bytes, value: bytes, /, *, timeout: float | None = None) -> PutResult:
         """See `Store.put`."""

@@ -5,13 +5,14 @@ is sent.
     ("conversation of", owner, name)       lists the conversations of an owner
     ("conversation pending", name, id)     a message that waits for an answer
 
-These rows are written in the same transaction that stores a message or ends a conversation. A message is
-stored with all its versions. The last version is current; the others are from before it was edited.
+These rows, and those of `cards`, are written in the same transaction that stores a message or ends a
+conversation. A message is stored with all its versions. The last version is current; the others are from
+before it was edited.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable
+from collections.abc import Callable
 from datetime import UTC, datetime
 from typing import Any, TypeVar
 
@@ -20,54 +21,29 @@ import msgspec
 from raftstate.calls.operations import Delete, Put
 from raftstate.errors import ConflictError, InvalidArgumentError, OutOfRangeError
 from raftstate.models import codec
-from raftstate.models.arguments import check_whole, name_component, owner_component
+from raftstate.models.arguments import check_whole, owner_component
+from raftstate.models.cards import PENDING, Cards, Label, Titled, component
 from raftstate.models.change import Change, commit, unmoved
 from raftstate.models.codec import decode_row
 from raftstate.models.context import choose, estimate_tokens
 from raftstate.models.instants import real_datetime
+from raftstate.models.keeping import FOR_EVER, Keep, keep_ms_of
 from raftstate.models.log import Append, Entry, Log
 from raftstate.models.log_rows import OPEN, Head
 from raftstate.models.messages import Message, Version, message_of, versions_of
 from raftstate.models.scan import scan
 from raftstate.models.store import Store
-from raftstate.models.tuples import Element, pack, prefix_range
+from raftstate.models.tuples import pack, prefix_range
 
 T = TypeVar("T")
 
 PAGE = 100
-NAME_BYTES_MAX = 100
-"""In keys, a longer name, owner or id is replaced by its hash. So two of them fit into a key, even if they
-consist of zeros, which take two bytes each.
-"""
+TITLE_LETTERS_MAX = 1_000
+"""Each message writes the title again."""
 
 
-class _Label(msgspec.Struct, array_like=True, frozen=True):
-    """The fixed properties of a conversation."""
-
-    name: str
-    owner: str | None
-
-
-class _Pending(_Label, array_like=True, frozen=True):
+class _Pending(Label, array_like=True, frozen=True):
     id: str
-
-
-async def conversations(store: Store, owner: str | None, pending: bool) -> AsyncIterator[str]:
-    """Yield the names of conversations: those of `owner`, or all if it is None. `pending`: only those with
-    unanswered messages.
-    """
-    place: tuple[Element, ...] = ("conversation",)
-    if pending:
-        place = ("conversation pending",)
-    elif owner is not None:
-        place = ("conversation of", owner_component(owner, "conversation"))
-    last = None
-    async for row in scan(store, *prefix_range(place)):
-        raw = decode_row(row.value, Head, "a conversation").label if place == ("conversation",) else row.value
-        label = decode_row(raw, _Label, "the name of a conversation")
-        if label.name != last and owner in (None, label.owner):
-            last = label.name
-            yield last
 
 
 class AsyncConversation:
@@ -80,6 +56,7 @@ class AsyncConversation:
         name: the conversation's name; not empty.
         owner: the conversation's owner; see `AsyncClient.conversation`.
         now: the clock for `created_at`.
+        title, keep: see `AsyncClient.conversation`.
     """
 
     def __init__(
@@ -89,20 +66,24 @@ class AsyncConversation:
         owner: str | None = None,
         *,
         now: Callable[[], datetime] = lambda: datetime.now(UTC),
+        title: str | None = None,
+        keep: Keep = None,
     ) -> None:
         self.name = name
         self._store = store
         self._owner = owner
         self._now = now
-        self._key = _component(name, "conversation")
+        self._cards = Cards(store, name, keep_ms_of(keep))
+        self._tidies = keep is not None
+        """Whether a first message is still to delete some conversations that have expired."""
+        self._key = self._cards.component
         if owner is not None:
             owner_component(owner, "conversation")
-        self._label = msgspec.msgpack.encode(_Label(name, owner))
         self._what = f"conversation {name!r}"
         self._log = Log(
             store,
             ("conversation", self._key),
-            label=self._label,
+            label=_label(name, owner, title),
             check=self._check_owner,
             what=self._what,
             unit="message",
@@ -140,12 +121,26 @@ class AsyncConversation:
         """
         if after is not None:
             check_whole(after, "after", 0)
-        data = msgspec.msgpack.encode([Version(real_datetime(self._now()), codec.encode(content, "content"))])
+        now = real_datetime(self._now())
+        data = msgspec.msgpack.encode([Version(now, codec.encode(content, "content"))])
+        if self._cards.seen is not None and self._cards.seen.is_due:
+            await self._cards.clear(timeout)
 
         async def notes(append: Append) -> Change:
-            return await self._notes(append, pending, answers, timeout)
+            if append.begins and self._tidies:
+                self._tidies = False
+                await self._cards.clear_others(timeout)
+            return await self._notes(append, pending, answers, timeout) + self._cards.written(
+                append.head, now
+            )
 
-        [entry] = await self._log.append([(id, data)], after=after, beside=notes, timeout=timeout)
+        [entry] = await self._log.append(
+            [(id, data)],
+            after=after,
+            beside=notes,
+            refresh=lambda: self._cards.clear(timeout),
+            timeout=timeout,
+        )
         return message_of(entry).noted(entry.is_new)
 
     async def _notes(
@@ -156,7 +151,7 @@ class AsyncConversation:
         if pending:
             [entry] = append.entries
             note = msgspec.msgpack.encode(
-                _Pending(self.name, decode_row(append.head.label, _Label, self._what).owner, entry.id)
+                _Pending(self.name, decode_row(append.head.label, Label, self._what).owner, entry.id)
             )
             change += Change((), (Put(self._key_of_pending(entry.id), note),))
         if answers == []:
@@ -179,6 +174,8 @@ class AsyncConversation:
         These are the messages stored with `pending=True` that no message `answers` and nobody has
         acknowledged. After a restart, a program finds here what it still has to do.
         """
+        if await self._cards.has_expired(timeout):
+            return []
         found = [await self._log.find(id, timeout=timeout) for id in await self._waiting(None, timeout)]
         return sorted((message_of(entry) for entry in found if entry), key=lambda message: message.position)
 
@@ -194,6 +191,7 @@ class AsyncConversation:
 
         Raises `OutOfRangeError` if there is no message with this id.
         """
+        await self._cards.clear(timeout)
         await self._find(id, timeout)
         await self._store.txn().then(Delete(self._key_of_pending(id))).commit(timeout=timeout)
 
@@ -217,20 +215,59 @@ class AsyncConversation:
         """
         version = Version(real_datetime(self._now()), codec.encode(content, "content"))
         entry: Entry
+        await self._cards.clear(timeout)
+        renewal = await self._renewal(version.at, timeout)
 
         async def prepare() -> Change:
-            nonlocal entry
+            nonlocal entry, renewal
             entry = await self._find(id, timeout)
             versions = versions_of(entry)
             if versions[-1].content == version.content:
                 return Change()
             data = msgspec.msgpack.encode([*versions, version])
-            change = self._log.prepare_rewrite(entry, data)
+            # Each message moves the card. So try it once, or edits of a busy conversation would starve.
+            change, renewal = self._log.prepare_rewrite(entry, data) + renewal, Change()
             entry = entry._replace(data=data)
             return change
 
         await commit(self._store, prepare, timeout=timeout)
         return message_of(entry)
+
+    async def _renewal(self, now: datetime, timeout: float | None) -> Change:
+        """Return the change that lets the time to keep the conversation begin anew."""
+        if self._cards.keep_ms == FOR_EVER:
+            return Change()
+        cards = self._cards.copy()  # appends must not take this card for written
+        head = await self._log.head(timeout=timeout)
+        return Change() if head is None else cards.written(head, now, moves=False)
+
+    async def set_title(self, title: str | None, *, timeout: float | None = None) -> None:
+        """Give the conversation a title for lists, of up to 1,000 letters; None: remove it.
+
+        Raises `OutOfRangeError` if the conversation has no message yet.
+        """
+        _label(self.name, None, title)
+
+        async def prepare() -> Change:
+            await self._cards.clear(timeout)
+            cards, seen = self._cards.copy(), await self._log.stored(timeout)
+            if seen.head is None:
+                raise OutOfRangeError(
+                    f"{self._what} has no message yet; append one first, or open it with title="
+                )
+            owner = decode_row(seen.head.label, Label, self._what).owner
+            change = self._log.prepare_relabel(seen, _label(self.name, owner, title))
+            return change + cards.written(seen.head, self._now(), moves=False)
+
+        await commit(self._store, prepare, timeout=timeout)
+
+    async def title(self, *, timeout: float | None = None) -> str | None:
+        """Return the title. None: the conversation has no title, or no messages yet."""
+        head = await self._head(timeout)
+        return None if head is None else decode_row(head.label, Titled, self._what).title
+
+    async def _head(self, timeout: float | None) -> Head | None:
+        return None if await self._cards.has_expired(timeout) else await self._log.head(timeout=timeout)
 
     async def messages(
         self,
@@ -247,6 +284,8 @@ class AsyncConversation:
         check_whole(limit, "limit", 1)
         if before is not None:
             check_whole(before, "before", 1)
+        if await self._cards.has_expired(timeout):
+            return []
         page = await self._log.page(after=after, before=before, limit=limit, timeout=timeout)
         return [message_of(entry) for entry in page]
 
@@ -256,13 +295,13 @@ class AsyncConversation:
 
     async def length(self, *, timeout: float | None = None) -> int:
         """Return the number of messages, which is the position of the last one."""
-        head = await self._log.head(timeout=timeout)
+        head = await self._head(timeout)
         return 0 if head is None else head.length
 
     async def owner(self, *, timeout: float | None = None) -> str | None:
         """Return the owner. None: the conversation has no owner, or no messages yet."""
-        head = await self._log.head(timeout=timeout)
-        return None if head is None else decode_row(head.label, _Label, self._what).owner
+        head = await self._head(timeout)
+        return None if head is None else decode_row(head.label, Label, self._what).owner
 
     async def context(
         self,
@@ -293,6 +332,8 @@ class AsyncConversation:
         """
         check_whole(max_tokens, "max_tokens", 0)
         asked = None if answers is None else {answers} if isinstance(answers, str) else {*answers}
+        if await self._cards.has_expired(timeout):
+            return []
         while True:
             try:
                 # Read what is pending as of the same revision as the messages. Otherwise a question could be
@@ -315,7 +356,8 @@ class AsyncConversation:
     ) -> AsyncConversation:
         """Return a new conversation that begins with messages of this one and then continues on its own.
 
-        The messages are shared, not copied. Repeating a fork at the same message has no effect.
+        The messages are shared, not copied. Repeating a fork at the same message has no effect. The fork has
+        no title, and the same `keep`.
 
         Args:
             name: the new conversation's name.
@@ -331,6 +373,7 @@ class AsyncConversation:
         if after is not None and not isinstance(after, str):
             check_whole(after, "after", 1)
         fork: AsyncConversation
+        await self._cards.clear(timeout)
 
         async def prepare() -> Change:
             nonlocal fork
@@ -340,8 +383,13 @@ class AsyncConversation:
                 position = after or await self.length(timeout=timeout)
             new_owner = owner if owner is not None else await self.owner(timeout=timeout)
             fork = AsyncConversation(self._store, name, new_owner, now=self._now)
-            change = await self._log.prepare_fork(fork._log, position, timeout=timeout)
-            return change + Change((), fork._begin()) if change.operations else change
+            await fork._cards.clear(timeout)
+            return await self._log.prepare_fork(fork._log, position, beside=listed, timeout=timeout)
+
+        def listed(head: Head) -> Change:
+            return Change((), fork._begin()) + fork._cards.copy(self._cards.keep_ms).written(
+                head, self._now()
+            )
 
         await commit(self._store, prepare, timeout=timeout)
         return fork
@@ -364,26 +412,13 @@ class AsyncConversation:
             for name in _names(labels):
                 # This conversation records what is left to do. So a repeated call finishes it, even if the
                 # fork is no longer known.
-                await AsyncConversation(self._store, name)._end(self._log, timeout)
-        await self._end(None, timeout)
+                await Cards(self._store, name).end(self._log, timeout)
+        await self._head(timeout)  # another owner's is refused
+        await self._cards.copy().end(None, timeout)
         sharing = _names(await self._log.clean(timeout=timeout))
         # Erasing any key erases the history of all keys. Nobody writes this one.
         await self._store.erase(pack(("conversation erased",)), timeout=timeout)
         return sharing
-
-    async def _end(self, of: Log | None, timeout: float | None) -> None:
-        """End the log (see `Log.prepare_delete`), and delete the rows that belong to its messages."""
-
-        async def prepare() -> Change:
-            change = await self._log.prepare_delete(of=of, timeout=timeout)
-            owner = await self.owner(timeout=timeout)
-            start, end = self._all_pending()
-            notes = [Delete(start, range_end=end)]
-            if owner is not None:
-                notes.append(Delete(self._key_of_list(owner)))
-            return change + Change((), tuple(notes)) if change.operations else change
-
-        await commit(self._store, prepare, timeout=timeout)
 
     async def _find(self, id: str, timeout: float | None) -> Entry:
         entry = await self._log.find(id, timeout=timeout)
@@ -392,7 +427,7 @@ class AsyncConversation:
         return entry
 
     def _check_owner(self, head: Head) -> None:
-        owner = decode_row(head.label, _Label, self._what).owner
+        owner = decode_row(head.label, Label, self._what).owner
         if self._owner not in (None, owner):
             whose = "nobody" if owner is None else f"{owner!r:.80}"
             raise InvalidArgumentError(
@@ -403,21 +438,28 @@ class AsyncConversation:
 
     def _begin(self) -> tuple[Any, ...]:
         """Return the operations that add a new conversation to the lists."""
-        return () if self._owner is None else (Put(self._key_of_list(self._owner), self._label),)
-
-    def _key_of_list(self, owner: str) -> bytes:
-        return pack(("conversation of", owner_component(owner, "conversation"), self._key))
+        if self._owner is None:
+            return ()
+        return (Put(self._cards.owned_key(self._owner), _label(self.name, self._owner, None)),)
 
     def _key_of_pending(self, id: str) -> bytes:
-        return pack(("conversation pending", self._key, _component(id, "message", "id")))
+        return pack((PENDING, self._key, component(id, "message", "id")))
 
     def _all_pending(self) -> tuple[bytes, bytes]:
-        return prefix_range(("conversation pending", self._key))
+        return prefix_range((PENDING, self._key))
 
 
-def _component(name: str, what: str, field: str = "name") -> Element:
-    return name_component(name, what, NAME_BYTES_MAX, field=field)
+def _label(name: str, owner: str | None, title: str | None) -> bytes:
+    """Encode a label. Raises InvalidArgumentError for a bad title."""
+    if title is None:
+        return msgspec.msgpack.encode(Label(name, owner))
+    component(title, "conversation", "title")
+    if len(title) > TITLE_LETTERS_MAX:
+        raise InvalidArgumentError(
+            f"the title has {len(title):,} letters; the limit is {TITLE_LETTERS_MAX:,}. Cut it", field="title"
+        )
+    return msgspec.msgpack.encode(Titled(name, owner, title))
 
 
 def _names(labels: list[bytes]) -> list[str]:
-    return [decode_row(label, _Label, "the name of a conversation").name for label in labels]
+    return [decode_row(label, Label, "the name of a conversation").name for label in labels]

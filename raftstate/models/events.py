@@ -8,25 +8,31 @@ A fork shares the events from before its checkpoint.
 
 from __future__ import annotations
 
+import builtins
 from collections.abc import Callable, Sequence
 from contextlib import aclosing
 from datetime import datetime
-from typing import Any, Required, TypedDict, TypeVar
+from typing import TYPE_CHECKING, Any, Required, TypedDict, TypeVar
 
 import msgspec
 
 from raftstate.calls.compare import where
 from raftstate.calls.operations import Put
-from raftstate.errors import InvalidArgumentError
+from raftstate.errors import ConflictError, InvalidArgumentError
 from raftstate.models import codec
 from raftstate.models.arguments import check_whole
 from raftstate.models.change import Change, commit
+from raftstate.models.filters import Period
 from raftstate.models.instants import real_datetime
 from raftstate.models.log import Append, Entry, Log
+from raftstate.models.log_rows import OPEN, Head
 from raftstate.models.rows import CheckpointRows
 from raftstate.models.shown import Shown
-from raftstate.models.tuples import pack
+from raftstate.models.tuples import pack, prefix_range
 from raftstate.sync_face import SyncFace, blocking
+
+if TYPE_CHECKING:
+    from raftstate.models.workflow_life import WorkflowLife
 
 T = TypeVar("T")
 
@@ -78,13 +84,17 @@ class _Row(msgspec.Struct, array_like=True, frozen=True, tag=1):
 class AsyncEvents:
     """The events of a workflow; see `AsyncWorkflow.events`."""
 
-    def __init__(self, rows: CheckpointRows, now: Callable[[], datetime]) -> None:
+    def __init__(self, rows: CheckpointRows, now: Callable[[], datetime], life: WorkflowLife) -> None:
+        self._life = life
         self._rows = rows
         self._now = now
         self._mark = pack((*rows.prefix, "events"))
+        place = ("workflow events", rows.prefix[1])
+        self.interval = prefix_range(place)
+        """[start, end) for the keys that each new event writes one of."""
         self._log = Log(
             rows.store,
-            ("workflow events", rows.prefix[1]),
+            place,
             what=f"the events of workflow {rows.workflow!r}",
             unit="event",
         )
@@ -121,7 +131,9 @@ class AsyncEvents:
             "causation_id": causation_id,
             "correlation_id": correlation_id,
         }
-        [entry] = await self._log.append([self.encode(event)], beside=self._begin_with, timeout=timeout)
+        items = [self.encode(event)]
+        await self._life.before_write(timeout)
+        [entry] = await self._log.append(items, beside=self._begin_with, timeout=timeout)
         return self._event(entry).noted(entry.is_new)
 
     def encode(self, event: NewEvent) -> tuple[str | None, bytes]:
@@ -157,15 +169,75 @@ class AsyncEvents:
         after: int = 0,
         before: int | None = None,
         limit: int = PAGE,
+        type: str | None = None,
+        correlation_id: str | None = None,
+        since: datetime | None = None,
+        until: datetime | None = None,
         timeout: float | None = None,
     ) -> list[Event]:
         """Return up to `limit` events between two positions, in order: the first ones after `after`, or with
         `before`, the last ones before that.
+
+        `type`, `correlation_id`: only events with these; the others are read, too. `since`, `until`: only
+        events from that moment on, and before that one. These are found by a binary search, which assumes
+        that the writers' clocks never went back.
         """
         check_whole(after, "after", 0)
         check_whole(limit, "limit", 1)
-        page = await self._log.page(after=after, before=before, limit=limit, timeout=timeout)
-        return [self._event(entry) for entry in page]
+        period, wanted = Period(since, until).checked(), {"type": type, "correlation_id": correlation_id}
+        wanted = {field: value for field, value in wanted.items() if value is not None}
+        for field, value in wanted.items():
+            if not isinstance(value, str):
+                raise InvalidArgumentError(f"{field} must be a str, got {value!r:.80}", field=field)
+        if await self._life.has_expired(timeout):
+            return []
+        if period.is_open and not wanted:
+            page = await self._log.page(after=after, before=before, limit=limit, timeout=timeout)
+            return [self._event(entry) for entry in page]
+
+        def fits(event: Event) -> bool:
+            return period.has(event.at) and all(getattr(event, each) == wanted[each] for each in wanted)
+
+        while (head := await self._log.head(timeout=timeout)) is not None:
+            positions = range(
+                max(after + 1, head.first), min(OPEN if before is None else before, head.length + 1)
+            )
+            try:
+                if since is not None:
+                    positions = positions[await self._count_before(head, positions, since, timeout) :]
+                if until is not None:
+                    positions = positions[: await self._count_before(head, positions, until, timeout)]
+                return await self._some(head, positions[:: 1 if before is None else -1], fits, limit, timeout)
+            except ConflictError:
+                continue  # the events were deleted meanwhile
+        return []
+
+    async def _count_before(
+        self, head: Head, positions: range, moment: datetime, timeout: float | None
+    ) -> int:
+        """Return how many of the events at these positions were before a moment."""
+        low, high = 0, len(positions)
+        while low < high:
+            middle = (low + high) // 2
+            [entry] = await self._log.read(head, positions[middle], positions[middle], timeout)
+            low, high = (middle + 1, high) if self._event(entry).at < moment else (low, middle)
+        return low
+
+    async def _some(
+        self, head: Head, positions: range, fits: Callable[[Event], bool], limit: int, timeout: float | None
+    ) -> builtins.list[Event]:
+        """Go through positions until `limit` events fit, and return these in the order of the log."""
+        found: builtins.list[Event] = []
+        while positions and len(found) < limit:
+            part, positions = positions[:PAGE], positions[PAGE:]
+            page = await self._log.read(head, min(part), max(part), timeout)
+            found += filter(fits, map(self._event, page[:: part.step]))
+        return found[:limit][:: positions.step]
+
+    async def last_at(self) -> datetime | None:
+        """Return the time of the last event; None: there is none."""
+        page = await self._log.page(before=OPEN, limit=1) if await self.exist(None) else []
+        return self._event(page[0]).at if page else None
 
     async def replay(
         self,

@@ -31,7 +31,8 @@ from raftstate.errors import ConflictError, DataLossError, InvalidArgumentError,
 from raftstate.models.arguments import name_component
 from raftstate.models.change import Change, claim_ended, commit
 from raftstate.models.codec import decode_row
-from raftstate.models.log_rows import OPEN, Head, Span, overlap, unread
+from raftstate.models.log_cleaning import delete_entries
+from raftstate.models.log_rows import OPEN, Head, overlap, unread
 from raftstate.models.scan import scan
 from raftstate.models.store import Row, Store
 from raftstate.models.tuples import Element, pack, prefix_range, unpack
@@ -46,8 +47,6 @@ ENTRY_BYTES_MAX = 8_000_000
 """A transaction has at most 8 MiB and may write more than the entry."""
 ID_BYTES_MAX = 100
 """In keys, a longer id is replaced by its hash."""
-_DELETED_AT_ONCE, _DELETED_TOGETHER = 50, 1_000
-"""Entries that are deleted in one transaction, and in transactions that are under way together."""
 _BACK_FIRST, _BACK_BYTES = 8, 256 << 10
 """For reading backwards: the number of entries in the first page, and roughly the size of later pages."""
 
@@ -79,7 +78,7 @@ class Append(NamedTuple):
     head: Head
 
 
-class _Seen(NamedTuple):
+class Seen(NamedTuple):
     """A log's head as it was read. `revision` 0: the log does not exist."""
 
     head: Head | None
@@ -120,7 +119,7 @@ class Log:
         self._what = what
         self._unit = unit
         self._head_key = pack((*place, "head"))
-        self._seen: _Seen | None = None
+        self._seen: Seen | None = None
         self._lock = asyncio.Lock()
         """Held during appends. Otherwise all but one of several concurrent appends would have to retry."""
 
@@ -130,6 +129,7 @@ class Log:
         *,
         after: int | None = None,
         beside: Callable[[Append], Awaitable[Change]] | None = None,
+        refresh: Callable[[], Awaitable[bool]] | None = None,
         timeout: float | None = None,
     ) -> tuple[Entry, ...]:
         """Add entries at the end in one step. Return them in the given order.
@@ -137,12 +137,18 @@ class Log:
         Args:
             items: see `prepare_append`, also for `after`, `timeout` and errors.
             beside: returns further operations for the same transaction, if there are new entries to store.
+            refresh: runs whenever the head is read, and at the same time, to read what `beside` needs. It
+                returns whether it has changed the log.
         """
         append: Append
 
         async def prepare() -> Change:
             nonlocal append
-            append = await self.prepare_append(items, after=after, timeout=timeout)
+            fresh = None
+            if refresh is not None and self._seen is None:
+                seen, is_changed = await asyncio.gather(self.stored(timeout), refresh())
+                fresh = None if is_changed else self._checked(seen)
+            append = await self.prepare_append(items, after=after, fresh=fresh, timeout=timeout)
             if beside is None or not append.change.operations:
                 return append.change
             return append.change + await beside(append)
@@ -156,6 +162,7 @@ class Log:
         items: Sequence[tuple[str | None, bytes]],
         *,
         after: int | None = None,
+        fresh: Seen | None = None,
         timeout: float | None = None,
     ) -> Append:
         """Return the change that adds entries at the end, to be combined with others in one transaction.
@@ -166,6 +173,7 @@ class Log:
             items: up to `APPEND_MAX` pairs of id and data. If an entry with that id exists, the new one is
                 not stored, and the existing one is returned instead. None: a new id.
             after: the position that the caller expects the last entry to have; None: any.
+            fresh: the head, if the caller has just read it.
             timeout: seconds for each request to the store.
 
         Raises:
@@ -178,14 +186,14 @@ class Log:
         # Use the cached head for one attempt only. If that is refused, read it again.
         seen, self._seen = self._seen, None
         is_fresh = seen is None
-        seen = seen or await self._look(timeout)
+        seen = seen or fresh or await self._look(timeout)
         head = seen.head or Head(self._label, 1, 0, token_bytes(8))
         asked = [id for id, _ in items if id is not None]
         entries = await self._find(asked, head, head.branches if is_fresh else head.past, timeout)
         # If nothing has changed, the next attempt has the same compares, which tells `commit` why it fails.
         ids_compared = () if is_fresh else asked
         missing = (where(self._id_key(head, head.branch, id)).missing() for id in ids_compared)
-        change = Change((self._unmoved(seen), *missing))
+        change = Change((self.unmoved(seen), *missing))
         ids = [token_hex(8) if id is None else id for id, _ in items]
         length = head.length
         for id, (_, data) in zip(ids, items, strict=True):
@@ -216,7 +224,7 @@ class Log:
             revision: the revision of its transaction.
         """
         if append.head.length > append.length:
-            self._seen = _Seen(append.head, revision)
+            self._seen = Seen(append.head, revision)
         return tuple(
             entry if entry.revision else entry._replace(revision=revision, is_new=True)
             for entry in append.entries
@@ -228,6 +236,14 @@ class Log:
         """
         unmoved = where(entry.key).mod_revision == entry.revision
         return Change((unmoved,), (self._put(entry._replace(data=data)),))
+
+    def prepare_relabel(self, seen: Seen, label: bytes) -> Change:
+        """Return the change that gives an existing log another label."""
+        assert seen.head is not None
+        self._check(seen.head)
+        head = msgspec.structs.replace(seen.head, label=label)
+        puts = Put(self._head_key, msgspec.msgpack.encode(head)), Put(*head.reads())
+        return Change((self.unmoved(seen),), puts)
 
     async def head(self, *, timeout: float | None = None) -> Head | None:
         """Return the log's head; None: the log does not exist."""
@@ -294,10 +310,17 @@ class Log:
         entry = entries.get(id)
         return entry if entry and head and entry.position >= head.first else None
 
-    async def prepare_fork(self, fork: Log, position: int, *, timeout: float | None = None) -> Change:
+    async def prepare_fork(
+        self,
+        fork: Log,
+        position: int,
+        *,
+        beside: Callable[[Head], Change] = lambda _: Change(),
+        timeout: float | None = None,
+    ) -> Change:
         """Return the change that creates another log, beginning with this one's entries up to a position.
 
-        If the fork exists already, the change is empty.
+        If the fork exists already, the change is empty. Otherwise `beside` adds to it, given the fork's head.
 
         Raises:
             OutOfRangeError: this log has no such position.
@@ -308,15 +331,15 @@ class Log:
             there = "it is empty" if head is None else f"it has {head.first} to {head.length}"
             raise OutOfRangeError(f"{self._what} has no {self._unit} {position}: {there}", field="after")
         made = Head(fork._label, head.first, position, token_bytes(8), head.past_until(position))
-        seen = await fork._stored(timeout)
+        seen = await fork.stored(timeout)
         if seen.head is not None:
             if seen.head.past == made.past:
                 fork._check(seen.head)
                 return Change()
             raise ConflictError(f"{fork._what} exists, but is not a fork of {self._what} after {position}")
         key, reads = head.reads()
-        return Change(
-            (where(key).value == reads, fork._unmoved(seen)),
+        return beside(made) + Change(
+            (where(key).value == reads, fork.unmoved(seen)),
             (Put(fork._head_key, msgspec.msgpack.encode(made)), Put(*made.reads())),
         )
 
@@ -364,7 +387,7 @@ class Log:
             head = msgspec.structs.replace(seen.head, first=first)
             note = pack((*self._place, "left", left.branch, left.first)), msgspec.msgpack.encode(left)
             rows = (self._head_key, msgspec.msgpack.encode(head)), head.reads(), note
-            return Change((self._unmoved(seen),), tuple(Put(*row) for row in rows))
+            return Change((self.unmoved(seen),), tuple(Put(*row) for row in rows))
 
         await commit(self._store, prepare, timeout=timeout)
         await self.clean(timeout=timeout)
@@ -382,65 +405,37 @@ class Log:
             left = self._decode(note, Head, "a note")
             readers = await self._readers(left, timeout)
             for part in (part for span in left.spans() for part in unread(span, readers)):
-                await self._delete(left, part, timeout)
+                await delete_entries(self._store, left, part, timeout)
             labels |= {reader.label for reader in readers if overlap(left, reader)}
             done = await self._store.txn().then(Delete(note.key)).commit(timeout=timeout)
             if not done.succeeded:
                 raise claim_ended()
         return sorted(labels)
 
-    async def _delete(self, head: Head, span: Span, timeout: float | None) -> None:
-        """Delete entries together with their ids. Others may do the same at the same time, and an id may be
-        used again once its entry is gone.
-        """
-        start, end = _interval(head, span)
+    async def _look(self, timeout: float | None) -> Seen:
+        return self._checked(await self.stored(timeout))
 
-        async def delete(part: Sequence[Row]) -> None:
-            async def prepare() -> Change:
-                rows = await self._store.range(
-                    part[0].key,
-                    part[-1].key + b"\x00",
-                    limit=_DELETED_AT_ONCE,
-                    keys_only=True,
-                    skip_count=True,
-                    timeout=timeout,
-                )
-                keys = [row.key for row in rows.kvs]
-                ids = [head.key("id", span.branch, unpack(key)[-1]) for key in keys]
-                there = tuple(where(key).exists() for key in keys)
-                return Change(there, tuple(map(Delete, keys + ids)))
-
-            await commit(self._store, prepare, timeout=timeout)
-
-        while True:
-            found = await self._store.range(
-                start, end, limit=_DELETED_TOGETHER, keys_only=True, skip_count=True, timeout=timeout
-            )
-            if not found.kvs:
-                return
-            parts = range(0, len(found.kvs), _DELETED_AT_ONCE)
-            await asyncio.gather(*(delete(found.kvs[each : each + _DELETED_AT_ONCE]) for each in parts))
-
-    async def _look(self, timeout: float | None) -> _Seen:
-        seen = await self._stored(timeout)
+    def _checked(self, seen: Seen) -> Seen:
         if seen.head is not None:
             self._check(seen.head)
         return seen
 
-    async def _stored(self, timeout: float | None) -> _Seen:
+    async def stored(self, timeout: float | None) -> Seen:
+        """Return the head with its revision, unchecked."""
         row = await self._store.get(self._head_key, timeout=timeout)
         if row is None:
-            return _Seen(None, 0)
-        return _Seen(self._decode(row, Head, "the head"), row.mod_revision)
+            return Seen(None, 0)
+        return Seen(self._decode(row, Head, "the head"), row.mod_revision)
 
-    def _unmoved(self, seen: _Seen) -> Any:
+    def unmoved(self, seen: Seen) -> Any:
+        """Return a compare that holds while the head is as it was read."""
         return where(self._head_key).mod_revision == seen.revision
 
     async def read(self, head: Head, first: int, last: int, timeout: float | None) -> list[Entry]:
         """Return all entries at these positions. Raises ConflictError if the log no longer reads them."""
         found: list[Entry] = []
         for span in head.spans(first, last):
-            rows = scan(self._store, *_interval(head, span), timeout=timeout)
+            rows = scan(self._store, *head.interval(span), timeout=timeout)
             found += [self._entry(row) async for row in rows]
         wanted = range(first, last + 1)
         missing = set(wanted) - {entry.position for entry in found}
@@ -501,7 +496,3 @@ class Log:
 
     def _decode(self, row: Row, kind: type[T], what: str) -> T:
         return decode_row(row.value, kind, f"{what} of {self._what}")
-
-
-def _interval(head: Head, span: Span) -> tuple[bytes, bytes]:
-    return head.key("entry", span.branch, span.first), head.key("entry", span.branch, span.last + 1)

@@ -24,7 +24,7 @@ class Span(NamedTuple):
 class Head(msgspec.Struct, array_like=True, frozen=True, tag=1):
     """The description of what a log reads.
 
-    `label`: its label from creation. `first`, `length`: the positions of its first and last entry. `branch`:
+    `label`: see `Log`. `first`, `length`: the positions of its first and last entry. `branch`:
     the branch that it writes to. `past`: the branches that it reads before its own, each with its last
     position.
     """
@@ -59,6 +59,10 @@ class Head(msgspec.Struct, array_like=True, frozen=True, tag=1):
             if begin <= min(end, last):
                 yield Span(branch, begin, min(end, last))
             begin = max(begin, end + 1)
+
+    def interval(self, span: Span) -> tuple[bytes, bytes]:
+        """Return [start, end) for the keys of a span's entries."""
+        return self.key("entry", span.branch, span.first), self.key("entry", span.branch, span.last + 1)
 
     def past_until(self, position: int) -> tuple[tuple[bytes, int], ...]:
         """Return `past` for a fork that reads up to a position."""

@@ -11,13 +11,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from datetime import datetime, timedelta
 from functools import partial
+from typing import NamedTuple
 
 import msgspec
 
 from raftstate.calls.compare import where
 from raftstate.calls.operations import Delete, Put
 from raftstate.errors import DataLossError, InvalidArgumentError, OutOfRangeError
+from raftstate.models.arguments import check_whole
 from raftstate.models.chain import pack
 from raftstate.models.change import Change, claim_ended, commit, commit_all, unmoved
 from raftstate.models.checkpoints import Pruned, encode_row, link_of, parse_id, with_state
@@ -26,6 +29,36 @@ from raftstate.models.rows import TOGETHER, CheckpointRows
 
 _DELETED_AT_ONCE = 100
 """Operations per transaction. A store may allow only 120."""
+
+
+class Retention(NamedTuple):
+    """Which checkpoints stay: the arguments of `AsyncWorkflow.prune`."""
+
+    keep: int | None
+    older_than: timedelta | None
+    keep_tagged: bool
+
+    def checked(self) -> Retention:
+        """Return this. Raises InvalidArgumentError if it says nothing, or is malformed."""
+        if self.keep is None and self.older_than is None:
+            raise InvalidArgumentError("say what to keep: prune(keep=10), or older_than=timedelta(days=30)")
+        check_whole(1 if self.keep is None else self.keep, "keep", 1)
+        if self.older_than is not None and not isinstance(self.older_than, timedelta):
+            raise InvalidArgumentError(
+                f"older_than must be a timedelta, got {self.older_than!r:.80}", field="older_than"
+            )
+        return self
+
+
+async def prune(rows: CheckpointRows, retention: Retention, now: datetime, timeout: float | None) -> int:
+    """Delete the checkpoints that are not to stay, and return their number."""
+    ids = (await rows.ids(timeout))[retention.keep or 1 :]
+    if retention.older_than is not None:
+        ids = ids[await rows.index_at(ids, now - retention.older_than, timeout) :]
+    if retention.keep_tagged and ids:
+        tagged = {*(await rows.tags(timeout)).values()}
+        ids = [each for each in ids if each not in tagged]
+    return await delete_checkpoints(rows, ids, timeout)
 
 
 async def delete_checkpoints(rows: CheckpointRows, ids: Sequence[str], timeout: float | None) -> int:

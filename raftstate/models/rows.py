@@ -128,7 +128,7 @@ class CheckpointRows:
         found = [self.read(row)[0] async for row in rows]
         if any(checkpoint.tag is not None for checkpoint in found):
             tags = await self.tags(timeout)
-            found = [_with_tag(checkpoint, tags.get(checkpoint.tag or "")) for checkpoint in found]
+            found = [with_tag(checkpoint, tags.get(checkpoint.tag or "")) for checkpoint in found]
         return sorted(found, key=lambda each: (parse_id(each.id)[0], each.revision), reverse=True)
 
     async def tags(self, timeout: float | None) -> dict[str, str]:
@@ -183,7 +183,7 @@ class CheckpointRows:
         """Return a checkpoint. Raises OutOfRangeError if the id does not exist, and DataLossError."""
         row = await self.store.get(self.key(checkpoint_id), timeout=timeout)
         if row is None:
-            raise self._missing(checkpoint_id)
+            raise self.missing(checkpoint_id)
         return self.read(row)
 
     async def load(self, checkpoint_id: str, timeout: float | None, last: Loaded | None = None) -> Loaded:
@@ -208,10 +208,10 @@ class CheckpointRows:
         known = {} if last is None else {link.id: link for link in last.chain if link.id != checkpoint_id}
         loaded = await load(checkpoint_id, read, known, last)
         if loaded is None:
-            raise self._missing(checkpoint_id)
+            raise self.missing(checkpoint_id)
         checkpoint, record = found[checkpoint_id]
         if checkpoint.tag is not None:
-            checkpoint = _with_tag(checkpoint, await self.tagged(checkpoint.tag, timeout))
+            checkpoint = with_tag(checkpoint, await self.tagged(checkpoint.tag, timeout))
         return Loaded(loaded.state, loaded.chain, checkpoint, record, measured=(last or loaded).measured)
 
     async def _fetch_whole(self, id: str, timeout: float | None) -> tuple[Checkpoint, Record] | None:
@@ -243,7 +243,8 @@ class CheckpointRows:
             found += await asyncio.gather(*map(look, ids[start : start + TOGETHER]))
         return [each for each in found if each is not None]
 
-    def _missing(self, checkpoint_id: str) -> OutOfRangeError:
+    def missing(self, checkpoint_id: str) -> OutOfRangeError:
+        """Return the error for a checkpoint that does not exist."""
         return OutOfRangeError(f"workflow {self.workflow!r} has no checkpoint {checkpoint_id!r}", field="id")
 
     def read(self, row: Row) -> tuple[Checkpoint, Record]:
@@ -260,6 +261,6 @@ def _sequence(row: Row) -> int:
     return parse_id(id_of_key(row.key))[0]
 
 
-def _with_tag(checkpoint: Checkpoint, holder: str | None) -> Checkpoint:
+def with_tag(checkpoint: Checkpoint, holder: str | None) -> Checkpoint:
     """Return the checkpoint, without its tag if another one has taken that over."""
     return checkpoint if holder == checkpoint.id else msgspec.structs.replace(checkpoint, tag=None)

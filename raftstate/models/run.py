@@ -35,6 +35,7 @@ from raftstate.models.workflow import (
     CLAIM_S,
     AsyncWorkflow,
 )
+from raftstate.models.workflow_life import WorkflowLife
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -67,6 +68,7 @@ class AsyncWorkflowRun(AsyncWorkflow):
         strict: see `AsyncWorkflow.claim`.
         migrations: see `AsyncClient.workflow`.
         on_checkpoint: see `AsyncClient.workflow`.
+        life: see `AsyncWorkflow`.
     """
 
     def __init__(
@@ -78,6 +80,7 @@ class AsyncWorkflowRun(AsyncWorkflow):
         strict: bool,
         migrations: Migrations | None,
         on_checkpoint: Listener | None,
+        life: WorkflowLife | None = None,
     ) -> None:
         key = pack(("workflow", name_component(name), "owner"))
         if timeout is not None:
@@ -99,7 +102,8 @@ class AsyncWorkflowRun(AsyncWorkflow):
         self._waiting: dict[bytes, bytes] = {}
         """Rows of results that the next checkpoint will store."""
         fenced = FencedStore(store, self._claim)
-        super().__init__(fenced, name, migrations=migrations, on_checkpoint=on_checkpoint)
+        life = life or WorkflowLife(store, name)
+        super().__init__(fenced, name, migrations=migrations, on_checkpoint=on_checkpoint, life=life)
 
     @property
     def token(self) -> int:
@@ -112,6 +116,7 @@ class AsyncWorkflowRun(AsyncWorkflow):
         self.task = asyncio.current_task()
         self._sigterm.begin(self.task)
         try:
+            await self._life.before_write(None, looks=True)
             await self._claim.take(self._timeout_s)
         except BaseException:  # if this object is entered twice, the first block keeps the claim
             async with self._sigterm.closing_task():
@@ -131,7 +136,7 @@ class AsyncWorkflowRun(AsyncWorkflow):
         async with self._sigterm.closing_task():
             try:
                 if error is None and self._waiting:
-                    await commit(self._store, self._prepare_waiting)
+                    await commit(self._rows.store, self._prepare_waiting)
             finally:
                 await self._claim.give_back()
 

@@ -6,6 +6,7 @@ If something is gone, or a prune is running, the writer reads again, and finally
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from datetime import datetime
 from functools import partial
@@ -33,6 +34,7 @@ from raftstate.models.instants import real_datetime
 from raftstate.models.large_rows import Planned
 from raftstate.models.migrations import schema_of
 from raftstate.models.rows import CheckpointRows, Loaded
+from raftstate.models.workflow_life import WorkflowLife
 
 _ATTEMPTS = 2
 """How often to try storing a difference while others prune. After that, the state is stored whole."""
@@ -43,13 +45,22 @@ class Saver:
 
     Args:
         rows: the workflow's rows.
+        life: how long the workflow is kept.
         now: the clock for `created_at`.
         writer: random bits that no other object uses.
         schema: how many migrations the states have been through. 0: the program has none.
     """
 
-    def __init__(self, rows: CheckpointRows, now: Callable[[], datetime], writer: bytes, schema: int) -> None:
+    def __init__(
+        self,
+        rows: CheckpointRows,
+        life: WorkflowLife,
+        now: Callable[[], datetime],
+        writer: bytes,
+        schema: int,
+    ) -> None:
         self._rows = rows
+        self._life = life
         self._now = now
         self._writer = writer.hex()
         self._schema = schema
@@ -74,7 +85,11 @@ class Saver:
         transaction, and is called again if that is refused.
         """
         if self.sequence is None:
-            await self._find_place(timeout)
+            was_expired, _ = await asyncio.gather(self._life.before_write(timeout), self._find_place(timeout))
+        else:
+            was_expired = await self._life.before_write(timeout)
+        if was_expired:
+            self.last = None
         schema = schema_of(source) if source else self._schema
         if not schema and self.last is not None and self.last.state == encoded:
             schema = schema_of(self.last)  # a tool saves a state again as it is

@@ -186,6 +186,13 @@ async def list_steps(rows: CheckpointRows, timeout: float | None) -> list[Step]:
     return sorted(found, key=lambda step: step.revision)
 
 
+async def last_done_at(rows: CheckpointRows) -> datetime | None:
+    """Return when the workflow's last step was done; None: none has a result."""
+    keys = [row async for row in scan(rows.store, *prefix_range((*rows.prefix, "step")), keys_only=True)]
+    row = await rows.store.get(max(keys, key=lambda each: each.mod_revision).key) if keys else None
+    return None if row is None else _decode(row.value).done_at
+
+
 async def copy_steps(
     source: CheckpointRows, target: CheckpointRows, revision: int, timeout: float | None
 ) -> None:

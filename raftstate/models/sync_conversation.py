@@ -19,6 +19,8 @@ class Conversation(SyncFace[AsyncConversation]):
     pending = blocking(AsyncConversation.pending)
     acknowledge = blocking(AsyncConversation.acknowledge)
     edit = blocking(AsyncConversation.edit)
+    set_title = blocking(AsyncConversation.set_title)
+    title = blocking(AsyncConversation.title)
     messages = blocking(AsyncConversation.messages)
     latest = blocking(AsyncConversation.latest)
     length = blocking(AsyncConversation.length)

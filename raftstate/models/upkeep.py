@@ -5,16 +5,22 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 
 from raftstate.models.cache_rows import clear_cache
+from raftstate.models.conversation_lists import clear_conversations
 from raftstate.models.files import clear_files
+from raftstate.models.graph_life import clear_threads
 from raftstate.models.queue import clear_queues
 from raftstate.models.session_rows import clear_sessions
 from raftstate.models.store import Store
+from raftstate.models.workflow_life import clear_workflows
 
 Clear = Callable[[Store, float | None], Awaitable[int]]
 """Deletes what has expired of one kind, and returns how many there were. The second argument is the timeout.
 """
 
 _KINDS: dict[str, Clear] = {
+    "workflows": clear_workflows,
+    "conversations": clear_conversations,
+    "threads": clear_threads,
     "sessions": clear_sessions,
     "jobs": clear_queues,
     "files": clear_files,

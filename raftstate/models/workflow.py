@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import builtins
 import secrets
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
@@ -31,14 +31,17 @@ from raftstate.models.codec import Key
 from raftstate.models.deletion import delete_workflow
 from raftstate.models.differences import Difference, Undecided, differences, merge
 from raftstate.models.events import AsyncEvents, NewEvent
+from raftstate.models.filters import Period, wanted_metadata
 from raftstate.models.migrations import Migrations, state_in
-from raftstate.models.pruning import delete_checkpoints
+from raftstate.models.pruning import Retention, prune
 from raftstate.models.reports import Listener, Reporter
 from raftstate.models.rows import CheckpointRows, Damaged, Loaded
 from raftstate.models.saving import Saver, encode_state
 from raftstate.models.steps import Step, copy_steps, list_steps
 from raftstate.models.store import Store
 from raftstate.models.tuples import pack
+from raftstate.models.workflow_life import WorkflowLife
+from raftstate.models.workflow_lists import checkpoints, find
 
 if TYPE_CHECKING:
     from raftstate.models.run import AsyncWorkflowRun
@@ -75,6 +78,7 @@ class AsyncWorkflow:
         writer: random bits that no other object uses.
         migrations: see `AsyncClient.workflow`.
         on_checkpoint: see `AsyncClient.workflow`.
+        life: how long it is kept; None: as it is stored.
     """
 
     def __init__(
@@ -86,20 +90,21 @@ class AsyncWorkflow:
         writer: bytes | None = None,
         migrations: Migrations | None = None,
         on_checkpoint: Listener | None = None,
+        life: WorkflowLife | None = None,
     ) -> None:
         self.name = name
         self._store = store
         self._now = now
-        self._rows = CheckpointRows(store, name)
+        self._life = life or WorkflowLife(store, name)
+        self._rows = CheckpointRows(self._life.stamping(store), name)
         self._migrations = migrations
-        self._saver = Saver(self._rows, now, writer or secrets.token_bytes(8), len(migrations or ()))
+        writer = writer or secrets.token_bytes(8)
+        self._saver = Saver(self._rows, self._life, now, writer, len(migrations or ()))
         self._reporter = Reporter(name, on_checkpoint)
         self._lock = asyncio.Lock()
         self._reads_plain = False
-        """Whether the last `restore` was for plain data. Then states need not fit the annotations of their
-        classes.
-        """
-        self.events = AsyncEvents(self._rows, now)
+        """Whether the last `restore` was for plain data. Then states need not fit their annotations."""
+        self.events = AsyncEvents(self._rows, now, self._life)
         """The workflow's events; see `AsyncEvents`."""
 
     async def checkpoint(
@@ -256,7 +261,7 @@ class AsyncWorkflow:
     ) -> Restored[Any] | None:
         async with self._lock:
             newest = choice == Choice()
-            found = await self._find(choice, timeout)
+            found = await find(self._rows, self._life, choice, timeout)
             if found is None:
                 return None
             while True:
@@ -278,32 +283,30 @@ class AsyncWorkflow:
             self._saver.sequence = parse_id(found)[0] if newest else None
             return Restored(state, loaded.checkpoint)
 
-    async def _find(self, choice: Choice, timeout: float | None) -> str | None:
-        """Return the id of a checkpoint; None: the workflow has none (at that revision or moment)."""
-        if choice.id is not None:
-            return choice.id
-        if choice.tag is not None:
-            tagged = await self._rows.tagged(choice.tag, timeout)
-            if tagged is None:
-                raise OutOfRangeError(
-                    f"workflow {self.name!r} has no checkpoint with tag {choice.tag!r}", field="tag"
-                )
-            return tagged
-        if choice.at is not None:
-            ids = await self._rows.ids(timeout)
-            return next(iter(ids[await self._rows.index_at(ids, choice.at, timeout) :]), None)
-        return await self._rows.newest(choice.revision, timeout)
-
     async def list(
-        self, limit: int = LIST_LIMIT_DEFAULT, *, timeout: float | None = None
+        self,
+        limit: int = LIST_LIMIT_DEFAULT,
+        *,
+        tag: str | None = None,
+        metadata: Mapping[Any, Any] | None = None,
+        since: datetime | None = None,
+        until: datetime | None = None,
+        timeout: float | None = None,
     ) -> list[Checkpoint]:
-        """Return up to `limit` checkpoints, newest first."""
+        """Return up to `limit` checkpoints, newest first.
+
+        `tag`: only the one with this tag. `metadata`: only those whose metadata has these keys and values.
+        `since`, `until`: only those saved from that moment on, and before that one.
+        """
         check_whole(limit, "limit", 1)
-        return await self._rows.list(limit, timeout)
+        wanted, period = wanted_metadata(metadata), Period(since, until).checked()
+        if await self._life.has_expired(timeout):
+            return []
+        return await checkpoints(self._rows, limit, tag, wanted, period, timeout)
 
     async def steps(self, *, timeout: float | None = None) -> builtins.list[Step]:
         """Return the steps with a stored result, in the order of completion."""
-        return await list_steps(self._rows, timeout)
+        return [] if await self._life.has_expired(timeout) else await list_steps(self._rows, timeout)
 
     async def owner(self, *, timeout: float | None = None) -> str | None:
         """Return who has claimed the workflow, as readable text: process and machine. None: nobody."""
@@ -335,27 +338,16 @@ class AsyncWorkflow:
         Raises:
             InvalidArgumentError: neither `keep` nor `older_than` was given, or one of them is malformed.
         """
-        if keep is None and older_than is None:
-            raise InvalidArgumentError("say what to keep: prune(keep=10), or older_than=timedelta(days=30)")
-        check_whole(1 if keep is None else keep, "keep", 1)
-        if older_than is not None and not isinstance(older_than, timedelta):
-            raise InvalidArgumentError(
-                f"older_than must be a timedelta, got {older_than!r:.80}", field="older_than"
-            )
+        retention = Retention(keep, older_than, keep_tagged).checked()
         async with self._lock:
-            ids = (await self._rows.ids(timeout))[keep or 1 :]
-            if older_than is not None:
-                ids = ids[await self._rows.index_at(ids, self._now() - older_than, timeout) :]
-            if keep_tagged and ids:
-                tagged = {*(await self._rows.tags(timeout)).values()}
-                ids = [each for each in ids if each not in tagged]
-            return await delete_checkpoints(self._rows, ids, timeout)
+            await self._life.clear(timeout)
+            return await prune(self._rows, retention, self._now(), timeout)
 
     async def verify(self, *, timeout: float | None = None) -> builtins.list[Damaged]:
         """Read every checkpoint, and return those that can't be restored, because they are damaged or depend
         on a deleted one.
         """
-        return await self._rows.damaged(timeout)
+        return [] if await self._life.has_expired(timeout) else await self._rows.damaged(timeout)
 
     async def fork(
         self, name: str, id: str | None = None, *, tag: str | None = None, timeout: float | None = None
@@ -363,7 +355,7 @@ class AsyncWorkflow:
         """Create another workflow that continues from a checkpoint of this one.
 
         It begins with the checkpoint's state, and with the step results and events from before it. So the
-        same code repeats only the later steps there.
+        same code repeats only the later steps there. It has the same `keep`.
 
         Args:
             name: the new workflow's name.
@@ -378,6 +370,7 @@ class AsyncWorkflow:
         choice = Choice(id, tag=tag).checked()
         found = await self._rows.load(await self._id_of(choice, timeout), timeout)
         fork = self._open(name)
+        await fork._life.before_write(timeout)
         if await fork._rows.exists(timeout):
             raise ConflictError(
                 f"there is a workflow {name!r} already: fork to another name, or delete that one first"
@@ -458,11 +451,12 @@ class AsyncWorkflow:
             now=self._now,
             migrations=self._migrations,
             on_checkpoint=self._reporter.listener,
+            life=WorkflowLife(store or self._store, name, self._life.keep_ms),
         )
 
     async def _id_of(self, choice: Choice, timeout: float | None) -> str:
         """Return the id of a checkpoint that must exist."""
-        found = await self._find(choice, timeout)
+        found = await find(self._rows, self._life, choice, timeout)
         if found is None:
             raise OutOfRangeError(f"workflow {self.name!r} has no checkpoint", field="id")
         return found
@@ -499,4 +493,6 @@ class AsyncWorkflow:
         from raftstate.models.run import AsyncWorkflowRun  # it is a workflow itself
 
         listener = self._reporter.listener
-        return AsyncWorkflowRun(self._store, self.name, ttl, timeout, strict, self._migrations, listener)
+        return AsyncWorkflowRun(
+            self._store, self.name, ttl, timeout, strict, self._migrations, listener, self._life
+        )

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import sys
+from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -11,6 +13,7 @@ import pytest
 import raftstate
 from raftstate.integrations.langgraph_rows import Namespace
 from tests.commands import Run
+from tests.models.older import Clock
 
 
 @pytest.fixture
@@ -49,6 +52,49 @@ def test_workflow_list_show_prune_and_delete(run: Run, url: str) -> None:
     assert json.loads(run("workflow", "list", "--json").out) == long
 
 
+def test_workflows_checkpoints_and_events_are_filtered(run: Run, url: str) -> None:
+    with raftstate.connect(url) as store:
+        store.workflow("a").checkpoint(1, {"status": "done", "tries": 2}, tag="t")
+        store.workflow("b").checkpoint(1, {"status": "done"})
+        store.workflow("b").checkpoint(2, {"status": "failed"})
+        for kind, order in [("paid", "o1"), ("sent", "o1"), ("paid", "o2")]:
+            store.workflow("b").events.append(kind, {"n": 1}, correlation_id=order)
+    assert run("workflow", "list", "--tag", "t").out == b"a\n"
+    assert run("workflow", "list", "--metadata", "status=done", "--metadata", "tries=2").out == b"a\n"
+    assert run("workflow", "list", "--status", "idle", "--since", "2d").out == b"a\nb\n"
+    assert run("workflow", "list", "--status", "running").out == b""
+    assert run("workflow", "list", "--until", "2020-01-12").out == b""
+    shown = json.loads(run("workflow", "show", "b", "--metadata", "status=done", "--json").out)
+    assert [each["metadata"] for each in shown["checkpoints"]] == [{"status": "done"}]
+    found = run("workflow", "events", "b", "--type", "paid", "--correlation-id", "o2", "--json").out
+    assert json.loads(found)["position"] == 3
+    _, line = run("workflow", "events", "b", "--type", "sent").out.decode().splitlines()
+    assert line.split()[3:] == ["sent", "o1", '{"n":', "1}"]
+    assert "--since takes a time such as" in run("workflow", "list", "--since", "monday").err
+    assert "--metadata takes KEY=VALUE" in run("workflow", "list", "--metadata", "done").err
+
+
+def test_the_newest_conversations_and_upkeep(run: Run, url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = Clock(monkeypatch)
+    with raftstate.connect(url) as store:
+        for name, day in [("a", 1), ("b", 3), ("c", 2)]:
+            chat = store.conversation(name, owner="ann", title=name.upper(), keep=day)
+            chat._async._now = partial(datetime, 2020, 1, day, tzinfo=UTC)
+            chat.append("hi")
+
+    def titles(*options: str) -> list[str]:
+        lines = run("conversation", "list", "--json", *options).out.splitlines()
+        return [json.loads(line)["title"] for line in lines]
+
+    assert titles("--owner", "ann", "--newest", "2") == ["B", "C"]
+    assert titles("--owner", "ann", "--newest", "1", "--until", "2020-01-03") == ["C"]
+    assert titles("--since", "2020-01-02T01:00+01:00") == ["B", "C"]
+    assert "--newest needs --owner" in run("conversation", "list", "--newest", "2").err
+    clock.tick(2)
+    assert titles() == ["B"]
+    assert json.loads(run("upkeep", "--json").out)["conversations"] == 2
+
+
 def test_conversation_list_show_and_erase(run: Run, url: str) -> None:
     with raftstate.connect(url) as store:
         store.conversation("c", owner="ann").append({"role": "user", "content": "h\u00e4"}, id="m1")
@@ -63,7 +109,7 @@ def test_conversation_list_show_and_erase(run: Run, url: str) -> None:
     listed = json.loads(run("conversation", "list", "--pending", "--json").out)
     assert (listed.pop("last_at")[:2], listed) == (
         "20",
-        {"name": "c", "owner": "ann", "messages": 2, "pending": 1},
+        {"name": "c", "owner": "ann", "messages": 2, "pending": 1, "title": None},
     )
     assert json.loads(run("conversation", "list", "--owner", "bob", "--json").out)["name"] == "d"
     lines = run("conversation", "show", "c").out.decode().splitlines()

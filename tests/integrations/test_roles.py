@@ -16,6 +16,7 @@ from raftstate.models.cache_rows import CacheRows, Entry
 from raftstate.owner import read_owner_token
 from raftstate.supervisor import free_ports
 from tests.docs.pages import ROOT
+from tests.models.older import Clock
 
 Use = Callable[[raftstate.Client, raftstate.AsyncClient], Awaitable[None]]
 """Uses a store with a client for threads and one for asyncio, both of the same user."""
@@ -238,6 +239,26 @@ def test_whoever_may_read_a_prefix_may_mirror_it(closed: Closed) -> None:
         closed.root.put("conf/colour", b"blue")
         mirror.sync()
         assert mirror["colour"] == b"blue"
+
+
+def test_keep_and_lists_take_no_other_rights(closed: Closed, monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = Clock(monkeypatch)
+    rights = [
+        *shlex.split(ROWS["a worker of the workflow `ingest`, without events"]),
+        *shlex.split(ROWS["all conversations, and `erase` to erase one"]),
+    ]
+    with raftstate.connect(closed.address, token=closed.token_for("keeper", rights)) as store:
+        for _ in range(2):
+            with store.workflow("ingest", keep=60).claim() as run:
+                assert run.restore() is None
+                run.checkpoint(1)
+            assert store.conversation("kept", owner="ann", keep=60).append("hi").position == 1
+            assert [each.name for each in store.recent_conversations("ann")] == ["kept"]
+            clock.tick(60)
+        with pytest.raises(PermissionDeniedError, match="workflow"):
+            store.upkeep()
+    cleared = closed.root.upkeep()
+    assert (cleared["workflows"], cleared["conversations"]) == (1, 1)
 
 
 def test_a_worker_without_rights_to_events_can_t_delete_a_workflow_that_has_some(closed: Closed) -> None:

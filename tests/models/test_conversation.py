@@ -277,8 +277,8 @@ async def test_an_edit_keeps_the_earlier_versions(store: raftstate.AsyncClient) 
     assert edited.content == "the end"
     assert edited.created_at == datetime(2024, 5, 1, tzinfo=UTC)
     assert edited.edits == (
-        Edit("teh", datetime(2024, 5, 2, tzinfo=UTC)),
-        Edit("the", datetime(2024, 5, 4, tzinfo=UTC)),
+        Edit("teh", datetime(2024, 5, 3, tzinfo=UTC)),
+        Edit("the", datetime(2024, 5, 5, tzinfo=UTC)),
     )
 
 

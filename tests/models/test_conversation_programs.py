@@ -160,7 +160,7 @@ def test_conversations_match_the_model_even_if_programs_die_at_any_request(
             waiting = [name async for name in conversations(store, None, True)]
             assert sorted(waiting) == sorted(name for name, chat in chats.items() if chat.pending)
             messages = {id(message) for chat in chats.values() for message in chat.messages}
-            notes = sum(len(chat.pending) + (chat.owner is not None) for chat in chats.values())
+            notes = sum(len(chat.pending) + 3 * (chat.owner is not None) for chat in chats.values())
             assert len(store.rows) == 2 * len(messages) + 2 * len(chats) + notes
 
     asyncio.run(run())

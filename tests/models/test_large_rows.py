@@ -13,6 +13,7 @@ import raftstate
 from raftstate.errors import ConflictError, DataLossError, InvalidArgumentError
 from raftstate.models import checkpoints, large_rows, pieces, rows, steps
 from raftstate.models.tuples import pack
+from tests.models.older import Clock
 
 LARGE = random.Random(1).randbytes(3_500)
 OTHER = random.Random(2).randbytes(3_500)
@@ -54,6 +55,18 @@ def test_large_checkpoints_are_restored_pruned_and_deleted(store: raftstate.Clie
     assert (state_of(store), len(piece_keys(store))) == (states[-1], 8)
     workflow.delete()
     assert store.range(prefix=pack(("workflow",))).kvs == ()
+
+
+def test_a_workflow_that_has_expired_leaves_no_pieces(
+    store: raftstate.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock, workflow = Clock(monkeypatch), store.workflow("w", keep=60)
+    for seed in range(12):
+        workflow.checkpoint(random.Random(seed).randbytes(2_500), events=[{"type": "saved"}])
+    assert piece_keys(store)
+    clock.tick(60)
+    assert store.upkeep()["workflows"] == 1
+    assert store.range().kvs == ()
 
 
 def test_a_fork_has_pieces_of_its_own(store: raftstate.Client) -> None:

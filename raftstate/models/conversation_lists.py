@@ -1,0 +1,133 @@
+"""Lists conversations: by name, or an owner's newest. `cards` has the rows."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from datetime import datetime
+from typing import cast
+
+import msgspec
+
+from raftstate.errors import ConflictError
+from raftstate.models.arguments import check_whole, owner_component
+from raftstate.models.cards import CARDS, OWNED, PENDING, RECENT, Cards, Label, Titled
+from raftstate.models.codec import decode_row
+from raftstate.models.filters import Period, microseconds, moment_of
+from raftstate.models.keeping import clear_all
+from raftstate.models.log_rows import Head
+from raftstate.models.messages import Message, message_of
+from raftstate.models.names import asked, names
+from raftstate.models.scan import scan
+from raftstate.models.store import Row, Store
+from raftstate.models.tuples import Element, pack, prefix_range, unpack
+
+_PAGE_ROWS = 100
+
+
+class ConversationSummary(msgspec.Struct, frozen=True):
+    """A conversation in a list.
+
+    Attributes:
+        name: its name.
+        title: see `AsyncConversation.set_title`; None: it has none.
+        updated_at: when it last got a message, or was forked from another, on the writer's clock.
+        last: its last message, whose position is the number of messages.
+    """
+
+    name: str
+    title: str | None
+    updated_at: datetime
+    last: Message
+
+
+async def conversations(store: Store, owner: str | None, pending: bool) -> AsyncIterator[str]:
+    """Yield the names of conversations: those of `owner`, or all if it is None. `pending`: only those with
+    unanswered messages.
+    """
+    place: tuple[Element, ...] = ("conversation",)
+    if pending:
+        place = (PENDING,)
+    elif owner is not None:
+        place = (OWNED, owner_component(owner, "conversation"))
+    stored = _names(store, place, owner, None)
+    async for name, has_expired in asked(stored, lambda name: Cards(store, name).has_expired(None)):
+        if not has_expired:
+            yield name
+
+
+async def _names(
+    store: Store, place: tuple[Element, ...], owner: str | None, timeout: float | None
+) -> AsyncIterator[str]:
+    last = None
+    async for row in scan(store, *prefix_range(place), timeout=timeout):
+        raw = decode_row(row.value, Head, "a conversation").label if place == ("conversation",) else row.value
+        label = decode_row(raw, Label, "the name of a conversation")
+        if label.name != last and owner in (None, label.owner):
+            last = label.name
+            yield last
+
+
+async def recent(
+    store: Store, owner: str, limit: int, period: Period, timeout: float | None
+) -> list[ConversationSummary]:
+    """Return the newest conversations of an owner; see `AsyncClient.recent_conversations`."""
+    check_whole(limit, "limit", 1)
+    place = (RECENT, owner_component(owner, "conversation"))
+    (start, end), (since, until) = prefix_range(place), period.checked()
+    if until is not None:
+        start = pack((*place, 1 - microseconds(until)))
+    if since is not None:
+        end = pack((*place, 1 - microseconds(since)))
+    found: dict[str, ConversationSummary] = {}
+    more = start < end
+    while more and len(found) < limit:
+        count = min(limit - len(found), _PAGE_ROWS)
+        page = await store.range(start, end, limit=count, skip_count=True, timeout=timeout)
+        for summary in await asyncio.gather(*(_summary(store, owner, row, timeout) for row in page.kvs)):
+            if summary is not None:
+                found.setdefault(summary.name, summary)
+        more = page.more
+        start = page.kvs[-1].key + b"\x00" if more else end
+    return [*found.values()]
+
+
+async def _summary(store: Store, owner: str, row: Row, timeout: float | None) -> ConversationSummary | None:
+    """Return the conversation that a row lists; None: it is gone."""
+    name = row.value.decode()
+    cards = Cards(store, name)
+    if await cards.has_expired(timeout):
+        return None
+    log = cards.log()
+    head = await log.head(timeout=timeout)
+    card = cards.card_of(head)
+    if head is None or card is None or card.owner != owner:
+        return None
+    try:
+        [last] = await log.read(head, head.length, head.length, timeout)
+    except ConflictError:
+        return None  # it was erased just now
+    title = decode_row(head.label, Titled, f"conversation {name!r}").title
+    return ConversationSummary(name, title, moment_of(-cast(int, unpack(row.key)[2])), message_of(last))
+
+
+async def clear_conversations(store: Store, timeout: float | None) -> int:
+    """Delete all conversations that have expired, and return how many there were. Bring the lists up to date
+    with what older releases have written and erased.
+    """
+
+    async def tend(name: str) -> bool:
+        cards = Cards(store, name)
+        is_cleared = await cards.clear(timeout)
+        if cards.seen is not None:
+            await cards.mend(timeout)
+        return is_cleared
+
+    async def add(name: str) -> bool:
+        cards = Cards(store, name)
+        if await cards.look(timeout) is None:
+            await cards.mend(timeout)
+        return False
+
+    await clear_all(_names(store, (OWNED,), None, timeout), add)
+    return await clear_all(names(store, CARDS, timeout=timeout), tend)

@@ -1,0 +1,67 @@
+"""What lists are filtered by: a period of time, and metadata."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from datetime import UTC, datetime, timedelta
+from typing import Any, NamedTuple
+
+from raftstate.errors import InvalidArgumentError
+from raftstate.models import codec
+from raftstate.models.instants import is_datetime
+
+MICROSECOND = timedelta(microseconds=1)
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+
+
+class Period(NamedTuple):
+    """The moments from `since` on, and before `until`. None: no limit on that side."""
+
+    since: datetime | None = None
+    until: datetime | None = None
+
+    def checked(self) -> Period:
+        """Return this. Raises InvalidArgumentError if a limit is no datetime with a time zone."""
+        for field, moment in self._asdict().items():
+            if moment is not None and not (is_datetime(moment) and moment.tzinfo is not None):
+                raise InvalidArgumentError(
+                    f"{field} must be a datetime with a time zone, as datetime.now(UTC), got {moment!r:.80}",
+                    field=field,
+                )
+        return self
+
+    @property
+    def is_open(self) -> bool:
+        """Whether it has no limit."""
+        return self.since is None and self.until is None
+
+    def has(self, moment: datetime) -> bool:
+        """Return whether a moment is in the period."""
+        return (self.since is None or self.since <= moment) and (self.until is None or moment < self.until)
+
+
+def microseconds(moment: datetime) -> int:
+    """Return a moment in microseconds since 1970."""
+    return (moment.astimezone(UTC) - _EPOCH) // MICROSECOND
+
+
+def moment_of(time_us: int) -> datetime:
+    """Return what was given to `microseconds`."""
+    return _EPOCH + time_us * MICROSECOND
+
+
+def wanted_metadata(metadata: Mapping[Any, Any] | None) -> dict[Any, Any]:
+    """Return a filter as plain data, which is how metadata comes back. Raises InvalidArgumentError."""
+    if metadata is not None and not isinstance(metadata, Mapping):
+        raise InvalidArgumentError(
+            f'metadata must be a dict of what to look for, as {{"user": "ann"}}; got {metadata!r:.80}',
+            field="metadata",
+        )
+    wanted: dict[Any, Any] = codec.decode(codec.encode(dict(metadata or {}), "metadata"))
+    return wanted
+
+
+def has_metadata(metadata: object, wanted: Mapping[Any, Any]) -> bool:
+    """Return whether metadata has all these keys with these values."""
+    given = metadata if isinstance(metadata, dict) else {}
+    return all(key in given and given[key] == value for key, value in wanted.items())
