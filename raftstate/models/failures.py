@@ -17,7 +17,8 @@ _TEXT_MAX, _TRACEBACK_MAX, _ARGUMENTS_BYTES_MAX = 1_000, 4_000, 2_000
 class Failure(msgspec.Struct, frozen=True, omit_defaults=True):
     """Why a try has failed.
 
-    `module`, `name`, `arguments`: enough to make the exception again; empty: that is not possible.
+    `module`, `name`: the class of the exception; empty: there was none. `arguments`: empty if they can't be
+    kept.
     """
 
     text: str
@@ -36,10 +37,9 @@ def failure_of(error: BaseException) -> Failure:
     try:
         arguments = codec.encode(error.args)
     except InvalidArgumentError:
-        return Failure(text, trace)
-    if len(arguments) > _ARGUMENTS_BYTES_MAX:
-        return Failure(text, trace)
-    return Failure(text, trace, kind.__module__, kind.__qualname__, arguments)
+        arguments = b""
+    is_small = len(arguments) <= _ARGUMENTS_BYTES_MAX
+    return Failure(text, trace, kind.__module__, kind.__qualname__, arguments if is_small else b"")
 
 
 def _storable(text: str) -> str:

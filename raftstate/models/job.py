@@ -104,6 +104,12 @@ class AsyncJob:
         return None if self._record.failure is None else self._record.failure.text
 
     @property
+    def error_type(self) -> str | None:
+        """The class of that error with its module, if it was an exception."""
+        failure = self._record.failure
+        return f"{failure.module}.{failure.name}" if failure is not None and failure.name else None
+
+    @property
     def traceback(self) -> str | None:
         """The traceback of that error, if it was an exception."""
         return (self._record.failure and self._record.failure.traceback) or None

@@ -39,6 +39,7 @@ class Job(SyncFace[AsyncJob]):
     status: Status
     tries: int
     error: str | None
+    error_type: str | None
     traceback: str | None
     priority: int
     group: str | None

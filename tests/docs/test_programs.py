@@ -123,6 +123,7 @@ def test_the_shown_fixtures_and_test_work(raftstate_store: Client) -> None:
     assert sorted(files) == [
         "conftest.py",
         "settings.py",
+        "task_settings.py",
         "test_jobs.py",
     ]  # test_web_django.py uses the settings
     conftest: dict[str, Any] = {}

@@ -43,7 +43,7 @@ def store(url: str) -> Iterator[raftstate.Client]:
     [block] = (each for each in blocks("python") if each.text.startswith("# settings.py"))
     exec(block.text, {}, shown)
     with override_settings(
-        INSTALLED_APPS=["django.contrib.sessions"],
+        INSTALLED_APPS=["django.contrib.auth", "django.contrib.contenttypes", "django.contrib.sessions"],
         **shown | {"RAFTSTATE": {"URL": url, "TIMEOUT": 60}},
     ):
         django_client.client().delete("", prefix=True)

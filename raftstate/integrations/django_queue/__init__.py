@@ -1,0 +1,150 @@
+"""A back end for Django's Tasks, and an app with its worker (`manage.py raftstate_worker`).
+
+Django has Tasks since 6.0. With 5.2, this uses their backport, the package django-tasks.
+
+Django's queue NAME is the queue "django:NAME" of the store. A result's id begins with NAME, because Django
+looks results up by their id alone.
+"""
+
+from __future__ import annotations
+
+import time
+import traceback
+from dataclasses import replace
+from datetime import datetime
+from secrets import token_hex
+from typing import Any
+
+import django
+from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
+from django.db import close_old_connections
+from django.utils import timezone
+from django.utils.module_loading import import_string
+
+import raftstate
+from raftstate.integrations.django_client import client
+
+if django.VERSION >= (6, 0):
+    from django.tasks import base, exceptions, signals
+    from django.tasks import task_backends as task_backends
+    from django.tasks.backends.base import BaseTaskBackend
+    from django.utils.json import normalize_json
+else:
+    from django_tasks import base, exceptions, signals
+    from django_tasks import task_backends as task_backends
+    from django_tasks.backends.base import BaseTaskBackend
+    from django_tasks.utils import normalize_json
+
+_OPTIONS = ("RETRIES", "WAIT", "TIMEOUT", "KEEP", "KEEP_DEAD")
+_STATUS = {"waiting": "READY", "running": "RUNNING", "done": "SUCCESSFUL"}
+"""All others have failed."""
+
+
+class RaftBackend(BaseTaskBackend):
+    """Keeps tasks in queues of the store. Its OPTIONS are the arguments of `Client.queue`, in capitals."""
+
+    supports_defer = supports_async_task = supports_get_result = supports_priority = True
+
+    def __init__(self, alias: str, params: dict[str, Any]) -> None:
+        super().__init__(alias, params)
+        if not self.options.keys() <= set(_OPTIONS):
+            raise ImproperlyConfigured(
+                f"TASKS[{alias!r}]: the OPTIONS are {', '.join(_OPTIONS)}; got {list(self.options)}"
+            )
+
+    def queue(self, name: str) -> raftstate.Queue:
+        """Return the store's queue for one of Django's."""
+        # Django's own back ends repeat no task, so a task may not expect that.
+        rules = {"retries": 0} | {option.lower(): value for option, value in self.options.items()}
+        return client().queue(f"django:{name}", **rules)
+
+    def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
+        """See Django's `BaseTaskBackend`."""
+        self.validate_task(task)
+        data = {"task": task.module_path, "args": normalize_json(args), "kwargs": normalize_json(kwargs)}
+        job = self.queue(task.queue_name).add(
+            data | {"run_after": task.run_after},
+            id=f"{task.queue_name}:{token_hex(12)}",
+            delay=0 if task.run_after is None else max(0, task.run_after.timestamp() - time.time()),
+            priority=int(task.priority),
+        )
+        result = self._result(job, task)
+        signals.task_enqueued.send(type(self), task_result=result)
+        return result
+
+    def get_result(self, result_id: str) -> Any:
+        """See Django's `BaseTaskBackend`."""
+        try:
+            job = self.queue(str(result_id).rpartition(":")[0]).job(str(result_id))
+        except raftstate.InvalidArgumentError as error:
+            if error.field not in ("id", "name"):
+                raise
+            job = None  # ids often come from a URL
+        if job is None:
+            raise exceptions.TaskResultDoesNotExist(result_id)
+        return self._result(job, self._task(job))
+
+    def run(self, job: raftstate.Job) -> object:
+        """Run the task of a job, and return its result. This is the function for a worker."""
+        close_old_connections()  # as around a request
+        try:
+            return self._run(job, self._result(job, self._task(job)))
+        finally:
+            close_old_connections()
+
+    def _run(self, job: raftstate.Job, result: Any) -> object:
+        signals.task_started.send(type(self), task_result=result)
+        context = [base.TaskContext(task_result=result)] if result.task.takes_context else []
+        try:
+            value = normalize_json(result.task.call(*context, *result.args, **result.kwargs))
+        except BaseException as error:
+            if job.tries > self.options.get("RETRIES", 0):
+                path = f"{type(error).__module__}.{type(error).__qualname__}"
+                errors = [base.TaskError(exception_class_path=path, traceback=traceback.format_exc())]
+                self._tell_finished(replace(result, status=base.TaskResultStatus.FAILED, errors=errors), None)
+            raise
+        self._tell_finished(replace(result, status=base.TaskResultStatus.SUCCESSFUL, errors=[]), value)
+        return value
+
+    def _tell_finished(self, result: Any, value: object) -> None:
+        # A receiver that raises must not make a task fail whose work is done. Django logs its error.
+        finished = _with_value(replace(result, finished_at=timezone.now()), value)
+        signals.task_finished.send_robust(type(self), task_result=finished)
+
+    def _task(self, job: raftstate.Job) -> Any:
+        task = import_string(job.data["task"])
+        if not isinstance(task, base.Task):  # otherwise whoever may add jobs could call any function
+            raise exceptions.TaskResultMismatch(f"{job.data['task']} is not a task")
+        name, run_after = job.id.rpartition(":")[0], job.data["run_after"]
+        return task.using(priority=job.priority, queue_name=name, run_after=run_after, backend=self.alias)
+
+    def _result(self, job: raftstate.Job, task: Any) -> Any:
+        errors = []
+        if job.error is not None or job.status == "cancelled":
+            path, told = job.error_type or "raftstate.JobFailedError", job.traceback or job.error
+            errors.append(base.TaskError(exception_class_path=path, traceback=told or "it was cancelled"))
+        result = base.TaskResult(
+            task=task,
+            id=job.id,
+            status=base.TaskResultStatus(_STATUS.get(job.status, "FAILED")),
+            enqueued_at=_time(job.created_at),
+            started_at=_time(job.started_at),
+            last_attempted_at=_time(job.started_at),
+            finished_at=_time(job.ended_at),
+            args=job.data["args"],
+            kwargs=job.data["kwargs"],
+            backend=self.alias,
+            errors=errors,
+            worker_ids=[f"try {number + 1}" for number in range(job.tries)],  # Django counts them
+        )
+        return _with_value(result, job.result(timeout=0) if job.status == "done" else None)
+
+
+def _with_value(result: Any, value: object) -> Any:
+    object.__setattr__(result, "_return_value", value)  # a back end has no other way
+    return result
+
+
+def _time(time: datetime | None) -> datetime | None:
+    return time if time is None or settings.USE_TZ else timezone.make_naive(time)
