@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import math
+import random
 from contextlib import suppress
 from zlib import crc32
 
+from raftstate.calls.types import RangeResult
 from raftstate.errors import OutOfRangeError
 from raftstate.models.job_rows import JobRecord, JobRows
 from raftstate.models.records import now_ms
@@ -18,6 +20,8 @@ from raftstate.models.store import Row
 
 OTHERS_S = 0.05
 """For how long a job is left to the worker whose share it is."""
+OWN_FIRST_S = 1.0
+"""For how long a worker prefers its own share to an earlier job of another's."""
 TIMED_S = 0.25
 """How often a busy worker looks for new delayed jobs and schedules."""
 _ROWS_MAX = 1_000
@@ -48,9 +52,9 @@ class JobFinder:
         rows, now_s = self._rows, self._now_s()
         limit = min(_ROWS_MAX, 2 * count * len(self.workers))
         reads_timed = now_s >= min(self._timed_s, self._due_s)
-        lists = ("now", "cron", "later") if reads_timed else ("now",)
+        timed = ("cron", "later") if reads_timed else ()
         pages = await asyncio.gather(
-            *(rows.store.range(*rows.span("waiting", name), limit=limit, skip_count=True) for name in lists)
+            self._read("now", limit), *(self._read_timed(name, limit) for name in timed)
         )
         self._revision = min(page.revision for page in pages)
         due = []
@@ -60,10 +64,16 @@ class JobFinder:
         self._look_s = math.inf if reads_timed else self._timed_s
         if due:
             self._timed_s = now_s  # there may be more behind them
-        found = self._for_this_worker([*due, *pages[0].kvs])
-        # Only delayed jobs are out of order.
-        jobs = await rows.of(found if due else found[:count])
+        jobs = await rows.of(self._for_this_worker([*due, *pages[0].kvs]))
         return sorted(jobs, key=lambda job: (job.cron is None, -job.priority))[:count]
+
+    async def _read(self, name: str, limit: int) -> RangeResult:
+        return await self._rows.store.range(*self._rows.span("waiting", name), limit=limit, skip_count=True)
+
+    async def _read_timed(self, name: str, limit: int) -> RangeResult:
+        """Read the first rows of a list with times. If the first is not due, read only that."""
+        first = await self._read(name, 1)
+        return await self._read(name, limit) if first.more and self._note_due(first.kvs[0].key) else first
 
     def _note_due(self, key: bytes) -> bool:
         """Return whether a row with a time is due. If not, take note of when it will be."""
@@ -75,11 +85,15 @@ class JobFinder:
         return left_s <= 0
 
     def _for_this_worker(self, rows: list[Row]) -> list[Row]:
-        """Return the rows of this worker's share, and those that others have left for too long."""
+        """Return the rows that this worker may claim, in the order in which it should."""
         now_s, before = self._now_s(), self._seen_s
         self._seen_s = {row.key: before.get(row.key, now_s) for row in rows if not self._is_own(row.key)}
         self._look_s = min(self._look_s, min(self._seen_s.values(), default=math.inf) + OTHERS_S)
-        return [row for row in rows if self._seen_s.get(row.key, -math.inf) + OTHERS_S <= now_s]
+        left_s = [(row, now_s - self._seen_s.get(row.key, -math.inf)) for row in rows]
+        others = [row for row, seconds in left_s if OTHERS_S <= seconds < OWN_FIRST_S]
+        # If all busy workers took the earliest of these, most of their claims would be lost.
+        random.shuffle(others)
+        return [row for row, seconds in left_s if seconds >= OWN_FIRST_S] + others
 
     def _is_own(self, key: bytes) -> bool:
         return self.workers[crc32(key) % len(self.workers)] == self._worker

@@ -94,6 +94,8 @@ class Shift:
         self._lease: Lease = rows.store.lease(ttl_s)
         self._loop = asyncio.get_running_loop()
         self._tries: dict[str, _Try] = {}
+        self._only_to_record: set[str] = set()
+        """The ids of tries that are done, and have made room for the next jobs."""
         self._try_ended = asyncio.Event()
         self._tasks: set[asyncio.Task[None]] = set()
         self._taking: asyncio.Task[None] | None = None
@@ -179,13 +181,14 @@ class Shift:
             if self._loop.time() >= check_s:
                 check_s = self._loop.time() + self._ttl_s
                 await self._give_back()
-            if len(self._tries) >= self._size:
+            room = self._size - len(self._tries) + min(len(self._only_to_record), self._size)
+            if room <= 0:
                 self._try_ended.clear()
                 with suppress(TimeoutError):
                     async with asyncio.timeout_at(check_s):
                         await self._try_ended.wait()
                 continue
-            jobs = await self._finder.look(self._size - len(self._tries))
+            jobs = await self._finder.look(room)
             if not jobs and until_empty and not self._tries and await self._rows.is_empty():
                 if not self.over.done():
                     self.over.set_result(None)
@@ -236,6 +239,7 @@ class Shift:
 
     def _forget(self, id: str) -> None:
         del self._tries[id]
+        self._only_to_record.discard(id)
         self._try_ended.set()
 
     async def _give_back(self) -> None:
@@ -273,6 +277,10 @@ class Shift:
                 return  # it may have left its work half done
             after = self._done(job, result)
         each.job.is_stopped, each.may_interrupt = True, False
+        if after.status == "done" and after.group is None:
+            # This end can't change which job is next, so the next claim need not wait for it.
+            self._only_to_record.add(job.id)
+            self._try_ended.set()
         # Nobody else takes the job of a worker that is alive.
         await self._patiently(lambda: self._rows.move(job, after))
 
