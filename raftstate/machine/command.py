@@ -222,18 +222,31 @@ _RESULTS = Compare.Result.values()
 _SORT_ORDERS, _SORT_TARGETS = SortOrder.values(), SortTarget.values()
 
 
+Operation = PutCommand | DeleteCommand | RangeOp
+
+
+def operations_of(branch: Sequence[RequestOp]) -> list[Operation]:
+    """Return the operations of a checked branch of a transaction.
+
+    Each access to a nested message makes a new object, so it pays to do that once.
+    """
+    # A slice of a repeated field is a list. A loop over the field itself takes several times as long.
+    return [getattr(request, request.WhichOneof("op") or "") for request in branch[:]]
+
+
 def _check_txn(txn: TxnCommand) -> Fault | None:
-    count = len(txn.compares) + len(txn.success) + len(txn.failure)
+    compares, success, failure = txn.compares[:], txn.success[:], txn.failure[:]
+    count = len(compares) + len(success) + len(failure)
     if count > TXN_OPERATIONS_MAX:
         return invalid(
             f"a transaction may hold {TXN_OPERATIONS_MAX} compares and operations in all, got {count}", "txn"
         )
     return (
-        _check_each("compares", txn.compares, _check_compare)
-        or _check_each("success", txn.success, _check_request)
-        or _check_each("failure", txn.failure, _check_request)
-        or _check_overlap("success", txn.success)
-        or _check_overlap("failure", txn.failure)
+        _check_each("compares", compares, _check_compare)
+        or _check_each("success", success, _check_request)
+        or _check_each("failure", failure, _check_request)
+        or _check_overlap("success", success)
+        or _check_overlap("failure", failure)
     )
 
 
@@ -283,23 +296,19 @@ _REQUEST_CHECKS: dict[str, Callable[[Any], Fault | None]] = {
 """Keyed by the field name in `RequestOp.op`. A test checks that none is missing."""
 
 
-def _check_overlap(name: str, operations: Sequence[RequestOp]) -> Fault | None:
+def _check_overlap(name: str, branch: Sequence[RequestOp]) -> Fault | None:
     """Refuse two writes to one key in a branch, because a branch is one revision. Deletes may overlap, as in
     etcd.
     """
-    if len(operations) < 2:
+    if len(branch) < 2:
         return None
-    puts = [(position, each.put.key) for position, each in enumerate(operations) if each.HasField("put")]
-    seen: dict[bytes, int] = {}
-    for position, key in puts:
-        if key in seen:
-            return _overlap_fault(name, position, f"puts the key that {name}[{seen[key]}] puts")
-        seen[key] = position
-    deletes = [
-        (*covers(each.delete.key, each.delete.range_end), position)
-        for position, each in enumerate(operations)
-        if each.HasField("delete")
-    ]
+    puts: dict[bytes, int] = {}
+    deletes = []
+    for position, each in enumerate(operations_of(branch)):
+        if isinstance(each, DeleteCommand):
+            deletes.append((*covers(each.key, each.range_end), position))
+        elif isinstance(each, PutCommand) and (first := puts.setdefault(each.key, position)) != position:
+            return _overlap_fault(name, position, f"puts the key that {name}[{first}] puts")
     if not puts or not deletes:
         return None
     deletes.sort(key=lambda interval: interval[0])
@@ -308,7 +317,7 @@ def _check_overlap(name: str, operations: Sequence[RequestOp]) -> Fault | None:
     furthest = [deletes[0]]
     for interval in deletes[1:]:
         furthest.append(interval if _reaches_further(interval[1], furthest[-1][1]) else furthest[-1])
-    for position, key in puts:
+    for key, position in puts.items():
         at = bisect_right(starts, key)
         if at:
             _, end, delete_position = furthest[at - 1]

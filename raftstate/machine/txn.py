@@ -7,12 +7,13 @@ runs (too many keys, too many bytes, a full lease), and then everything is undon
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from operator import eq, gt, lt, ne
 from typing import Any
 
 from raftstate.errors import InvariantError, ResourceExhaustedError
 from raftstate.machine.budget import ReadsSpentError
+from raftstate.machine.command import Operation, operations_of
 from raftstate.machine.history import FoundRow, check_revision, rows_at
 from raftstate.machine.keyspace import NEVER, Keyspace
 from raftstate.machine.layout import IndexRow
@@ -33,8 +34,9 @@ from raftstate.pb.v1.txn_pb2 import (
     SORT_ORDER_DESCEND,
     SORT_TARGET_KEY,
     Compare,
+    DeleteCommand,
+    PutCommand,
     RangeOp,
-    RequestOp,
     TxnCommand,
 )
 
@@ -66,16 +68,18 @@ class _Run:
     """One transaction under way."""
 
     def __init__(self, keyspace: Keyspace, txn: TxnCommand) -> None:
-        self.step = Step(keyspace, looks_at_tables=_looks_at_tables(txn))
+        self._compares = txn.compares[:]
+        self._success, self._failure = operations_of(txn.success), operations_of(txn.failure)
+        looks_at_tables = _looks_at_tables(self._compares, self._success + self._failure)
+        self.step = Step(keyspace, looks_at_tables=looks_at_tables)
         self._keyspace = keyspace
         self._budget = keyspace.budget
-        self._txn = txn
 
     def run(self) -> TxnDone | Fault:
         succeeded = self._compare()
         if isinstance(succeeded, Fault):
             return succeeded
-        operations = self._txn.success if succeeded else self._txn.failure
+        operations = self._success if succeeded else self._failure
         fault = self._check(operations)
         if fault is not None:
             return fault
@@ -92,69 +96,64 @@ class _Run:
 
     def _compare(self) -> bool | Fault:
         """Return whether all compares hold. It stops at the first one that does not."""
-        for compare in self._txn.compares:
+        for compare in self._compares:
+            key = compare.key
             if compare.range_end:
-                found, count = self.step.find_range(compare.key, compare.range_end, self._budget.reads_end)
+                found, count = self.step.find_range(key, compare.range_end, self._budget.reads_end)
                 fault = self._budget.meet_reads(count)
                 if fault is not None:
                     return fault
             else:
-                live = self.step.find(compare.key)
-                found = [] if live is None else [(compare.key, live)]
-            holds = self._holds_for(compare)
-            if not all(holds(key, live) for key, live in found or ((compare.key, NEVER),)):
+                found = [(key, self.step.find(key) or NEVER)]
+            if not self._holds(compare, found or [(key, NEVER)]):
                 return False
         return True
 
-    def _holds_for(self, compare: Compare) -> Callable[[bytes, IndexRow], bool]:
+    def _holds(self, compare: Compare, found: list[tuple[bytes, IndexRow]]) -> bool:
         target = compare.WhichOneof("target")
         assert target is not None  # checked before
         want = getattr(compare, target)
         holds = _HOLDS[compare.result]
-        if target != "value":
-            field = _COMPARED[target]
-            return lambda key, live: holds(live[field], want)
-
-        def holds_value(key: bytes, live: IndexRow) -> bool:
-            if live is NEVER:
+        for key, live in found:
+            if target != "value":
+                got: int | bytes = live[_COMPARED[target]]
+            elif live is NEVER:
                 return False
-            value = self._keyspace.change(key, live).value
-            self._budget.spend(0, len(value))
-            return holds(value, want)
-
-        return holds_value
+            else:
+                got = self._keyspace.change(key, live).value
+                self._budget.spend(0, len(got))
+            if not holds(got, want):
+                return False
+        return True
 
     # -- operations
 
-    def _check(self, operations: Iterable[RequestOp]) -> Fault | None:
+    def _check(self, operations: list[Operation]) -> Fault | None:
         """Check in advance whether a branch can run: first all leases, then all revisions."""
         keyspace = self._keyspace
         for operation in operations:
-            if operation.HasField("put") and operation.put.lease:
-                lease = keyspace.leases.find(operation.put.lease)
+            if isinstance(operation, PutCommand) and operation.lease:
+                lease = keyspace.leases.find(operation.lease)
                 if isinstance(lease, Fault):
                     return lease
         for operation in operations:
-            if operation.HasField("range") and operation.range.revision:
-                revision = operation.range.revision
-                fault = check_revision(revision, keyspace.compacted_revision, keyspace.revision)
+            if isinstance(operation, RangeOp) and operation.revision:
+                fault = check_revision(operation.revision, keyspace.compacted_revision, keyspace.revision)
                 if fault is not None:
                     return fault
         return None
 
-    def _operate(self, operation: RequestOp) -> OperationDone | Fault:
-        if operation.HasField("put"):
-            put = operation.put
-            previous = self.step.put(put.key, put.value, put.prev_kv, put.lease)
+    def _operate(self, operation: Operation) -> OperationDone | Fault:
+        if isinstance(operation, PutCommand):
+            previous = self.step.put(operation.key, operation.value, operation.prev_kv, operation.lease)
             return previous if isinstance(previous, Fault) else PutDone(previous)
-        if operation.HasField("delete"):
-            delete = operation.delete
-            deleted = self.step.delete(delete.key, delete.range_end, delete.prev_kv)
+        if isinstance(operation, DeleteCommand):
+            deleted = self.step.delete(operation.key, operation.range_end, operation.prev_kv)
             return deleted if isinstance(deleted, Fault) else DeleteDone(*deleted)
-        if operation.HasField("range"):
-            return self._range(operation.range)
+        if isinstance(operation, RangeOp):
+            return self._range(operation)
         raise InvariantError(
-            f"the operation {operation.WhichOneof('op')} passed its check, and nothing runs it"
+            f"the operation {type(operation).__name__} passed its check, and nothing runs it"
         )
 
     def _range(self, operation: RangeOp) -> RangeDone | Fault:
@@ -212,8 +211,10 @@ def sort_of(order: int, target: int) -> Sort | None:
     return Sort(SortTarget(target), order == SORT_ORDER_DESCEND)
 
 
-def _looks_at_tables(txn: TxnCommand) -> bool:
-    return any(compare.range_end for compare in txn.compares) or any(
-        each.range.range_end or each.range.revision or each.delete.range_end
-        for each in (*txn.success, *txn.failure)
-    )
+def _looks_at_tables(compares: list[Compare], operations: list[Operation]) -> bool:
+    for each in (*compares, *operations):
+        if isinstance(each, PutCommand):
+            continue
+        if each.range_end or (isinstance(each, RangeOp) and each.revision):
+            return True
+    return False

@@ -144,11 +144,10 @@ def pair_count(done: TxnDone) -> int:
     """Return the number of pairs in a transaction's result."""
     count = 0
     for each in done.responses:
-        match each:
-            case RangeDone(kvs) | DeleteDone(_, kvs):
-                count += len(kvs)
-            case PutDone(prev_kv):
-                count += prev_kv is not None
+        if isinstance(each, PutDone):
+            count += each.prev_kv is not None
+        else:
+            count += len(each.kvs if isinstance(each, RangeDone) else each.prev_kvs)
     return count
 
 
@@ -160,17 +159,17 @@ def fill_txn(message: txn_pb2.TxnResult, done: TxnDone) -> None:
 
 
 def _fill_operation(message: txn_pb2.ResponseOp, done: OperationDone) -> None:
-    match done:
-        case RangeDone(kvs, more, count):
-            message.range.more, message.range.count = more, count
-            fill_kvs(message.range.kvs, kvs)
-        case PutDone(prev_kv):
-            message.put.SetInParent()
-            if prev_kv is not None:
-                fill_kv(message.put.prev_kv, prev_kv)
-        case DeleteDone(deleted, kvs):
-            message.delete.deleted = deleted
-            fill_kvs(message.delete.prev_kvs, kvs)
+    if isinstance(done, PutDone):
+        message.put.SetInParent()
+        if done.prev_kv is not None:
+            fill_kv(message.put.prev_kv, done.prev_kv)
+    elif isinstance(done, DeleteDone):
+        message.delete.deleted = done.deleted
+        if done.prev_kvs:
+            fill_kvs(message.delete.prev_kvs, done.prev_kvs)
+    else:
+        message.range.more, message.range.count = done.more, done.count
+        fill_kvs(message.range.kvs, done.kvs)
 
 
 def fill_lease(message: lease_pb2.LeaseStatus, lease: LeaseStatus) -> None:
