@@ -6,6 +6,7 @@
     python -m bench idle --peers etcd
     python -m bench agents --json -
     python -m bench sessions
+    python -m bench jobs --peers dramatiq
     python -m bench lag
     python -m bench failover --times 25 --peers etcd
     python -m bench growth
@@ -24,7 +25,7 @@ from typing import Any
 
 from rich.console import Console
 
-from bench import agents, compare, failover, growth, idle, lag, recovery, sessions, suite
+from bench import agents, compare, failover, growth, idle, jobs, lag, recovery, sessions, suite
 from bench.output import commit, describe_machine, progress, write_json
 from bench.systems import UnavailableError
 
@@ -33,6 +34,7 @@ ALONE = {
     "idle": idle,
     "agents": agents,
     "sessions": sessions,
+    "jobs": jobs,
     "lag": lag,
     "failover": failover,
     "growth": growth,

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import subprocess
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 _STOP_TIMEOUT_S = 2.0
@@ -81,6 +82,19 @@ def cpu_seconds(pids: Iterable[int]) -> float:
         except OSError:
             raise ProcessLookupError(f"there is no process {pid}") from None
     return total
+
+
+def descendants() -> list[int]:
+    """Return the ids of this process, its children, their children, and so on."""
+    children: dict[int, list[int]] = {}
+    for stat in Path("/proc").glob("[0-9]*/stat"):
+        with suppress(FileNotFoundError, ProcessLookupError):  # it has just ended
+            parent = int(stat.read_bytes().rpartition(b")")[2].split()[1])
+            children.setdefault(parent, []).append(int(stat.parent.name))
+    found = [os.getpid()]
+    for pid in found:
+        found += children.get(pid, [])
+    return found
 
 
 def anonymous_bytes(pid: int) -> int:

@@ -26,9 +26,14 @@ START_TIMEOUT_S = 30.0
 
 def missing(name: str) -> str | None:
     """Return what must be installed for one of `PEERS`, and how. None: nothing is missing."""
-    if name == POSTGRES and _postgres_programs() is None:
+    return (name == POSTGRES and missing_postgres()) or missing_module(*MODULES[name])
+
+
+def missing_postgres() -> str | None:
+    """Return how to install PostgreSQL. None: it is installed."""
+    if _postgres_programs() is None:
         return "PostgreSQL is not installed (Debian: apt-get install postgresql)"
-    return missing_module(*MODULES[name])
+    return None
 
 
 def missing_module(*modules: str) -> str | None:

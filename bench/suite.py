@@ -1,7 +1,7 @@
 """Measures everything that docs/performance.md shows, in one run of a few minutes.
 
-Run nothing else on the machine during that time. The figures come from `compare`, `idle`, `lag`, `failover`
-and `agents`.
+Run nothing else on the machine during that time. The figures come from `compare`, `idle`, `lag`, `failover`,
+`jobs` and `agents`.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import Any
 
 from rich.console import Console
 
-from bench import agents, compare, failover, idle, lag, savers
+from bench import agents, compare, failover, idle, jobs, lag, savers
 from bench.compare import Case
 from bench.load import Keys
 from bench.options import positive, positive_int
@@ -47,13 +47,17 @@ def run(args: argparse.Namespace) -> dict[str, Any]:
     of_agents = argparse.Namespace(
         seconds=args.seconds * AGENTS_SECONDS_PER_SECOND, runs=args.runs, peers=",".join(savers.PEERS)
     )
-    agents.systems(of_agents.peers)  # say now what is missing, not after minutes
+    of_jobs = argparse.Namespace(**jobs.SIZES, runs=args.runs, peers=",".join(jobs.PEERS))
+    # Say now what is missing, not after minutes.
+    agents.systems(of_agents.peers)
+    jobs.systems(of_jobs.peers)
     silent = argparse.Namespace(times=args.times, peers=",".join(failover.PEERS), stall_seconds=5)
     return {
         "compare": compare.measure(CASES, peers, Keys("uniform:10000"), seconds=args.seconds, runs=args.runs),
         "idle": idle.run(argparse.Namespace(seconds=args.seconds * IDLE_SECONDS_PER_SECOND, peers="etcd")),
         "lag": lag.run(argparse.Namespace(seconds=args.seconds * LAG_SECONDS_PER_SECOND)),
         "failover": failover.run(silent),
+        "jobs": jobs.run(of_jobs),
         # Last, because LangGraph and the sync client stay in this process, and would slow the other clients.
         "agents": agents.run(of_agents),
     }
@@ -65,4 +69,5 @@ def print_figures(console: Console, args: argparse.Namespace, figures: dict[str,
     idle.print_figures(console, args, figures["idle"])
     lag.print_figures(console, args, figures["lag"])
     failover.print_figures(console, args, figures["failover"])
+    jobs.print_figures(console, args, figures["jobs"])
     agents.print_figures(console, args, figures["agents"])

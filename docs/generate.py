@@ -115,6 +115,13 @@ AGENT_CALLS = """
   node, which calls no model. It adds two messages of 256 bytes, and a new thread begins after ten turns. The
   time includes LangGraph's own work.
 """
+JOBS = """
+{callers} callers in one process add {jobs:,} jobs that do nothing. Then {workers} worker processes work them
+off, each {tasks} at a time. A job counts as done when its end is recorded, and every write waits for the
+disk. Only `raftstate` keeps its jobs on more than one node. CPU time is that of workers and servers together.
+"Begins after" is the median time from the call that adds a single job to its beginning at an idle worker.
+`python -m bench jobs` measures this alone.
+"""
 LAG = """
 Milliseconds from the moment at which a write was to be sent until a follower returned its value. The bound is
 what a bounded read promises: its answer has every write that was acknowledged longer ago.
@@ -441,6 +448,7 @@ def performance_page(results: dict[str, Any]) -> str:
         _table(("call", *agents), [_waits(call, agents) for call in ("checkpoint", "step", "turn")]),
         AGENT_CALLS.strip(),
         _table(("system", "set up as"), [(name, its["settings"]) for name, its in agents.items()]),
+        *_jobs(results["jobs"]),
         "## How far followers are behind",
         _prose(LAG),
         _table(
@@ -492,6 +500,32 @@ def _cpu(row: dict[str, Any], names: Iterable[str]) -> tuple[str, ...]:
 
 def _waits(call: str, systems: dict[str, Any]) -> tuple[str, ...]:
     return (call, *(f"{its[call]['p50_ms']:.2f} ({its[call]['p90_ms']:.2f})" for its in systems.values()))
+
+
+def _jobs(figures: dict[str, Any]) -> Iterator[str]:
+    systems, look = figures["systems"].items(), figures["look_ms"]
+    columns = {
+        "added/s": "{added_per_s:,.0f}",
+        "done/s": "{done_per_s:,.0f}",
+        "CPU for each job done, us": "{cpu_us_per_job:,.0f}",
+        "begins after, ms": "{begin_ms:.1f}",
+    }
+    yield "## Jobs"
+    yield _prose(JOBS.format(**figures))
+    rows = [(name, *(cell.format(**its) for cell in columns.values())) for name, its in systems]
+    yield _table(("system", *columns), rows)
+    yield _table(
+        ("done/s over that of", "raftstate", "raftstate-embedded"),
+        [
+            (peer, f"{ratio['done_per_s']:.2f} x", f"{ratio['embedded_done_per_s']:.2f} x")
+            for peer, ratio in figures["ratio"].items()
+        ],
+    )
+    yield (
+        f"On three nodes, a worker's look for jobs takes {look['few']:.2f} ms past {figures['few_delayed']}"
+        f" that are not due, and {look['many']:.2f} ms past {figures['delayed']:,}."
+    )
+    yield _table(("system", "set up as"), [(name, its["settings"]) for name, its in systems])
 
 
 def _lag(of_load: dict[str, Any]) -> tuple[str, ...]:

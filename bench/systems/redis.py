@@ -77,7 +77,8 @@ class RedisStore:
         return replicas
 
 
-def _command(folder: Path, port: int, primary: int) -> list[str]:
+def command(folder: Path, port: int, primary: int) -> list[str]:
+    """Make the folder of a durable server, and return its command. `primary`: the primary's port."""
     folder.mkdir()
     options = {
         "port": port,
@@ -89,11 +90,11 @@ def _command(folder: Path, port: int, primary: int) -> list[str]:
         "maxclients": CONNECTIONS_MAX + 100,
         "repl-diskless-sync-delay": 0,
     }
-    command = [
+    words = [
         "redis-server",
         *(word for name, value in options.items() for word in (f"--{name}", str(value))),
     ]
-    return command if port == primary else [*command, "--replicaof", "127.0.0.1", str(primary)]
+    return words if port == primary else [*words, "--replicaof", "127.0.0.1", str(primary)]
 
 
 @asynccontextmanager
@@ -104,7 +105,7 @@ async def start(scratch: Path) -> AsyncIterator[RedisStore]:
     ports = free_ports(3)
     names = [f"redis-{number}" for number in range(3)]
     commands = {
-        name: _command(scratch / name, port, ports[0]) for name, port in zip(names, ports, strict=True)
+        name: command(scratch / name, port, ports[0]) for name, port in zip(names, ports, strict=True)
     }
     with servers(commands, scratch) as pids:
         async with AsyncExitStack() as stack:

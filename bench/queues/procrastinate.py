@@ -1,0 +1,85 @@
+"""procrastinate on one PostgreSQL server that syncs every commit."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterable, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from importlib.metadata import version
+from pathlib import Path
+from typing import Any
+
+from bench import savers
+from bench.queues import Data, Function, Server, add_in_tasks
+
+CONNECTIONS_MAX = 16
+"""Of each process."""
+
+
+class ProcrastinateQueue:
+    """See `Queue`."""
+
+    def __init__(self, app: Any) -> None:
+        self._app = app
+
+    async def add(self, jobs: Iterable[Data], callers: int) -> None:
+        """See `Queue.add`."""
+        task = self._app.configure_task("job")
+        await add_in_tasks(lambda data: task.defer_async(**data), jobs, callers)
+
+    async def work(self, function: Function, tasks: int) -> None:
+        """See `Queue.work`."""
+
+        @self._app.task(name="job")
+        async def do(**data: Any) -> None:
+            function(data)
+
+        await self._app.run_worker_async(concurrency=tasks, install_signal_handlers=False)
+
+    async def is_empty(self) -> bool:
+        """See `Queue.is_empty`."""
+        query = "SELECT 1 FROM procrastinate_jobs WHERE status IN ('todo', 'doing') LIMIT 1"
+        return not await self._app.connector.execute_query_all_async(query)
+
+
+def missing() -> str | None:
+    """See `System.missing`."""
+    return savers.missing_postgres() or savers.missing_module("procrastinate", "psycopg")
+
+
+@contextmanager
+def serve(scratch: Path) -> Iterator[Server]:
+    """See `System.serve`."""
+    import psycopg
+    from procrastinate.schema import SchemaManager
+
+    with savers.postgres(scratch) as address:
+        with psycopg.connect(address) as connection:
+            connection.execute(SchemaManager.get_schema())
+            release = connection.info.server_version // 10_000
+        settings = (
+            f"procrastinate {version('procrastinate')} on 1 server of PostgreSQL {release}, no replica, fsync"
+            f" and synchronous_commit on, async, up to {CONNECTIONS_MAX} open connections in each process,"
+            " with autocommit and not checked before use; keeps ended jobs"
+        )
+        yield Server(address, address, settings)
+
+
+@asynccontextmanager
+async def connect(address: str, at_once: int) -> AsyncIterator[ProcrastinateQueue]:
+    """See `System.connect`."""
+    from procrastinate import App, PsycopgConnector
+    from psycopg_pool import AsyncConnectionPool
+
+    # With autocommit, a statement needs no BEGIN and COMMIT, each with a round trip of its own.
+    async with AsyncConnectionPool(
+        address,
+        min_size=min(at_once, CONNECTIONS_MAX),
+        configure=lambda connection: connection.set_autocommit(True),
+        open=False,
+    ) as pool:
+        await pool.wait()
+        async with pool.connection() as connection:
+            # A server that has run for a while knows its tables, and plans its queries by that.
+            await connection.execute("ANALYZE procrastinate_jobs")
+        async with App(connector=PsycopgConnector()).open_async(pool) as app:
+            yield ProcrastinateQueue(app)

@@ -1,0 +1,57 @@
+"""raftstate's queue on three durable nodes."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterable, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from pathlib import Path
+
+from bench.queues import Data, Function, Server, add_in_tasks
+from raftstate import AsyncClient, connect_async
+from raftstate.models import AsyncJob
+from raftstate.models.job_rows import JobRows
+from raftstate.supervisor import LocalCluster
+
+NAME = "bench"
+
+
+class RaftstateQueue:
+    """See `Queue`."""
+
+    def __init__(self, store: AsyncClient) -> None:
+        self._queue = store.queue(NAME)
+        self.is_empty = JobRows(store, NAME).is_empty
+
+    async def add(self, jobs: Iterable[Data], callers: int) -> None:
+        """See `Queue.add`."""
+        await add_in_tasks(self._queue.add, jobs, callers)
+
+    async def work(self, function: Function, tasks: int) -> None:
+        """See `Queue.work`."""
+
+        async def do(job: AsyncJob) -> None:
+            function(job.data)
+
+        await self._queue.work(do, tasks=tasks)
+
+
+def missing() -> None:
+    """See `System.missing`."""
+
+
+@contextmanager
+def serve(scratch: Path) -> Iterator[Server]:
+    """See `System.serve`."""
+    with LocalCluster(scratch / "raftstate", nodes=3, port=0) as cluster:
+        cluster.wait_for_leader()
+        settings = "3 nodes, fsync on a majority before every acknowledgement, AsyncClient; keeps ended jobs"
+        yield Server(cluster.url, cluster.url, settings)
+
+
+@asynccontextmanager
+async def connect(address: str, at_once: int) -> AsyncIterator[RaftstateQueue]:
+    """See `System.connect`."""
+    async with connect_async(address, timeout=30) as store:
+        queue = RaftstateQueue(store)
+        await queue.is_empty()  # the client connects at its first call
+        yield queue
