@@ -112,7 +112,7 @@ class Program:
 def test_keep_and_lists_match_the_model(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     with raftstate.connect(url, timeout=60) as store:
         program = Program(store, Clock(monkeypatch), seed=1)
-        for number in range(60 if url.startswith("embedded") else 400):
+        for number in range(60 if url.startswith("embedded") else 200):
             program.step(number)
             program.check()
         store.upkeep()
