@@ -25,8 +25,10 @@ FACES = [
     (Conversation, AsyncConversation),
     (Events, AsyncEvents),
 ]
-LATE = {(raftstate.Client, "workflow"), (raftstate.Client, "conversation")}
+LATE = {(raftstate.Client, "workflow"), (raftstate.Client, "conversation"), (raftstate.Client, "together")}
 """The modules of what these return are imported on first use."""
+GIVEN_A_FUNCTION = {(raftstate.Client, "together")}
+"""These take a plain function where the async call takes an async one."""
 
 
 @pytest.mark.parametrize(("face", "inner"), FACES, ids=lambda kind: kind.__name__)
@@ -36,7 +38,10 @@ def test_calls_look_like_the_async_ones_but_are_plain_methods(face: type, inner:
     for name in calls:
         call, there = getattr(face, name), inspect.signature(getattr(inner, name))
         here = inspect.signature(call)
-        assert here.parameters == there.parameters, name
+        if (face, name) in GIVEN_A_FUNCTION:
+            assert [*here.parameters] == [*there.parameters], name
+        else:
+            assert here.parameters == there.parameters, name
         # Where the async method returns a handle, the sync one returns the sync class for it.
         assert here.return_annotation == str(there.return_annotation).removeprefix("Async"), name
         assert call.__doc__, name

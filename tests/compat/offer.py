@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ast
 import dataclasses
+import functools
 import importlib
 import inspect
 import json
@@ -117,7 +118,8 @@ def _class(kind: type) -> dict[str, Any]:
                 continue
             member = getattr(kind, name, None)
             if name not in OUR_OWN and vars(base).get(name, "") is not None:
-                found[name] = _signature(member) if inspect.isroutine(member) else "attribute"
+                called = inspect.isroutine(member) and not isinstance(member, functools.cached_property)
+                found[name] = _signature(member) if called else "attribute"
     return dict(sorted(found.items()))
 
 

@@ -71,6 +71,15 @@ async def together(store: raftstate.Client, _: raftstate.AsyncClient) -> None:
     store.together(lambda t: t.put(b"\x07together\x00own key", b""))
 
 
+async def files(store: raftstate.Client, _: raftstate.AsyncClient) -> None:
+    for mode in ("wb", "ab"):
+        with store.file("f", mode, keep=60) as file:
+            file.write(bytes(1_500_000))
+    with store.file("f", "rb") as file:
+        assert [len(file.read())] == [each.size for each in store.files()] == [3_000_000]
+    assert store.delete_file("f")
+
+
 async def web_sessions(store: raftstate.Client, _: raftstate.AsyncClient) -> None:
     with store.session() as session:
         session["cart"] = ["book"]
@@ -163,6 +172,7 @@ USES: dict[str, Use] = {
     "all conversations, and `erase` to erase one": conversations,
     "the queue `mail`: to add jobs and to work": one_queue,
     "`together`, besides the keys that its function uses": together,
+    "all files": files,
     "all web sessions, also those of Django": web_sessions,
     "Django's cache": django_cache,
     "LangGraph: threads, store and cache": langgraph,

@@ -73,7 +73,9 @@ def ask(view: Any, key: str = "") -> str | None:
 
 def log_in(request: Any) -> None:
     field = SimpleNamespace(value_to_string=lambda _: "7")
-    user = SimpleNamespace(_meta=SimpleNamespace(pk=field), get_session_auth_hash=lambda: "hash")
+    user = SimpleNamespace(
+        _meta=SimpleNamespace(pk=field), get_session_auth_hash=lambda: "hash", save=lambda **_: None
+    )
     auth.login(request, user, "a backend")
 
 
