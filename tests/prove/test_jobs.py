@@ -28,6 +28,8 @@ from tests.etcd_server import EtcdServer, needs_etcd
 from tests.prove.job_worker import TTL_S
 
 JOBS, GROUPS, WORKERS = 5_000, 100, 10
+JOBS_PER_FAULT = 100
+"""Faults come by progress and not by time, so that a slow machine does not only start processes."""
 
 
 class Try(NamedTuple):
@@ -46,6 +48,8 @@ class Workers:
         self._url, self._folder = url, folder
         self._outputs: dict[subprocess.Popen[bytes], Path] = {}
         self._killed_s: dict[subprocess.Popen[bytes], float] = {}
+        self._paused: set[subprocess.Popen[bytes]] = set()
+        self._draw = random.Random(0)
         self.faults: Counter[str] = Counter()
 
     def _start(self, number: int) -> subprocess.Popen[bytes]:
@@ -56,24 +60,28 @@ class Workers:
         self._outputs[process] = path
         return process
 
-    async def torment(self, number: int) -> None:
-        """Keep one worker going, and kill or pause it now and then."""
-        draw, process = random.Random(number), self._start(number)
-        while True:
-            await asyncio.sleep(draw.uniform(1, 25))
-            assert process.poll() is None, self._outputs[process].with_suffix(".log").read_text()
-            if not self._outputs[process].stat().st_size:
-                continue
-            if draw.random() < 0.5:
-                self.faults["kills"] += 1
-                process.kill()
-                self._killed_s[process] = time.monotonic()
-                process = self._start(number)
-            else:
-                self.faults["pauses"] += 1
-                process.send_signal(signal.SIGSTOP)
-                await asyncio.sleep(draw.uniform(0.5, 2.5) * TTL_S)
-                process.send_signal(signal.SIGCONT)
+    def start(self) -> None:
+        self._running = [self._start(number) for number in range(WORKERS)]
+
+    async def harm_one(self) -> None:
+        """Pause a worker for less or more than its lease, or kill and replace it."""
+        number = self._draw.randrange(WORKERS)
+        process = self._running[number]
+        assert process.poll() is None, self._outputs[process].with_suffix(".log").read_text()
+        if process in self._paused or not self._outputs[process].stat().st_size:
+            return
+        if self._draw.random() < 0.5:
+            self.faults["kills"] += 1
+            process.kill()
+            self._killed_s[process] = time.monotonic()
+            self._running[number] = self._start(number)
+        else:
+            self.faults["pauses"] += 1
+            self._paused.add(process)
+            process.send_signal(signal.SIGSTOP)
+            await asyncio.sleep(self._draw.uniform(0.5, 2.5) * TTL_S)
+            process.send_signal(signal.SIGCONT)
+            self._paused.remove(process)
 
     def close(self) -> None:
         for process in self._outputs:
@@ -105,19 +113,19 @@ async def play(store: raftstate.AsyncClient, queue: AsyncQueue, workers: Workers
         for first in range(0, JOBS, GROUPS):
             numbers = range(first, first + GROUPS)
             await asyncio.gather(*(queue.add(id=str(each), group=group_of(each)) for each in numbers))
-        torments = [tasks.create_task(workers.torment(number)) for number in range(WORKERS)]
+        workers.start()
         while undone:
             event = await watch.next(timeout=120)
             history.append(queue._rows.decode(event.value, event.revision))
             if history[-1].status == "done":
                 undone.discard(history[-1].id)
-        for task in torments:
-            task.cancel()
+                if len(undone) % JOBS_PER_FAULT == 0:
+                    tasks.create_task(workers.harm_one())
     return history
 
 
 def check_history(history: list[JobRecord]) -> list[tuple[str, int]]:
-    """Check what the store has recorded. Return job and token of the tries that their own worker has ended."""
+    """Check what the store has recorded. Return job and token of each try that was not taken over."""
     last: dict[str, JobRecord] = {}
     lines = defaultdict(list)
     for number in range(JOBS):
@@ -182,7 +190,7 @@ async def test_each_job_is_recorded_as_done_once_and_groups_keep_their_turns(
     again_s = restarts_s(tries)
     assert (workers.faults["pauses"] > 0, again_s != []) == (True, True), "no fault has hit a job"
     print(
-        f"\n{kind}: {dict(workers.faults)}; {len(tries)} tries, {len(tries) - len(recorded)} of them taken over."
+        f"\n{kind}: {dict(workers.faults)}; {len(tries)} tries, {len(tries) - len(recorded)} taken over."
         f" With a lease of {TTL_S} s, {len(again_s)} jobs of killed workers began again after"
         f" {statistics.median(again_s):.2f} s (median), {max(again_s):.2f} s at most."
     )
