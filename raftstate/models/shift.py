@@ -96,6 +96,10 @@ class Shift:
         self._tries: dict[str, _Try] = {}
         self._only_to_record: set[str] = set()
         """The ids of tries that are done, and have made room for the next jobs."""
+        self._fatal: set[str] = set()
+        """The ids of jobs that have ended the program. If they went back for free, they would end all
+        workers.
+        """
         self._try_ended = asyncio.Event()
         self._tasks: set[asyncio.Task[None]] = set()
         self._taking: asyncio.Task[None] | None = None
@@ -244,7 +248,7 @@ class Shift:
 
     async def _give_back(self) -> None:
         """Put back the jobs that the store lists with this worker, and that don't run here."""
-        running = set(self._tries)  # as of before the read, which then sees how all others have ended
+        running = {*self._tries, *self._fatal}  # as of before the read, which then sees how all others ended
         async for job in self._rows.listed(*self._rows.span("with", self._id)):
             if job.id not in running:
                 await self._move_while_alive(
@@ -263,7 +267,10 @@ class Shift:
         try:
             async with limit:
                 result = await self._function(each.job)
-        except (SystemExit, KeyboardInterrupt, GeneratorExit):
+        except SystemExit:  # it may come from a signal's handler, so it must go on
+            self._fatal.add(job.id)
+            raise
+        except (KeyboardInterrupt, GeneratorExit):
             raise
         except BaseException as error:  # noqa: BLE001 - it is recorded
             # `cancelling` alone says nothing: before Python 3.13, a task group that fails leaves it set.
@@ -277,6 +284,7 @@ class Shift:
                 return  # it may have left its work half done
             after = self._done(job, result)
         each.job.is_stopped, each.may_interrupt = True, False
+        self._log_failure(after)
         if after.status == "done" and after.group is None:
             # This end can't change which job is next, so the next claim need not wait for it.
             self._only_to_record.add(job.id)
@@ -299,15 +307,23 @@ class Shift:
     def _failed(self, job: JobRecord, failure: Failure, *, is_final: bool = False) -> JobRecord:
         """Return a job as it goes on after a failed try: again later, or dead."""
         rules, job = self._rules, replace(job, failure=failure)
-        told = rules.name, job.id, job.tries, failure.traceback.rstrip() or failure.text
         if is_final or job.tries > rules.retries:
-            log.error("queue %r: job %r is dead after try %d: %s", *told)
             return job.ended("dead", rules.keep_dead_s)
-        log.warning("queue %r: job %r has failed in try %d, and will run again: %s", *told[:3], failure.text)
         pause_s = min(rules.wait_s * 2.0 ** min(job.tries - 1, 60), max(rules.wait_s, _PAUSE_S_MAX))
         # Jobs that have failed together should not all come back together.
         due_ms = now_ms() + int(pause_s * random.uniform(1_000, 1_250)) if pause_s else 0
         return replace(job, status="waiting", worker=0, due_ms=due_ms)
+
+    def _log_failure(self, job: JobRecord) -> None:
+        if (failure := job.failure) is None:
+            return
+        told = self._rules.name, job.id, job.tries
+        if job.status == "dead":
+            log.error(
+                "queue %r: job %r is dead after try %d: %s", *told, failure.traceback.rstrip() or failure.text
+            )
+        else:
+            log.warning("queue %r: job %r has failed in try %d, and will run again: %s", *told, failure.text)
 
     # ---- in the background
 
@@ -347,7 +363,8 @@ class Shift:
         # The worker may have begun after the list of workers was read. One that is gone never comes back.
         if await rows.store.get(rows.key("workers", job.worker)) is None:
             after = self._failed(job, Failure("its worker died, or lost its lease"))
-            await rows.move(job, replace(after, due_ms=0))
+            if await rows.move(job, replace(after, due_ms=0)):  # all workers try
+                self._log_failure(after)
 
     async def _mind_lease(self, taking: asyncio.Task[None]) -> None:
         """Wind the shift up as soon as the lease may have ended, because it is not renewed after that.

@@ -137,10 +137,12 @@ async def test_a_count_covers_the_keys_behind_the_limit(store: raftstate.AsyncCl
 
 async def test_no_model_stores_the_placeholder_of_a_revision(store: raftstate.AsyncClient) -> None:
     async def save(t: AsyncTogether) -> list[object]:
-        chat, workflow = t.conversation("c", owner="ann"), t.workflow("w")
+        chat, workflow = t.conversation("c", owner="ann", keep=600), t.workflow("w", keep=600)
         for number in range(2):
             await chat.append(number, id=f"m{number}", pending=True)
             await workflow.checkpoint({"n": number}, tag=f"t{number}", events=[{"type": "turn"}])
+            async with t.file("log", "ab") as file:
+                await file.write(b"line")
         await chat.edit("m0", "edited")
         await chat.fork("d")
         await workflow.fork("v")

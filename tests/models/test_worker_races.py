@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import signal
+import sys
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path
@@ -166,6 +167,25 @@ async def test_any_failure_costs_a_try(
     await queue.work(run, until_empty=True)
     await job.refresh()
     assert (job.status, job.error.partition(":")[0]) == ("dead", error)
+
+
+def test_a_task_that_ends_the_program_loses_its_try_and_one_worker_logs_that(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def work(run: Callable[[AsyncJob], object], workers: int) -> AsyncJob:
+        async with raftstate.connect_async(f"embedded:{tmp_path}", timeout=60) as store:
+            queue = store.queue("q", retries=0)
+            for lease in await store.leases():  # an ending program may not get to revoke its own
+                await store.lease(id=lease.id).revoke()
+            await queue.add(id="a")
+            await asyncio.gather(*(queue.work(run, ttl=600, until_empty=True) for _ in range(workers)))
+            return await queue.job("a")
+
+    with pytest.raises(SystemExit):
+        asyncio.run(work(lambda _: sys.exit(3), 1))
+    assert asyncio.run(work(echo, 3)).status == "dead"
+    told = [each.message for each in caplog.records if "job 'a'" in each.message]
+    assert told == ["queue 'q': job 'a' is dead after try 1: its worker died, or lost its lease"]
 
 
 async def test_a_job_that_returns_because_it_was_stopped_is_not_done(store: raftstate.AsyncClient) -> None:
