@@ -223,6 +223,7 @@ class ReadyWork:
             or bool(conf_states)
             or self._raw.raft.raft_log.applying_paused  # waiting would bring no more entries
             or driver.reads.wait_for_apply
+            or driver.requests.wait_for_apply  # this node has led until a moment ago
             or driver.is_followed()
         )
         self._world.applier.apply(entries, conf_states, done, lazily=not is_awaited)

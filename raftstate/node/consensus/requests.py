@@ -166,6 +166,11 @@ class Requests:
         return len(self._forwarded) + sum(len(requests) for _, requests in self._proposed.values())
 
     @property
+    def wait_for_apply(self) -> bool:
+        """Whether requests that were proposed here wait for their entries to be applied."""
+        return bool(self._proposed)
+
+    @property
     def has_deadlines(self) -> bool:
         """Whether requests were taken whose deadline is still to be looked at."""
         return bool(self._deadlines)

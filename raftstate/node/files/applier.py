@@ -35,8 +35,8 @@ from raftstate.threads import Workers
 log = get_logger(__name__)
 
 LAZY_S = 0.040
-"""How long a follower lets entries wait for more, if no read or watch waits for them. A transaction costs
-more than a put in it. This is less than a heartbeat, which such a follower may have waited for already."""
+"""How long a follower lets entries wait for more, if no read, write or watch waits for them. A transaction
+costs more than a put in it. This is half the default heartbeat, which such a follower may have waited for."""
 KEYS_ON_LOOP_MAX = 2_000
 """The most keys that ranges and revoked leases may cover in a transaction on the event loop. Four operations
 of client transactions count as one key. This takes about 20 ms. A longer transaction runs on a thread."""

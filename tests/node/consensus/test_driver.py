@@ -428,6 +428,19 @@ def test_a_follower_does_not_wait_for_more_entries_than_a_transaction_takes(
     assert all(node.driver.applied_index >= outcomes[0].index for node in cluster.nodes.values())
 
 
+def test_a_former_leader_applies_at_once_while_its_writes_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(applier, "LAZY_S", 60)
+    cluster = SimCluster(3, 1)
+    old = cluster.elect()
+    cluster.run_for(0.5)
+    cluster.tamper = lambda _sender, to, _body: [] if to == old.id else [0.001]
+    outcomes = cluster.put(old.id, "k")
+    cluster.run_until(lambda: cluster.leader() not in (None, old))
+    cluster.tamper = None
+    cluster.run_until(lambda: outcomes)
+    assert was_applied(outcomes)
+
+
 def test_a_leader_that_is_not_fit_to_lead_hands_over_and_does_not_stand_again() -> None:
     cluster = SimCluster(3, 22)
     unfit = cluster.elect()
