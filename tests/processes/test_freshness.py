@@ -71,6 +71,10 @@ def test_no_read_is_older_than_it_says_despite_pauses_cuts_and_wrong_clocks(tmp_
         nodes.start()
         with raftstate.connect(",".join(nodes.endpoints.values()), timeout=30) as writer:
             writer.put("n", b"0")
+            for endpoint in nodes.endpoints.values():
+                with raftstate.connect(endpoint, timeout=30) as store:
+                    while store.get("n", consistency="local") is None:
+                        pass  # the node has not applied the write yet
             ages = {endpoint: list[float]() for endpoint in nodes.endpoints.values()}
             works = [pool.submit(write, writer), pool.submit(disturb)]
             works += [pool.submit(read, *each) for each in ages.items()]
