@@ -7,9 +7,9 @@ import re
 import signal
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
@@ -73,9 +73,10 @@ def backup(
                 f" ./{to}"
             )
         every_s = _seconds(every) if every else EVERY_S_DEFAULT if follow else None
-        with _failure_noted(to, options):
+        # One event loop for both: gRPC prints a traceback if it meets a call of a loop that is closed.
+        with asyncio.Runner() as runner, _failure_noted(to, options, runner):
             files = open_place(to, machine_identity=machine_identity)
-            _take(files, options, every_s, follow=follow, keep=keep, full=full)
+            _take(files, options, every_s, follow=follow, keep=keep, full=full, run_on_loop=runner.run)
         return
     if to not in ("list", "verify"):
         raise InvalidArgumentError(
@@ -98,7 +99,7 @@ def _seconds(text: str) -> float:
 
 
 @contextmanager
-def _failure_noted(to: str, options: ClusterOptions) -> Iterator[None]:
+def _failure_noted(to: str, options: ClusterOptions, runner: asyncio.Runner) -> Iterator[None]:
     """If the backup in this context fails, note that in the cluster. Its nodes export it for an alert."""
     try:
         yield
@@ -106,11 +107,13 @@ def _failure_noted(to: str, options: ClusterOptions) -> Iterator[None]:
         raise
     except Exception as error:
         with suppress(RaftstateError):  # if the cluster can't be told, the first error still matters more
-            asyncio.run(_note_failure(to, options, error))
+            runner.run(_note_failure(to, options, error))
         raise
 
 
 async def _note_failure(to: str, options: ClusterOptions, error: Exception) -> None:
+    for each in (signal.SIGINT, signal.SIGTERM):
+        asyncio.get_running_loop().remove_signal_handler(each)  # the backup that they would cancel is over
     async with connect_async(options.url, timeout=options.timeout) as client:
         await note_failure(client, to, error)
 
@@ -123,6 +126,7 @@ def _take(
     follow: bool,
     keep: int | None,
     full: bool,
+    run_on_loop: Callable[[Coroutine[Any, Any, None]], None] = asyncio.run,
 ) -> None:
     store_s = FOLLOW_S if follow else min(STORE_S, every_s or STORE_S)
 
@@ -153,7 +157,7 @@ def _take(
                 chain = await backup.take(store_s=store_s)
 
     try:
-        asyncio.run(run())
+        run_on_loop(run())
     except asyncio.CancelledError:
         if every_s is None:
             raise typer.Exit(EXIT_INTERRUPTED) from None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import math
 import os
@@ -28,7 +29,7 @@ from raftstate.config_sources import load_settings
 from raftstate.connecting import connect
 from raftstate.doctor import cluster as doctor
 from raftstate.doctor.finding import Verdict
-from raftstate.errors import ConfigError, StorageError
+from raftstate.errors import ConfigError, NoLeaderError, StorageError
 from raftstate.folder import HOST, PEER_PORT_OFFSET
 from raftstate.supervisor import LocalCluster, free_ports, is_free
 from tests.commands import Result, Run
@@ -97,6 +98,20 @@ def test_a_cluster_is_restored_from_its_backup(tmp_path: Path, run: Run) -> None
                 store.get("jobs/1")  # the doctor asks any node, and a follower is a moment behind
             assert 0 <= backup_age_s(store) < 3_600
     assert "is not empty" in done(run("restore", place, folder), 1)
+
+
+def test_a_backup_and_the_note_of_its_failure_share_an_event_loop(
+    tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    loops = []
+
+    def unreachable(*_: object, **__: object) -> None:
+        loops.append(asyncio.get_running_loop())
+        raise NoLeaderError("nobody answers")
+
+    monkeypatch.setattr("raftstate.cli.backup.connect_async", unreachable)
+    done(run("backup", tmp_path / "backup"), 4)
+    assert loops == [loops[0]] * 2
 
 
 @pytest.mark.parametrize("place", ["file", "ftp://user:secret@host/x", "gs://bucket/x"])
