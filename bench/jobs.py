@@ -26,7 +26,7 @@ from bench.compare import in_turns, summary
 from bench.job_worker import Workers, workers
 from bench.options import positive_int
 from bench.output import describe_machine, progress
-from bench.processes import cpu_seconds, descendants
+from bench.processes import cpu_of_descendants
 from bench.queues import Data, Queue, Server, add_in_tasks, system
 from bench.systems import OURS, UnavailableError, parse_peers
 from raftstate import connect_async
@@ -127,13 +127,14 @@ def _timed() -> Data:
 
 async def _work_off(queue: Queue, started: Workers) -> tuple[float, float]:
     """Let the workers do all jobs. Return the seconds that it took, and the CPU seconds of all processes."""
-    pids = descendants()
-    began, cpu_before = time.perf_counter(), cpu_seconds(pids)
+    before = cpu_of_descendants()
+    began = time.perf_counter()
     started.tell("work")
     await started.hear()
     while not await queue.is_empty():  # noqa: ASYNC110 - not every system can tell when it is
         await asyncio.sleep(POLL_S)
-    return time.perf_counter() - began, cpu_seconds(pids) - cpu_before
+    took_s = time.perf_counter() - began
+    return took_s, sum(cpu_s - before.get(pid, 0) for pid, cpu_s in cpu_of_descendants().items())
 
 
 async def _time_to_begin(queue: Queue, started: Workers) -> float:

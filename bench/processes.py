@@ -84,17 +84,18 @@ def cpu_seconds(pids: Iterable[int]) -> float:
     return total
 
 
-def descendants() -> list[int]:
-    """Return the ids of this process, its children, their children, and so on."""
-    children: dict[int, list[int]] = {}
+def cpu_of_descendants() -> dict[int, float]:
+    """Return `cpu_seconds` of this process, its children, their children and so on, by process id."""
+    children: dict[int, list[tuple[int, float]]] = {}
     for stat in Path("/proc").glob("[0-9]*/stat"):
         with suppress(FileNotFoundError, ProcessLookupError):  # it has just ended
             parent = int(stat.read_bytes().rpartition(b")")[2].split()[1])
-            children.setdefault(parent, []).append(int(stat.parent.name))
-    found = [os.getpid()]
-    for pid in found:
+            pid = int(stat.parent.name)
+            children.setdefault(parent, []).append((pid, cpu_seconds([pid])))
+    found = [(os.getpid(), time.process_time())]
+    for pid, _ in found:
         found += children.get(pid, [])
-    return found
+    return dict(found)
 
 
 def anonymous_bytes(pid: int) -> int:

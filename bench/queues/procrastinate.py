@@ -11,8 +11,8 @@ from typing import Any
 from bench import savers
 from bench.queues import Data, Function, Server, add_in_tasks
 
-CONNECTIONS_MAX = 16
-"""Of each process."""
+USERS_PER_CONNECTION = 4
+"""Callers or jobs that share a connection. With one for each, a worker was no faster."""
 
 
 class ProcrastinateQueue:
@@ -58,7 +58,7 @@ def serve(scratch: Path) -> Iterator[Server]:
             release = connection.info.server_version // 10_000
         settings = (
             f"procrastinate {version('procrastinate')} on 1 server of PostgreSQL {release}, no replica, fsync"
-            f" and synchronous_commit on, async, up to {CONNECTIONS_MAX} open connections in each process,"
+            f" and synchronous_commit on, async, a connection for {USERS_PER_CONNECTION} callers or jobs,"
             " with autocommit and not checked before use; keeps ended jobs"
         )
         yield Server(address, address, settings)
@@ -73,7 +73,7 @@ async def connect(address: str, at_once: int) -> AsyncIterator[ProcrastinateQueu
     # With autocommit, a statement needs no BEGIN and COMMIT, each with a round trip of its own.
     async with AsyncConnectionPool(
         address,
-        min_size=min(at_once, CONNECTIONS_MAX),
+        min_size=max(1, at_once // USERS_PER_CONNECTION),
         configure=lambda connection: connection.set_autocommit(True),
         open=False,
     ) as pool:

@@ -12,7 +12,7 @@ import pytest
 
 from bench import jobs
 from bench.job_worker import workers
-from bench.processes import descendants
+from bench.processes import cpu_of_descendants
 from bench.queues import system
 from bench.systems import UnavailableError
 from tests.bench.test_agents import skip_if
@@ -32,7 +32,7 @@ async def test_a_queue_is_empty_only_after_a_worker_has_done_its_job(name: str) 
             assert await queue.is_empty()
             await queue.add([{"sent_s": 0}], 1)
             async with workers(name, server.address_for_workers, 1, 1) as started:
-                assert {os.getpid(), started.processes[0].pid} <= set(descendants())
+                assert {os.getpid(), started.processes[0].pid} <= cpu_of_descendants().keys()
                 assert not await queue.is_empty()
                 started.tell("work")
                 assert float(await started.hear()) > 0
