@@ -35,9 +35,9 @@ from raftstate.models.job_rows import JobRows
 
 HELP = "measure queues of jobs, beside procrastinate and dramatiq"
 PEERS = ("procrastinate", "dramatiq")
-SIZES = {"jobs": 3_000, "callers": 64, "workers": 4, "tasks": 16, "delayed": 10_000}
+SIZES = {"jobs": 2_500, "callers": 64, "workers": 4, "tasks": 16, "delayed": 10_000}
 FEW_DELAYED = 10
-SINGLE_JOBS = 21
+SINGLE_JOBS = 15
 IDLE_S = 0.05
 """The pause before each single job."""
 LOOKS = 201
