@@ -50,6 +50,8 @@ class Workers:
         self._killed_s: dict[subprocess.Popen[bytes], float] = {}
         self._paused: set[subprocess.Popen[bytes]] = set()
         self._draw = random.Random(0)
+        self.released_s: dict[tuple[str, int], float] = {}
+        """When the watch saw each claim end, by job and token."""
         self.faults: Counter[str] = Counter()
 
     def _start(self, number: int) -> subprocess.Popen[bytes]:
@@ -108,6 +110,7 @@ def group_of(number: int) -> str | None:
 
 async def play(store: raftstate.AsyncClient, queue: AsyncQueue, workers: Workers) -> list[JobRecord]:
     """Return each state of each job, in the order of their revisions."""
+    claims = {}
     history, undone = [], set(map(str, range(JOBS)))
     async with store.watch(prefix=queue._rows.key("record")) as watch, asyncio.TaskGroup() as tasks:
         for first in range(0, JOBS, GROUPS):
@@ -117,7 +120,11 @@ async def play(store: raftstate.AsyncClient, queue: AsyncQueue, workers: Workers
         while undone:
             event = await watch.next(timeout=120)
             history.append(queue._rows.decode(event.value, event.revision))
-            if history[-1].status == "done":
+            if claim := claims.pop(event.key, None):
+                workers.released_s[claim] = time.monotonic()
+            if history[-1].status == "running":
+                claims[event.key] = history[-1].id, event.revision
+            elif history[-1].status == "done":
                 undone.discard(history[-1].id)
                 if len(undone) % JOBS_PER_FAULT == 0:
                     tasks.create_task(workers.harm_one())
@@ -161,11 +168,13 @@ def check_groups(tries: list[Try]) -> None:
     ] == []
 
 
-def restarts_s(tries: dict[tuple[str, int], Try]) -> list[float]:
-    """Return the times from a kill until a job that it has cut off began again."""
-    pairs = pairwise(each for _, each in sorted(tries.items()))
-    cut = [(one, next) for one, next in pairs if one.id == next.id and one.killed_s and one.ends_s is None]
-    return [next.begins_s - one.killed_s for one, next in cut if next.begins_s > one.killed_s]
+def restarts_s(tries: dict[tuple[str, int], Try], workers: Workers) -> list[tuple[float, float]]:
+    """Return the times from a kill until a job that it has cut off waited again, and until it began again."""
+    return [
+        (workers.released_s[key] - one.killed_s, later.begins_s - one.killed_s)
+        for (key, one), (_, later) in pairwise(sorted(tries.items()))
+        if one.id == later.id and one.ends_s is None and one.killed_s and later.begins_s > one.killed_s
+    ]
 
 
 @pytest.mark.prove
@@ -187,10 +196,11 @@ async def test_each_job_is_recorded_as_done_once_and_groups_keep_their_turns(
     tries, recorded = workers.tries(), check_history(history)
     # A try that was taken over does not count: nothing can stop a process that stands still.
     check_groups([tries[each] for each in recorded])
-    again_s = restarts_s(tries)
+    again_s = restarts_s(tries, workers)
     assert (workers.faults["pauses"] > 0, again_s != []) == (True, True), "no fault has hit a job"
-    print(
-        f"\n{kind}: {dict(workers.faults)}; {len(tries)} tries, {len(tries) - len(recorded)} taken over."
-        f" With a lease of {TTL_S} s, {len(again_s)} jobs of killed workers began again after"
-        f" {statistics.median(again_s):.2f} s (median), {max(again_s):.2f} s at most."
-    )
+    print(f"\n{kind}: {dict(workers.faults)}; {len(tries)} tries, {len(tries) - len(recorded)} taken over")
+    print(f"{len(again_s)} jobs of killed workers, whose lease was {TTL_S} s:")
+    for what, times_s in zip(("waited", "began"), zip(*again_s, strict=True), strict=True):
+        print(
+            f"  {what} again after {statistics.median(times_s):.2f} s (median), {max(times_s):.2f} s at most"
+        )
