@@ -18,7 +18,9 @@ from raftstate.errors import NoLeaderError
 from tests.chaos.test_verdict import good_run
 
 ROOT = Path(__file__).resolve().parent.parent.parent
-chaos_page = runpy.run_path(str(ROOT / "docs" / "generate.py"))["chaos_page"]
+with pytest.MonkeyPatch.context() as patch:
+    patch.syspath_prepend(ROOT / "docs")  # the script imports its neighbours
+    chaos_page = runpy.run_path(str(ROOT / "docs" / "generate.py"))["chaos_page"]
 
 
 def test_the_docs_show_the_newest_run_even_if_its_verdict_is_unknown(tmp_path: Path) -> None:
