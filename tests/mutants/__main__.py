@@ -12,8 +12,9 @@ the unchanged one. A mutant must also work as long as there are no faults.
                   with the same seeds; any: run the tests, and then the simulator if they did not catch it
     --json FILE   also write the results to FILE; -: to stdout, and the progress to stderr
 
-The last line is `N/M caught`, or with --dry-run `N/M fit`. Exit codes: 0: all; 1: not all; 2: no mutant could
-run.
+The last line is `N/M caught`, or with --dry-run `N/M fit`. A mutant whose test is skipped here, for example
+because it needs root, is listed as skipped and is not counted. Exit codes: 0: all; 1: not all; 2: no mutant
+could run.
 """
 
 from __future__ import annotations
@@ -154,6 +155,8 @@ def _judge(case: int, mutant: Mutant | None, base: Path, work: Path, by: str, *,
     finally:
         shutil.rmtree(mutated)
     last = outcomes[-1]
+    if last.verdict is Verdict.SURVIVED:
+        last = next((each for each in outcomes if each.verdict is Verdict.SKIPPED), last)
     return Result(case, mutant.what, last.verdict, last.detail, sum(each.cpu_s for each in outcomes))
 
 
@@ -180,12 +183,14 @@ def _print(result: Result, lines: TextIO) -> None:
 
 def _report(results: Sequence[Result], file: str | None, lines: TextIO) -> int:
     caught = sum(result.verdict is Verdict.CAUGHT for result in results)
+    skipped = sum(result.verdict is Verdict.SKIPPED for result in results)
+    tried = len(results) - skipped
     times = [result.cpu_s for result in results if result.cpu_s]
     median_s = statistics.median(times) if times else 0.0
     if file is not None:
         report = {
             "caught": caught,
-            "of": len(results),
+            "of": tried,
             "cpu_s": {"median": round(median_s, 1), "sum": round(sum(times), 1)},
             "mutants": [
                 {**result._asdict(), "verdict": result.verdict.value, "cpu_s": round(result.cpu_s, 1)}
@@ -198,8 +203,8 @@ def _report(results: Sequence[Result], file: str | None, lines: TextIO) -> int:
         else:
             Path(file).write_text(text, "utf-8")
     print(f"CPU seconds: {median_s:.1f} median, {sum(times):.0f} in all", file=lines)
-    print(f"{caught}/{len(results)} caught", file=lines)
-    return 0 if caught == len(results) else 1
+    print(f"{caught}/{tried} caught" + (f", {skipped} skipped" if skipped else ""), file=lines)
+    return 0 if caught == tried else 1
 
 
 if __name__ == "__main__":

@@ -2,7 +2,8 @@
 
 Load it with `-p tests.mutants.failures --failures FILE`. FILE becomes a JSON list with one object per
 failure: `test`, `type`, `message` (the first line), and `proof`: whether a check failed. That is the case for
-assertions and violated invariants. Any other exception only shows that something broke.
+assertions and violated invariants. Any other exception only shows that something broke. A test that was
+skipped is listed, too, with the type `Skipped`.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ import pytest
 from chaos.invariants import Violation
 from raftstate.errors import InvariantError
 
+SKIPPED = "Skipped"
 _FOUND = (AssertionError, Violation, InvariantError, pytest.fail.Exception)
 _TIME_LIMIT = "Timeout "
 """The beginning of pytest-timeout's message. It ends a test by `pytest.fail`, like a failed check."""
@@ -53,6 +55,11 @@ class Failures:
                 "proof": is_proof(error),
             }
         )
+
+    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        if report.skipped and isinstance(report.longrepr, tuple):
+            reason = report.longrepr[2].removeprefix(f"{SKIPPED}: ")
+            self._failures.append({"test": report.nodeid, "type": SKIPPED, "message": reason, "proof": False})
 
     def pytest_sessionfinish(self) -> None:
         self._file.write_text(json.dumps(self._failures), "utf-8")

@@ -95,6 +95,18 @@ def test_the_report_says_which_failures_are_a_proof(tmp_path: Path) -> None:
     ]
 
 
+def test_a_mutant_whose_test_is_skipped_has_not_survived(tmp_path: Path) -> None:
+    test = tmp_path / "test_root.py"
+    test.write_text("import pytest\n@pytest.mark.skip(reason='needs root')\ndef test_it(): pass\n")
+    folder = tmp_path / "tree"
+    folder.mkdir()
+    (folder / "tests").symlink_to(ROOT / "tests")
+    (folder / "chaos").symlink_to(ROOT / "chaos")
+    outcome = tree.run_tests(folder, [str(test)], tmp_path / "scratch")
+    assert outcome.verdict is Verdict.SKIPPED, outcome
+    assert outcome.detail.endswith("::test_it: Skipped: needs root")
+
+
 def planted(case: int, new: str, old: str = "sound") -> Mutant:
     return Mutant(case, f"mutant {case}", Edit("raftstate/a.py", old, new), caught_by="test_a")
 
@@ -116,7 +128,7 @@ def product(monkeypatch: pytest.MonkeyPatch) -> None:
         return Outcome(Verdict.FAULT_FREE_FAILED if failed else Verdict.SURVIVED, cpu_s=1)
 
     def run_tests(copied: Path, _chosen: object, _scratch: Path, *, mutated: bool = True) -> Outcome:
-        verdicts = {"# caught": Verdict.CAUGHT, "# crashing": Verdict.CRASHED}
+        verdicts = {"# caught": Verdict.CAUGHT, "# crashing": Verdict.CRASHED, "# skipped": Verdict.SKIPPED}
         return Outcome(verdicts.get((copied / "raftstate" / "a.py").read_text(), Verdict.SURVIVED), cpu_s=2)
 
     monkeypatch.setattr(tree, "copy_tree", copy)
@@ -153,6 +165,15 @@ def test_the_last_line_counts_only_caught_mutants(tmp_path: Path, capsys: pytest
     assert capsys.readouterr().out.splitlines()[-1] == "2/2 caught"
     assert runner.main(["--only", "2,1", "--by", "unit", "--sample", "1", "--draw", "monday"]) == 0
     assert capsys.readouterr().out.splitlines()[-1] == "1/1 caught"
+
+
+@pytest.mark.usefixtures("product")
+def test_a_skipped_mutant_is_named_and_fails_nothing(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(runner, "MUTANTS", (planted(1, "caught"), planted(2, "skipped")))
+    assert runner.main(["--only", "1,2", "--by", "unit"]) == 0
+    assert capsys.readouterr().out.splitlines()[-1] == "1/1 caught, 1 skipped"
 
 
 @pytest.mark.usefixtures("product")

@@ -18,6 +18,8 @@ from enum import Enum
 from pathlib import Path
 from typing import NamedTuple
 
+from tests.mutants.failures import SKIPPED
+
 ROOT = Path(__file__).resolve().parent.parent.parent
 _NOT_COPIED = (".git", ".venv", "__pycache__", ".*_cache", ".hypothesis", "build", "dist", "*.egg-info")
 
@@ -39,6 +41,8 @@ class Verdict(Enum):
     CRASHED = "crashed"
     """A check ended with another error or took too long, so it found nothing. This does not count as
     caught."""
+    SKIPPED = "skipped"
+    """Its test can't run here, for example because it needs root."""
     DOES_NOT_APPLY = "does not apply"
     FAULT_FREE_FAILED = "fault-free failed"
     NO_MUTANT = "has no mutant"
@@ -92,9 +96,12 @@ def run_tests(tree: Path, chosen: Sequence[str], scratch: Path, *, mutated: bool
     for failure in failures:
         if failure["proof"]:
             return Outcome(Verdict.CAUGHT, _tell(failure), ended.cpu_s)
-    if ended.status == 0:
-        return Outcome(Verdict.SURVIVED, "all of its tests passed", ended.cpu_s)
-    return Outcome(Verdict.CRASHED, _tell(failures[0]) if failures else _why(ended), ended.cpu_s)
+    if ended.status != 0:
+        errors = [failure for failure in failures if failure["type"] != SKIPPED]
+        return Outcome(Verdict.CRASHED, _tell(errors[0]) if errors else _why(ended), ended.cpu_s)
+    if failures and mutated:
+        return Outcome(Verdict.SKIPPED, _tell(failures[0]), ended.cpu_s)
+    return Outcome(Verdict.SURVIVED, "all of its tests passed", ended.cpu_s)
 
 
 def sim(tree: Path, scratch: Path) -> Outcome:
