@@ -138,6 +138,13 @@ class Visit:
             new = self._next_record(old, changes_owner)
             if new is old and not writes:
                 return True
+            if old is not None and old.has_expired and not new.has_expired:
+                # Lists leave it out, so a logout everywhere may have passed it by. It must not come back.
+                fresh = await self.rows.get(self.handle, timeout=self.rows.timeout)
+                if fresh is None or fresh.secret_hash != old.secret_hash:
+                    return False
+                self.record = fresh  # other requests have kept it alive
+                continue
             if old is not None and new is old:
                 change = Change((where(key).mod_revision == old.revision,))
             else:

@@ -268,6 +268,30 @@ async def test_a_session_lives_for_keep_after_its_last_use(store: Store, clock: 
     assert [each async for each in store.sessions()] == []
 
 
+@pytest.mark.parametrize("late", ["pass", "s['a'] = 2", "s.log_in('ann')"])
+async def test_a_late_request_does_not_bring_back_a_session_that_has_expired(
+    store: Store, clock: Clock, late: str
+) -> None:
+    id = await stored(store, {"a": 1}, "ann", keep=60)
+    session = await opened(store, id, keep=60)
+    clock.ms += DAY_MS
+    assert [await each.end() async for each in store.sessions(owner="ann")] == []
+    exec(late, {"s": session})
+    assert not await session.save()
+    assert [each async for each in store.sessions()] == []
+
+
+async def test_a_long_request_saves_if_others_have_kept_the_session_alive(store: Store, clock: Clock) -> None:
+    id = await stored(store, {"a": 1}, "ann", keep=60)
+    session = await opened(store, id, keep=60)
+    for _ in range(2):
+        clock.ms += 50_000
+        await (await opened(store, id, keep=60)).save()
+    session["a"] = 2
+    assert await session.save()
+    assert await opened(store, id) == {"a": 2}
+
+
 async def test_a_shorter_keep_counts_from_the_next_use(store: Store, clock: Clock) -> None:
     async with store.session(await stored(store, {"a": 1}), keep=timedelta(seconds=100)) as session:
         pass
