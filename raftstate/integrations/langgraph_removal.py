@@ -58,7 +58,8 @@ async def forget_runs(threads: Threads, thread: str, rows: Sequence[Row]) -> Non
 
 async def remove(threads: Threads, place: Namespace, ids: Collection[str]) -> None:
     """Remove checkpoints of one place, and what tasks wrote after them."""
-    if ids:
+    # In a thread that has expired, the rows that are stored again would pass for new writes.
+    if ids and not await ThreadLife(threads.store, place.thread).clear(None):
         while not await _try_remove(threads.store, place, ids):
             pass  # another one was stored meanwhile
         while not await _try_sweep(threads.store, place):

@@ -40,6 +40,10 @@ T = TypeVar("T")
 PAGE = 100
 TITLE_LETTERS_MAX = 1_000
 """Each message writes the title again."""
+_EDITS_WITH_CARD_MAX = 3
+"""How often an edit tries to write the card, too. Each message moves the card, so the edit of a busy
+conversation would be refused for ever.
+"""
 
 
 class _Pending(Label, array_like=True, frozen=True):
@@ -216,17 +220,18 @@ class AsyncConversation:
         version = Version(real_datetime(self._now()), codec.encode(content, "content"))
         entry: Entry
         await self._cards.clear(timeout)
-        renewal = await self._renewal(version.at, timeout)
+        attempts = 0
 
         async def prepare() -> Change:
-            nonlocal entry, renewal
+            nonlocal entry, attempts
             entry = await self._find(id, timeout)
             versions = versions_of(entry)
             if versions[-1].content == version.content:
                 return Change()
             data = msgspec.msgpack.encode([*versions, version])
-            # Each message moves the card. So try it once, or edits of a busy conversation would starve.
-            change, renewal = self._log.prepare_rewrite(entry, data) + renewal, Change()
+            change = self._log.prepare_rewrite(entry, data)
+            if (attempts := attempts + 1) <= _EDITS_WITH_CARD_MAX:
+                change += await self._renewal(version.at, timeout)
             entry = entry._replace(data=data)
             return change
 
@@ -235,9 +240,10 @@ class AsyncConversation:
 
     async def _renewal(self, now: datetime, timeout: float | None) -> Change:
         """Return the change that lets the time to keep the conversation begin anew."""
-        if self._cards.keep_ms == FOR_EVER:
-            return Change()
         cards = self._cards.copy()  # appends must not take this card for written
+        await cards.look(timeout)
+        if cards.keep_ms == FOR_EVER and (cards.seen is None or cards.seen.keep_ms == FOR_EVER):
+            return Change()
         head = await self._log.head(timeout=timeout)
         return Change() if head is None else cards.written(head, now, moves=False)
 

@@ -380,6 +380,7 @@ class AsyncWorkflow:
         await self.events.share(fork.events, found.checkpoint.revision, timeout)
         metadata = found.record.metadata
         await fork._reporter.watch("save", fork._saver.save(found.state, metadata, None, timeout, found))
+        fork._life.leave_as_stored()
         return fork
 
     async def diff(

@@ -54,6 +54,10 @@ class WorkflowLife(Life):
         """How long the workflow is kept after the next write, as far as is known; None: nobody has said."""
         return self._known_ms() if self._keep_ms is None else self._keep_ms
 
+    def leave_as_stored(self) -> None:
+        """Set no `keep` from now on, so that writes don't undo what another program has said."""
+        self._keep_ms, self._tidies = None, False
+
     async def before_write(self, timeout: float | None, *, looks: bool = False) -> bool:
         """Delete the workflow if it has expired, so that a write begins a new one, and return whether it had.
         Unless `looks`, this reads only the first time, and when the stamp that it knows is due.

@@ -74,6 +74,19 @@ def test_a_new_thread_clears_old_ones_but_none_that_another_saver_wrote_to(
     assert say(graph, "a", "3") == ["1", "2", "3"]
 
 
+@pytest.mark.parametrize("removal", ["prune", "delete_for_runs"])
+def test_removing_checkpoints_does_not_bring_back_a_thread_that_has_expired(
+    store: raftstate.Client, monkeypatch: pytest.MonkeyPatch, removal: str
+) -> None:
+    clock, saver, last = Clock(monkeypatch), RaftSaver(store, keep=60), thread("a")
+    graph = graph_of(saver)
+    say(graph, "a", "long " * 200)
+    graph.invoke({"said": ["2"]}, last)
+    clock.tick(60)
+    getattr(saver, removal)(["a" if removal == "prune" else last["metadata"]["run_id"]])
+    assert list(saver.threads()) == []
+
+
 async def test_threads_are_listed_with_their_newest_checkpoint(async_store: raftstate.AsyncClient) -> None:
     saver = AsyncRaftSaver(async_store)
     graph = (

@@ -259,7 +259,7 @@ def test_keep_and_lists_take_no_other_rights(closed: Closed, monkeypatch: pytest
     ]
     with raftstate.connect(closed.address, token=closed.token_for("keeper", rights)) as store:
         for _ in range(2):
-            with store.workflow("ingest", keep=60).claim() as run:
+            with store.workflow("ingest", keep=60).claim(ttl=120) as run:
                 assert run.restore() is None
                 run.checkpoint(1)
             assert store.conversation("kept", owner="ann", keep=60).append("hi").position == 1

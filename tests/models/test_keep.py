@@ -9,6 +9,7 @@ import itertools
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -60,7 +61,7 @@ async def contents(store: Any, name: str = "c") -> list[str]:
 
 async def test_no_call_shows_a_workflow_that_has_expired(client: raftstate.AsyncClient, clock: Clock) -> None:
     workflow = client.workflow("w", keep=timedelta(minutes=1))
-    async with workflow.claim() as run:
+    async with workflow.claim(ttl=120) as run:
         await run.checkpoint(1, tag="t")
         [first] = await run.list()
         await run.events.append("e")
@@ -82,7 +83,7 @@ async def test_no_call_shows_a_workflow_that_has_expired(client: raftstate.Async
         with pytest.raises(OutOfRangeError):
             await call
     assert (await client.range()).revision == revision  # readers need no right to write
-    async with client.workflow("w").claim() as run:
+    async with client.workflow("w").claim(ttl=120) as run:
         assert await run.step("s", lambda: "anew") == "anew"
     clock.tick(1_000)
     assert await cleared(client) == {}  # the new workflow has no `keep`
@@ -114,7 +115,7 @@ async def test_a_checkpoint_after_the_deadline_begins_a_new_workflow(clock: Cloc
 
 
 async def test_a_claimed_workflow_does_not_expire(client: raftstate.AsyncClient, clock: Clock) -> None:
-    async with client.workflow("w", keep=60).claim() as run:
+    async with client.workflow("w", keep=60).claim(ttl=120) as run:
         await run.checkpoint(1)
         clock.tick(100)
         assert await cleared(client) == {}
@@ -133,6 +134,29 @@ async def test_a_writer_without_keep_does_not_put_back_one_that_was_changed(cloc
         await (store.conversation("c", keep=keep) if keep else chat).append("2")
     clock.tick(1_000)
     assert await cleared(store) == {}
+
+
+async def test_what_fork_returns_does_not_put_back_a_keep_that_was_changed(clock: Clock) -> None:
+    store = Store()
+    await store.workflow("w", keep=60).checkpoint(1)
+    fork = await store.workflow("w").fork("f")
+    await store.workflow("f", keep=math.inf).checkpoint(2)
+    await fork.checkpoint(3)
+    clock.tick(1_000)
+    assert [name async for name in store.workflows()] == ["f"]
+
+
+@pytest.mark.parametrize("owner", [None, "ann"])
+async def test_an_edit_takes_keep_back_whenever_a_message_comes(owner: str | None, clock: Clock) -> None:
+    for at in range(12):
+        store = Store()
+        await store.conversation("c", owner=owner, keep=60).append("old", id="1")
+        store.at, store.meanwhile = at, partial(store.conversation("c").append, "more")
+        await store.conversation("c", keep=math.inf).edit("1", "new")
+        store.at = -1
+        for _ in range(2):
+            clock.tick(60)
+            assert await cleared(store) == {}, at
 
 
 async def test_forks_have_the_same_keep_and_hold_on_to_what_they_share(clock: Clock) -> None:

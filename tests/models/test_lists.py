@@ -127,7 +127,7 @@ async def test_workflows_are_filtered(tmp_path: Path) -> None:
         await AsyncWorkflow(store, "b", now=days(2)).checkpoint(2, {"status": "failed"})
         await AsyncWorkflow(store, "c", now=days(1)).checkpoint(1, "no dict")
         await AsyncWorkflow(store, "c", now=days(3)).events.append("e")
-        async with store.workflow("d").claim() as run:
+        async with store.workflow("d").claim(ttl=120) as run:
             assert await found(since=day(0)) == "abc"
             await run.step("s", int)
             assert (await found(status="running"), await found(status="idle")) == ("d", "abc")
