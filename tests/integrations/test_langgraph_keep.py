@@ -56,8 +56,8 @@ def test_a_thread_that_has_expired_is_seen_by_nobody_and_begins_anew(
     assert [each.values for each in graph.get_state_history(thread("c"))] == [{"said": ["by hand"]}]
     assert say(graph, "b", "anew") == ["anew"]
     clock.tick(60)
-    assert store.upkeep()["threads"] == 4
-    assert {unpack(row.key)[0] for row in store.scan()} == {"langgraph-ended"}
+    assert store.upkeep(timeout=60)["threads"] == 4
+    assert {unpack(row.key)[0] for row in store.scan(timeout=60)} == {"langgraph-ended"}
 
 
 def test_a_new_thread_clears_old_ones_but_none_that_another_saver_wrote_to(
@@ -69,8 +69,8 @@ def test_a_new_thread_clears_old_ones_but_none_that_another_saver_wrote_to(
     say(graph_of(RaftSaver(store)), "a", "2")
     clock.tick(60)
     say(graph, "c", "1")
-    assert store.upkeep()["threads"] == 0
-    assert {unpack(row.key)[1] for row in store.scan(prefix="\x07graph\x00")} == {"a", "c"}
+    assert store.upkeep(timeout=60)["threads"] == 0
+    assert {unpack(row.key)[1] for row in store.scan(prefix="\x07graph\x00", timeout=60)} == {"a", "c"}
     assert say(graph, "a", "3") == ["1", "2", "3"]
 
 
