@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import difflib
 import importlib
 import inspect
 import json as jsonlib
@@ -74,8 +75,8 @@ def show(
             _show_job(options, _job(queue, id))
             return
         jobs = list(islice(queue.jobs(status=status), limit + 1))
-        if not jobs and name not in client.queues():
-            raise OutOfRangeError(f"there is no queue {name!r}; `raftstate queue list` shows the names")
+        if not jobs:
+            _require_in_use(queue)
     table = new_table("job", "status", "tries", "added (UTC)", "data", "error", right=["tries"])
     for job in jobs[:limit]:
         if options.json:
@@ -124,6 +125,8 @@ def retry(
     with options.client() as client:
         queue = client.queue(name)
         jobs = list(queue.jobs(status="dead")) if dead else [_job(queue, id) for id in ids or ()]
+        if not jobs:
+            _require_in_use(queue)
         _change(options, jobs, Job.retry, "retried")
 
 
@@ -163,6 +166,7 @@ def work(
     wait: Annotated[float | None, typer.Option(min=0, show_default="1")] = None,
     job_timeout: Annotated[float | None, typer.Option(min=0, show_default="no limit")] = None,
     keep: Annotated[float | None, typer.Option(min=0, show_default="a day")] = None,
+    keep_dead: Annotated[float | None, typer.Option(min=0, show_default="30 days")] = None,
     ttl: Annotated[float, typer.Option(min=1)] = TTL_S,
     grace: Annotated[float, typer.Option(min=0)] = GRACE_S,
     until_empty: bool = False,
@@ -177,16 +181,18 @@ def work(
         wait: Seconds before the first retry. The wait doubles each time.
         job_timeout: Seconds after which a try counts as failed.
         keep: Seconds for which a job that is done stays.
+        keep_dead: Seconds for which a dead job stays.
         ttl: If this process dies, its jobs begin again elsewhere after so many seconds.
         grace: Seconds that jobs may still run after Ctrl-C or SIGTERM.
         until_empty: End when no job waits or runs.
     """
     do, name = _imported(function), queue or function.rpartition(":")[2]
-    given = {"retries": retries, "wait": wait, "timeout": job_timeout, "keep": keep}
+    given = {"retries": retries, "wait": wait, "timeout": job_timeout, "keep": keep, "keep_dead": keep_dead}
     rules: dict[str, Any] = {each: value for each, value in given.items() if value is not None}
     how: dict[str, Any] = {"ttl": ttl, "grace": grace, "until_empty": until_empty}
     logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")  # unless the module has
-    typer.echo(f"raftstate: working on queue {name!r}; interrupt to stop", err=True)
+    whence = "" if queue else " (the function's name; --queue names another)"
+    typer.echo(f"raftstate: working on queue {name!r}{whence}; interrupt to stop", err=True)
 
     async def as_tasks() -> None:
         async with connect_async(options.url, timeout=options.timeout) as store:
@@ -208,16 +214,41 @@ def _imported(path: str) -> Callable[..., Any]:
         raise InvalidArgumentError(f"give MODULE:FUNCTION, such as shop:send_mail; got {path!r}")
     sys.path.insert(0, os.getcwd())
     try:
-        found = getattr(importlib.import_module(module), name, None)
+        loaded = importlib.import_module(module)
     except ModuleNotFoundError as error:
         if not f"{module}.".startswith(f"{error.name}."):
             raise  # the module itself imports something that is missing
+        dotted = module.removesuffix(".py").replace("/", ".")
+        advice = "check the name" if dotted == module else f"write it as in an import: {dotted}:{name}"
         raise InvalidArgumentError(
-            f"there is no module {module!r} in this folder or on Python's path; leave out `.py`"
+            f"there is no module {module!r} in {os.getcwd()} or on Python's path; {advice}"
         ) from None
+    found: Callable[..., Any] | None = getattr(loaded, name, None)
     if not callable(found):
-        raise InvalidArgumentError(f"module {module!r} has no function {name!r}")
-    return found  # type: ignore[no-any-return]
+        like = difflib.get_close_matches(name, [key for key, each in vars(loaded).items() if callable(each)])
+        advice = f"; did you mean {like[0]!r}?" if like else ""
+        raise InvalidArgumentError(f"module {module!r} has no function {name!r}{advice}")
+    if not _takes_a_job(found):  # a worker would fail with every job, until the whole queue is dead
+        raise InvalidArgumentError(
+            f"{path} must take one argument, as in `def {name}(job)`; what was added is `job.data`"
+        )
+    return found
+
+
+def _takes_a_job(function: Callable[..., Any]) -> bool:
+    try:
+        inspect.signature(function, follow_wrapped=False).bind(None)  # a decorator may add arguments
+    except TypeError:
+        return False
+    except ValueError:
+        return True  # a compiled function may not tell
+    return True
+
+
+def _require_in_use(queue: Queue) -> None:
+    # Not by `queues()`: a role may have the right to this queue alone.
+    if not list(islice(queue.jobs(), 1)) and not queue.stats().workers:
+        raise OutOfRangeError(f"there is no queue {queue.name!r}; `raftstate queue list` shows the names")
 
 
 def _job(queue: Queue, id: str) -> Job:

@@ -27,7 +27,7 @@ def list_sessions(options: ClusterOptions, owner: OwnerOption = None) -> None:
     Args:
         owner: Show only this owner's sessions.
     """
-    table = new_table("session", "owner", "created", "used", "expires")
+    table = new_table("session", "owner", "created (UTC)", "used", "expires")
     with options.client() as client:
         rows = SessionRows(cast(Store, client._async), None)
         for record in SyncIterator(rows.living(owner), client._run):

@@ -162,7 +162,9 @@ class Queue(SyncFace[AsyncQueue]):
 
 
 def _require_plain(function: Callable[..., object]) -> None:
-    if inspect.iscoroutinefunction(function) or not callable(function):
+    if not callable(function):
+        raise InvalidArgumentError(f"function must be callable, got {function!r:.80}", field="function")
+    if inspect.iscoroutinefunction(function):
         raise InvalidArgumentError(
             f"function must be a plain function, got {function!r:.80}; only queues of"
             " `raftstate.connect_async` take coroutine functions",

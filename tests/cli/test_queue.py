@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 import raftstate
+from raftstate.models import job_rows, records
 from tests.commands import Run
 
 MODULE = """
@@ -16,6 +17,9 @@ def send(job):
     job.log("dialling")
     job.progress(0.5)
     return 10 // job.data
+
+def send_to(address, text):
+    return address, text
 """
 
 
@@ -65,6 +69,19 @@ def test_jobs_are_retried_and_cancelled(run: Run) -> None:
 
 
 @pytest.mark.usefixtures("_worked")
+def test_a_worker_is_told_how_long_dead_jobs_stay(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert lines(run, "retry", "send", "--dead") == [{"retried": ["bad"]}]
+    assert lines(run, "retry", "send", "--dead") == [{"retried": []}]
+    assert run("queue", "cancel", "send", "later").code == 0
+    options = ("--retries", 0, "--keep-dead", 3_600, "--ttl", 60, "--until-empty")
+    assert "--queue names another" in run("queue", "work", "senders:send", *options).err
+    later_ms = records.now_ms() + 7_200_000
+    monkeypatch.setattr(job_rows, "now_ms", lambda: later_ms)
+    assert json.loads(run("upkeep", "--json").out)["jobs"] == 1
+    assert lines(run, "show", "send", "--status", "dead") == []
+
+
+@pytest.mark.usefixtures("_worked")
 def test_mistakes_are_named(run: Run) -> None:
     for arguments, code, says in (
         (["show", "sned"], 1, "there is no queue 'sned'"),
@@ -72,7 +89,11 @@ def test_mistakes_are_named(run: Run) -> None:
         (["retry", "send"], 2, "or --dead"),
         (["work", "senders"], 2, "give MODULE:FUNCTION"),
         (["work", "senders.py:send"], 2, "there is no module 'senders.py'"),
-        (["work", "senders:sned"], 2, "has no function 'sned'"),
+        (["work", "shop/senders.py:send"], 2, "as in an import: shop.senders:send"),
+        (["work", "snders:send"], 2, "check the name"),
+        (["work", "senders:sned"], 2, "has no function 'sned'; did you mean 'send'?"),
+        (["work", "senders:send_to", "--until-empty"], 2, "must take one argument"),
+        (["retry", "sned", "--dead"], 1, "there is no queue 'sned'"),
     ):
         result = run("queue", *arguments)
         assert (result.code, says in result.err) == (code, True), result
