@@ -4,6 +4,7 @@ them."""
 from __future__ import annotations
 
 import shlex
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -21,6 +22,9 @@ READ, WRITE = "r k/", "w k/"
 READ_WORKFLOWS, WRITE_WORKFLOWS = r"r \x07workflow", r"w \x07workflow"
 READ_CHATS, WRITE_CHATS = r"r \x07conversation", r"w \x07conversation"
 READ_LOGS, WRITE_LOGS = r"r \x07log\x00", r"w \x07log\x00"
+READ_MAIL, WRITE_MAIL = r"r \x07queue\x00\x07mail\x00", r"w \x07queue\x00\x07mail\x00"
+READ_QUEUES = r"r \x07queue\x00"
+READ_SESSIONS, WRITE_SESSIONS = r"r \x07web session\x00", r"w \x07web session\x00"
 OTHERS = frozenset({READ, WRITE, "rw other/", *OPERATIONS})
 
 
@@ -55,11 +59,21 @@ ROWS = (
     Row("workflow diff a first", (READ_WORKFLOWS,)),
     Row("workflow restore a", (READ_WORKFLOWS,)),
     Row("workflow verify a", (READ_WORKFLOWS,)),
+    Row("workflow events a", (READ_WORKFLOWS, READ_LOGS)),
     Row("workflow fork a b", (READ_WORKFLOWS, WRITE_WORKFLOWS, READ_LOGS)),
     Row("workflow prune a --keep 1 --with-tagged", (READ_WORKFLOWS, WRITE_WORKFLOWS)),
     Row("workflow delete a", (READ_WORKFLOWS, WRITE_WORKFLOWS, READ_LOGS, WRITE_LOGS)),
     Row("conversation list", (READ_CHATS, READ_LOGS)),
     Row("conversation show c", (READ_CHATS, READ_LOGS)),
+    Row("queue list", (READ_QUEUES,)),
+    Row("queue metrics", (READ_QUEUES,)),
+    Row("queue show mail --status dead", (READ_MAIL,)),
+    Row("queue cancel mail first", (READ_MAIL, WRITE_MAIL)),
+    Row("queue retry mail first", (READ_MAIL, WRITE_MAIL)),
+    Row("queue work builtins:repr --queue mail --ttl 60 --until-empty", (READ_MAIL, WRITE_MAIL)),
+    Row("session list", (READ_SESSIONS,)),
+    Row("session end --owner ann", (READ_SESSIONS, WRITE_SESSIONS)),
+    Row("upkeep", (r"r \x07",)),  # nothing has expired, so nothing is written
     Row("compact 2", ("compact",)),
     Row("conversation erase c", (READ_CHATS, WRITE_CHATS, READ_LOGS, WRITE_LOGS, "erase")),
     Row("status"),
@@ -108,6 +122,7 @@ def test_a_command_needs_exactly_the_rights_in_its_row(
 
     monkeypatch.setattr(raftstate.client.Lease, "check", interrupt)  # otherwise keep-alive would never end
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", list(sys.path))  # `queue work` adds to it
     with LocalCluster(tmp_path / "cluster", nodes=1, port=0) as cluster:
         cluster.wait_for_leader()
         owner = (cluster.nodes[0].data / "data" / "owner-token").read_text().strip()
@@ -149,6 +164,9 @@ def fill(root: raftstate.Client, url: str) -> str:
     workflow.checkpoint(2)
     workflow.events.append("started")
     root.conversation("c").append("hello")
+    root.queue("mail").add("hello", id="first")
+    with root.session(None) as session:
+        session.log_in("ann")
     root.set_role("bob", ["rw k/"])
     token = root.add_user("bob", ["bob"])
     root.add_user("root", ["admin"])
