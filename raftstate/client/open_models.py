@@ -216,14 +216,15 @@ class ModelCalls(FileCalls):
         name: str,
         *,
         retries: int = 4,
-        wait: float = 1.0,
-        timeout: float | None = None,
-        keep: float = 86_400,
-        keep_dead: float = 30 * 86_400,
+        wait: float | timedelta = 1.0,
+        timeout: float | timedelta | None = None,
+        keep: float | timedelta = 86_400,
+        keep_dead: float | timedelta = 30 * 86_400,
     ) -> AsyncQueue:
         """Return a queue of jobs. Nothing is sent yet, and the queue need not exist.
 
-        The arguments after the name are not stored. Each worker follows its own.
+        The arguments after the name are not stored. Each worker follows its own. Times are seconds, or a
+        `timedelta`.
 
         Args:
             name: the queue's name, 1 to 70 bytes.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 import traceback
 from contextlib import suppress
+from types import TracebackType
 
 import msgspec
 
@@ -31,7 +32,7 @@ class Failure(msgspec.Struct, frozen=True, omit_defaults=True):
 def failure_of(error: BaseException) -> Failure:
     """Return what is stored of an exception."""
     kind = type(error)
-    told = traceback.TracebackException.from_exception(error)
+    told = traceback.TracebackException(kind, error, _from_the_function(error.__traceback__), compact=True)
     text = _storable(f"{kind.__name__}: {told}".removesuffix(": "))[:_TEXT_MAX]
     trace = _storable("".join(told.format()))[-_TRACEBACK_MAX:]
     try:
@@ -40,6 +41,14 @@ def failure_of(error: BaseException) -> Failure:
         arguments = b""
     is_small = len(arguments) <= _ARGUMENTS_BYTES_MAX
     return Failure(text, trace, kind.__module__, kind.__qualname__, arguments if is_small else b"")
+
+
+def _from_the_function(trace: TracebackType | None) -> TracebackType | None:
+    """Leave out the worker's own frames before the user's function."""
+    rest = trace
+    while rest is not None and rest.tb_frame.f_globals.get("__name__", "").startswith("raftstate."):
+        rest = rest.tb_next
+    return rest or trace
 
 
 def _storable(text: str) -> str:

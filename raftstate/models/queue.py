@@ -11,6 +11,7 @@ import inspect
 import statistics
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, nullcontext
+from datetime import timedelta
 from functools import partial
 from secrets import token_hex
 from typing import get_args
@@ -92,10 +93,10 @@ class AsyncQueue:
         name: str,
         *,
         retries: int,
-        wait: float,
-        timeout: float | None,
-        keep: float,
-        keep_dead: float,
+        wait: float | timedelta,
+        timeout: float | timedelta | None,
+        keep: float | timedelta,
+        keep_dead: float | timedelta,
     ) -> None:
         if id_component(name, "queue", "name") != name:
             raise InvalidArgumentError(
@@ -121,7 +122,7 @@ class AsyncQueue:
         data: object = None,
         *,
         id: str | None = None,
-        delay: float = 0,
+        delay: float | timedelta = 0,
         priority: int = 0,
         group: str | None = None,
         cron: str | None = None,
@@ -134,7 +135,7 @@ class AsyncQueue:
             data: what its worker needs: plain data of up to 1 MB; see `raftstate.models.codec`.
             id: its id. While a job with this id is kept, nothing is added, and `new` is False in the result.
                 So with an id, you can repeat the call after any error. None: a new id.
-            delay: seconds before it may begin.
+            delay: how long to wait before it may begin: seconds, or a `timedelta`.
             priority: jobs with a higher one begin first.
             group: the jobs of a group run one at a time, in the order in which they were added.
             cron: make it a schedule, which adds a job at each of these times, such as "0 7 * * 1". It needs
@@ -156,13 +157,13 @@ class AsyncQueue:
                 " store.file(), and give the job its name",
                 field="data",
             )
-        now = now_ms()
+        now, delay_s = now_ms(), _seconds(delay, "delay")
         job = JobRecord(
             token_hex(8) if id is None else id,
             data=encoded if len(encoded) <= INLINE_BYTES_MAX else None,
             created_ms=now,
             queued_us=queued_us(),
-            due_ms=now + int(_seconds(delay, "delay") * 1e3) if delay != 0 else 0,
+            due_ms=now + int(delay_s * 1e3) if delay_s else 0,
             priority=check_count(priority, "priority", -_PRIORITY_MAX, _PRIORITY_MAX),
             group=group,
         )
@@ -171,7 +172,7 @@ class AsyncQueue:
             id_component(group, "job", "group")
             turn = self._groups.setdefault(group, asyncio.Lock())
         if cron is not None:
-            if id is None or delay:
+            if id is None or delay_s:
                 raise InvalidArgumentError("a job with `cron` needs an id, and no delay", field="cron")
             job = replace(job, status="scheduled", cron=cron, zone=zone, due_ms=next_ms(cron, zone, now))
             return await self._schedule(job, encoded, timeout)
@@ -346,6 +347,7 @@ class AsyncQueue:
             await worker.wait()
 
 
-def _seconds(seconds: float, field: str) -> float:
+def _seconds(time: float | timedelta, field: str) -> float:
+    seconds = time.total_seconds() if isinstance(time, timedelta) else time
     check_seconds(seconds, field)
     return min(seconds, _SECONDS_MAX)

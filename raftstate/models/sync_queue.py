@@ -8,7 +8,7 @@ import inspect
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from datetime import datetime
+from datetime import datetime, timedelta
 from queue import Empty, SimpleQueue
 from typing import Any, ParamSpec, TypeVar
 
@@ -100,7 +100,7 @@ class Queue(SyncFace[AsyncQueue]):
         data: object = None,
         *,
         id: str | None = None,
-        delay: float = 0,
+        delay: float | timedelta = 0,
         priority: int = 0,
         group: str | None = None,
         cron: str | None = None,

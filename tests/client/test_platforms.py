@@ -11,7 +11,7 @@ from tests.client.fake_cluster import FakeCluster
 
 LIKE_WINDOWS = """
 import asyncio, importlib.abc, os, sys, time
-import google.protobuf.message, grpc.aio, msgspec, xxhash  # they know their platforms themselves
+import google.protobuf.message, grpc.aio, msgspec, xxhash, zoneinfo  # they know their platforms themselves
 
 UNIX_ONLY = {"fcntl", "grp", "lmdb", "pwd", "resource", "termios", "uvloop"}
 

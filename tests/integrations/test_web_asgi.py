@@ -115,6 +115,7 @@ def test_fastapi_has_the_session_in_all_kinds_of_endpoints(url: str) -> None:
     fastapi = pytest.importorskip("fastapi")
     from contextlib import asynccontextmanager
 
+    import anyio.from_thread
     from fastapi.testclient import TestClient
 
     store = raftstate.connect_async(url, timeout=60)
@@ -131,6 +132,10 @@ def test_fastapi_has_the_session_in_all_kinds_of_endpoints(url: str) -> None:
     def count(request: fastapi.Request) -> Any:
         request.session["n"] = request.session.get("n", 0) + 1
         return {"n": request.session["n"], "all": request.session}
+
+    @app.post("/logout")
+    def log_out(request: fastapi.Request) -> None:
+        anyio.from_thread.run(request.session.end)
 
     @app.post("/wrong")
     async def wrong(request: fastapi.Request) -> None:
@@ -149,3 +154,5 @@ def test_fastapi_has_the_session_in_all_kinds_of_endpoints(url: str) -> None:
         with browser.websocket_connect("wss://testserver/socket") as connection:
             assert connection.receive_json() == {"n": 12}
         assert browser.post("/count").json() == {"n": 13, "all": {"n": 13}}
+        browser.post("/logout")
+        assert browser.post("/count").json()["n"] == 1

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 
 import pytest
 
@@ -63,6 +63,29 @@ async def test_a_delayed_job_waits_for_its_time_and_then_has_its_priority(
     await queue.add("other")
     clock.now_s += 60
     assert await order_of(queue) == ["other", "late"]
+
+
+async def test_times_may_be_timedeltas(store: raftstate.AsyncClient, clock: Clock) -> None:
+    queue = store.queue("q", keep=timedelta(hours=1))
+    late = await queue.add(delay=timedelta(minutes=1))
+    assert late.due_at == datetime(2030, 1, 7, 6, 1, tzinfo=UTC)
+    await late.cancel()
+    clock.now_s += 3_599
+    assert await queue.job(late.id) is not None
+    clock.now_s += 2
+    assert await queue.job(late.id) is None
+
+
+async def test_a_traceback_begins_with_the_function_of_the_job(store: raftstate.AsyncClient) -> None:
+    async def fail(_: AsyncJob) -> None:
+        raise KeyError("k")
+
+    queue = store.queue("q", retries=0)
+    job = await queue.add()
+    await queue.work(fail, ttl=120, until_empty=True)
+    await job.refresh()
+    frames = [line for line in job.traceback.splitlines() if line.startswith("  File ")]
+    assert [frame.rpartition(" in ")[2] for frame in frames] == ["fail"]
 
 
 async def test_a_look_past_jobs_that_are_not_due_reads_few_rows_and_writes_nothing(
@@ -209,6 +232,7 @@ async def test_the_oldest_job_may_have_any_priority(
         ({"id": ""}, "the job's id must be a str that is not empty"),
         ({"id": 7}, "the job's id must be a str"),
         ({"delay": -1}, "delay must be a number of seconds"),
+        ({"delay": timedelta(seconds=-1)}, "delay must be a number of seconds"),
         ({"delay": "1"}, "delay must be a number of seconds"),
         ({"priority": 0.5}, "priority must be a whole number"),
         ({"group": 7}, "the job's group must be a str"),
