@@ -67,6 +67,10 @@ history.
 LOCK_TTL_S = 10.0
 """When a backup is killed, its place stays locked for this time."""
 LOCK_WAIT_S = 3 * LOCK_TTL_S
+PATIENCE_S = 30.0
+"""Once a cluster has answered, a backup waits at least this long for each answer. Nobody waits for a backup,
+and a cluster that is overloaded needs it most.
+"""
 _CAUGHT_UP_S = 10.0
 """A new base replaces the old chain once the missing changes can be stored in this time."""
 
@@ -491,7 +495,7 @@ async def begin_backup(
     """Lock a place, and yield an object that takes backups of a cluster into it.
 
     Args:
-        client: a client of the cluster.
+        client: a client of the cluster, for this backup alone: its timeout and its node for reads change.
         files: the files of the place.
         tell: called with warnings for the user.
         progress: called after each part of a full copy.
@@ -505,6 +509,7 @@ async def begin_backup(
     """
     require_nodes(client.endpoints, "support these backups; use `etcdctl snapshot save`")
     nodes = [node for node in await client.status() if not node.error]
+    client.timeout_s = max(client.timeout_s, PATIENCE_S)
     followers = [node for node in nodes if node.role != "leader"]
     if followers:
         with suppress(InvalidArgumentError):  # the node has just been removed; then any other node will do

@@ -158,6 +158,15 @@ async def test_a_restore_by_time_works_after_a_fast_clock_was_corrected(
         assert revision <= select(catalog, time_ms=time_ms + 30_000).revision < following
 
 
+@pytest.mark.parametrize(("given_s", "used_s"), [(20, 30), (90, 90)])
+async def test_a_backup_waits_longer_for_a_cluster_that_has_answered(
+    client: AsyncClient, files: Files, given_s: float, used_s: float
+) -> None:
+    client.timeout_s = given_s
+    async with begin_backup(client, files):
+        assert client.timeout_s == used_s
+
+
 async def test_leases_are_only_read_if_new_changes_name_unknown_ones(
     client: AsyncClient, files: Files, monkeypatch: pytest.MonkeyPatch
 ) -> None:
