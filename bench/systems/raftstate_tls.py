@@ -9,7 +9,7 @@ from pathlib import Path
 from bench.systems import raftstate
 from raftstate.cli import certs
 
-WORKLOADS = raftstate.WORKLOADS
+WORKLOADS = tuple(name for name in raftstate.WORKLOADS if name != "put-unary")  # its channel has no TLS
 missing = raftstate.missing
 
 

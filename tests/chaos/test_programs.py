@@ -12,10 +12,10 @@ import pytest
 from chaos.invariants import Violation
 from chaos.sim.run.faults import Fault
 from chaos.sim.run.simulation import Simulation
-from chaos.sim.world import serving
 from chaos.sim.world.clock import SimTime
 from chaos.sim.world.loop import SimLoop
 from chaos.sim.world.memory_tables import MemoryTables
+from chaos.sim.world.state import SimState
 from raftstate.client import AsyncClient
 from raftstate.client.ledger import Ledger, Write
 from raftstate.client.pipeline import Pipeline
@@ -172,9 +172,9 @@ def test_a_read_that_understates_its_age_is_found(monkeypatch: pytest.MonkeyPatc
 def test_a_scan_that_sees_later_writes_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     @contextmanager
     def live(self: Any) -> Iterator[MemoryTables]:
-        yield self._node.tables
+        yield self.tables
 
-    monkeypatch.setattr(serving._State, "read", live)
+    monkeypatch.setattr(SimState, "read", live)
     assert found("transfer").startswith("views: ")
 
 

@@ -32,14 +32,16 @@ later."""
 MENDED = ("last record", "last records", "old records")
 """After this damage, the node fetches the damaged records from its peers."""
 
-QUICK = ("meta row", "leader")
-SLOW = {("last records", "follower"), ("old records", "leader"), ("overflow page", "leader")}
+SLOW = {
+    ("meta row", "leader"),
+    ("last records", "follower"),
+    ("old records", "leader"),
+    ("overflow page", "leader"),
+}
 """The remaining combinations run only with `make prove`, because each takes as long as killing four nodes."""
 
 
 def marks(kind: tuple[str, str]) -> list[pytest.MarkDecorator]:
-    if kind == QUICK:
-        return []
     return [pytest.mark.slow if kind in SLOW else pytest.mark.prove]
 
 
@@ -77,11 +79,10 @@ async def whole_again(cluster: LocalCluster, url: str) -> None:
 async def replaced(cluster: LocalCluster, name: str) -> None:
     """Wait until a running node has noticed that its log is lost, and was replaced."""
     async with asyncio.timeout(30):
-        while "replaced; beginning anew" not in cluster.node(name).log.read_text():  # noqa: ASYNC110
+        while "starting without data" not in cluster.node(name).log.read_text():  # noqa: ASYNC110
             await asyncio.sleep(0.05)
 
 
-@pytest.mark.slow
 @pytest.mark.case(50)
 @pytest.mark.case(85)
 @pytest.mark.case(19)
