@@ -40,6 +40,7 @@ from raftstate.integrations.patience import Patient, patience_s
 from raftstate.integrations.pydantic_ai_events import Waiter
 from raftstate.models import AsyncWorkflowRun
 from raftstate.models.claim import Claim
+from raftstate.models.rows import CheckpointRows
 from raftstate.models.run import last_step, step_depth
 
 _counts: WeakKeyDictionary[Claim, Counter[str]] = WeakKeyDictionary()
@@ -55,7 +56,8 @@ class _Journal:
 
     def __init__(self, run: AsyncWorkflowRun, compare_prompts: bool) -> None:
         self.run = copy(run)
-        self.run._store = Patient(run._store, patience_s(cast(AsyncClient, run._unfenced).timeout_s))
+        patient = Patient(run._rows.store, patience_s(cast(AsyncClient, run._unfenced).timeout_s))
+        self.run._rows = CheckpointRows(patient, run.name)
         self._compare_prompts = compare_prompts
         self.depth = step_depth.get()
         self._counts = _counts.setdefault(run._claim, Counter())
