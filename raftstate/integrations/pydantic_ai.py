@@ -56,8 +56,9 @@ class _Journal:
 
     def __init__(self, run: AsyncWorkflowRun, compare_prompts: bool) -> None:
         self.run = copy(run)
-        patient = Patient(run._rows.store, patience_s(cast(AsyncClient, run._unfenced).timeout_s))
-        self.run._rows = CheckpointRows(patient, run.name)
+        wait_s = patience_s(cast(AsyncClient, run._unfenced).timeout_s)
+        self.run._store = Patient(run._store, wait_s)
+        self.run._rows = CheckpointRows(Patient(run._rows.store, wait_s), run.name)
         self._compare_prompts = compare_prompts
         self.depth = step_depth.get()
         self._counts = _counts.setdefault(run._claim, Counter())
