@@ -144,11 +144,9 @@ class Shift:
                 await self._lease.__aexit__(None, None, None)
 
     async def _until_none_runs(self, timeout_s: float | None) -> None:
-        with suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
-                while self._tries:
-                    self._try_ended.clear()
-                    await self._try_ended.wait()
+        # Not `asyncio.timeout`: before Python 3.11.3, it raises CancelledError in a task that was cancelled.
+        if self._tries:
+            await asyncio.wait([each.task for each in self._tries.values()], timeout=timeout_s)
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = self._loop.create_task(work, name="raftstate-worker")
