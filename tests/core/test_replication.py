@@ -342,6 +342,15 @@ def test_the_window_bounds_the_appends_under_way_in_bytes() -> None:
     assert appends_to(work(node), 2) == [(1, [2]), (2, [3])]
 
 
+def test_an_answer_that_leaves_the_window_full_lets_no_entries_out() -> None:
+    node = leading(max_inflight_bytes=100, max_message_bytes=100)
+    for data in (b"small", b"x" * 200, b"waits"):
+        node.propose(data)
+    acknowledge(node, 2, 2)  # this commits nothing, because the leader has not stored its entries yet
+    assert appends_to(work(node), 2)[:2] == [(1, [2]), (2, [3])]
+    assert node.raft.tracker.progress[2].next == 4
+
+
 def test_a_full_window_lets_one_empty_append_out_after_each_heartbeat_answer() -> None:
     node = leading(max_inflight_messages=1)
     node.propose(b"a")
