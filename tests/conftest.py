@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import threading
 from collections.abc import Iterator
 from zlib import crc32
@@ -11,6 +12,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from raftstate import supervisor
+from raftstate.models import sigterm
 from tests.commands import run  # noqa: F401 (a fixture)
 
 # Both settings would fail a test because the machine is slow at the moment.
@@ -47,6 +49,17 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for item in items:
         if item.get_closest_marker("root"):
             item.add_marker(pytest.mark.skip(reason="only root can create the test's disk or network"))
+
+
+_HANDLERS = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
+
+
+@pytest.fixture(autouse=True)
+def _signals_are_as_at_the_start() -> None:
+    """Undo what earlier tests did to signals. A program's `main` sets its handlers for good."""
+    sigterm._workers.clear()
+    for number, handler in _HANDLERS.items():
+        signal.signal(number, handler)
 
 
 @pytest.fixture(autouse=True)
