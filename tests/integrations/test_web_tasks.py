@@ -12,6 +12,8 @@ import raftstate
 from tests.docs.pages import blocks
 
 django = pytest.importorskip("django")
+if django.VERSION < (6, 0):
+    pytest.importorskip("django_tasks")  # other packages bring Django without it
 
 from django.conf import settings  # noqa: E402
 from django.core.management import CommandError, call_command  # noqa: E402
