@@ -16,6 +16,7 @@ import signal
 import socket
 import subprocess
 import sys
+import tempfile
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
@@ -209,8 +210,7 @@ class Node:
         own = {"id": identity["node_id"], "name": self.name}
         own |= {"client_address": self.address, "peer_address": self.peer_address}
         self.lose_volume(mount_point_stays=True)
-        self.home = self.home.with_name(f"{self.name}-alone")
-        self.home.mkdir()
+        self.home = Path(tempfile.mkdtemp(prefix=f"{self.name}-alone-", dir=self.home.parent))  # it may recur
         self.volume = self.home / "data"
         settings = self.home / "node.toml"
         settings.write_text(
