@@ -63,6 +63,7 @@ __all__ = [
     "MemberList",
     "MemberStatus",
     "Mirror",
+    "NeededKeyMissingError",
     "NoLeaderError",
     "NodeStatus",
     "Observer",

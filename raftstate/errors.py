@@ -9,6 +9,7 @@
     │   ├── NoLeaderError               no leader within the deadline
     │   ├── SessionExpiredError         the client session is gone
     │   ├── LeaseNotFoundError          there is no such lease: never granted, revoked or expired
+    │   ├── NeededKeyMissingError       the key that a put needs does not exist
     │   ├── LockLostError               a lock, or a leadership, is not held any more
     │   ├── StepFailedError             a step of a workflow has failed for good
     │   ├── JobFailedError              a job was cancelled, or is dead and its exception can't be made again
@@ -80,6 +81,10 @@ class SessionExpiredError(RaftstateError):
 
 class LeaseNotFoundError(RaftstateError):
     """The lease does not exist: it was never granted, was revoked, or has expired."""
+
+
+class NeededKeyMissingError(RaftstateError):
+    """The key that a put names in `needs` does not exist. Nothing was written."""
 
 
 class LockLostError(RaftstateError):

@@ -53,7 +53,7 @@ ALLOWED: dict[str, set[str]] = {
     "tls": {"errors", "logs"},
     "tls_listener": {"address", "errors", "logs", "tls"},
     "core": {"core", "errors"},
-    "machine": {"machine", "core", "pb", "errors"},
+    "machine": {"machine", "core", "pb", "errors", "wrapped_keys"},
     "store": {
         "store",
         "core",
@@ -167,6 +167,7 @@ ALLOWED: dict[str, set[str]] = {
     },
     "connecting": {"calls", "client", "embedded", "etcd", "errors", "tls"},
     "backup_note": set(),
+    "wrapped_keys": set(),
     "backup": {
         "backup",
         "backup_note",

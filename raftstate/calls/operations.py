@@ -71,6 +71,8 @@ class Put:
         lease: attach the key to this lease, given as a handle or an id. A key has at most one lease; 0
             detaches it.
         prev_kv: also return the previous pair.
+        needs: a key that must exist, or the store raises `NeededKeyMissingError`. In a transaction, it must
+            exist before the transaction, whichever branch runs.
 
     Raises:
         InvalidArgumentError: an argument is out of its limits.
@@ -80,14 +82,24 @@ class Put:
     value: bytes
     lease: int
     prev_kv: bool
+    needs: bytes
     size_bytes: int = field(repr=False, compare=False)
 
-    def __init__(self, key: Key, value: BytesLike, *, lease: int | HasId = 0, prev_kv: bool = False) -> None:
+    def __init__(
+        self,
+        key: Key,
+        value: BytesLike,
+        *,
+        lease: int | HasId = 0,
+        prev_kv: bool = False,
+        needs: Key | None = None,
+    ) -> None:
         self.key = key = limits.encode_key(key)
         self.value = value = limits.encode_value(value)
         self.lease = limits.lease_id(lease) if lease != 0 else 0
         self.prev_kv = prev_kv if prev_kv is False else limits.check_flag(prev_kv, "prev_kv")
-        self.size_bytes = len(key) + len(value) + _COMMAND_BYTES
+        self.needs = needs = b"" if needs is None else limits.encode_key(needs, "needs")
+        self.size_bytes = len(key) + len(value) + len(needs) + _COMMAND_BYTES
 
     def fill(self, command: pipeline_pb2.Command | txn_pb2.RequestOp) -> None:
         """See `Operation.fill`."""
@@ -98,6 +110,8 @@ class Put:
             put.lease = self.lease
         if self.prev_kv:
             put.prev_kv = True
+        if self.needs:
+            put.needs = self.needs
 
     done = staticmethod(PutResult)
     """See `Operation.done`."""
@@ -275,15 +289,18 @@ class Erase(_Command):
     """
 
     key: bytes
+    keep_other_history: bool
     size_bytes: int = field(repr=False, compare=False)
 
-    def __init__(self, key: Key) -> None:
+    def __init__(self, key: Key, *, keep_other_history: bool = False) -> None:
         self.key = limits.encode_key(key)
+        self.keep_other_history = limits.check_flag(keep_other_history, "keep_other_history")
         self.size_bytes = len(self.key) + _COMMAND_BYTES
 
     def fill(self, command: pipeline_pb2.Command) -> None:
         """See `Operation.fill`."""
         command.erase.key = self.key
+        command.erase.keep_other_history = self.keep_other_history
 
     def result(self, answer: pipeline_pb2.Answer) -> Erased:
         """See `Operation.result`."""

@@ -81,8 +81,8 @@ class DeleteResult(msgspec.Struct, frozen=True):
 class EraseResult(msgspec.Struct, frozen=True):
     """The result of an erase.
 
-    `revision`: all history before it is gone. `deleted`: whether the key existed. `index`: pass it to
-    `erase_progress`.
+    `revision`: the key's history before it is gone, and without `keep_other_history` that of all keys.
+    `deleted`: whether the key existed. `index`: pass it to `erase_progress`.
     """
 
     revision: int

@@ -22,27 +22,31 @@ def erase(
     options: ClusterOptions,
     key: Annotated[str | None, typer.Argument(show_default=False)] = None,
     wait: bool = False,
+    keep_other_history: bool = False,
     progress: Annotated[int | None, typer.Option(min=1, metavar="INDEX", show_default=False)] = None,
 ) -> None:
     """Delete KEY and its history for good, from every file of every member.
 
-    It disappears for all readers at once, and so does the history of all other keys up to this point. Then
-    each member rewrites its files. --wait waits for that. --progress INDEX shows it (exit code 1 while a
-    member is not done). Copies that clients and backups hold are not erased.
+    It disappears for all readers at once, and so does the history of all other keys up to this point, unless
+    you keep it. Then each member rewrites its files. --wait waits for that. --progress INDEX shows it (exit
+    code 1 while a member is not done). Copies that clients and backups hold are not erased.
 
     Args:
         key: 1 to 480 bytes.
         wait: Wait until every member has rewritten its files.
+        keep_other_history: Erase only the values of KEY. Its name stays until the history is compacted.
         progress: Show the progress of the erase with this index.
     """
     if (key is None) == (progress is None):
         raise InvalidArgumentError("give KEY or --progress INDEX", field="key")
+    if keep_other_history and key is None:
+        raise InvalidArgumentError("--keep-other-history needs KEY", field="key")
     with options.client() as client:
         if key is None:
             assert progress is not None
             index, fields = progress, {"index": progress}
         else:
-            result = client.erase(raw_argument(key))
+            result = client.erase(raw_argument(key), keep_other_history=keep_other_history)
             index, fields = result.index, msgspec.to_builtins(result)
             if not options.json:
                 there = "" if result.deleted else " (the key did not exist)"

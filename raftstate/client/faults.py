@@ -21,6 +21,7 @@ from raftstate.errors import (
     InvalidArgumentError,
     InvariantError,
     LeaseNotFoundError,
+    NeededKeyMissingError,
     NoLeaderError,
     OutOfRangeError,
     PermissionDeniedError,
@@ -61,6 +62,7 @@ _CLASS_OF_CODE: dict[int, type[RaftstateError]] = {
     common_pb2.ERROR_CODE_DATA_LOSS: DataLossError,
     common_pb2.ERROR_CODE_UNIMPLEMENTED: UnimplementedError,
     common_pb2.ERROR_CODE_LEASE_NOT_FOUND: LeaseNotFoundError,
+    common_pb2.ERROR_CODE_NEEDED_KEY_MISSING: NeededKeyMissingError,
     common_pb2.ERROR_CODE_UNAUTHENTICATED: UnauthenticatedError,
     common_pb2.ERROR_CODE_PERMISSION_DENIED: PermissionDeniedError,
 }

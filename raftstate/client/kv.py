@@ -45,6 +45,7 @@ class KvCalls(BaseClient):
         *,
         lease: int | HasId = 0,
         prev_kv: bool = False,
+        needs: Key | None = None,
         timeout: float | None = None,
     ) -> PutResult:
         """Store a value under a key.
@@ -55,6 +56,7 @@ class KvCalls(BaseClient):
             lease: attach the key to this lease, given as a handle or an id. The key is deleted when the lease
                 ends. A key has at most one lease; 0 detaches it.
             prev_kv: also return the previous pair.
+            needs: a key that must exist when the write is applied. This takes the right to read it.
             timeout: in seconds; None: the client's.
 
         Returns:
@@ -63,12 +65,13 @@ class KvCalls(BaseClient):
         Raises:
             InvalidArgumentError: an argument is out of its limits; nothing was sent.
             LeaseNotFoundError: the lease does not exist; the write was not applied.
+            NeededKeyMissingError: the key `needs` does not exist; the write was not applied.
             NoLeaderError: no leader took the write in time; it was not applied.
             IndefiniteError: the write was sent, and its outcome is unknown.
             ResourceExhaustedError: the cluster refuses writes for now; the write was not applied.
             ClosedError, FailedPreconditionError: the client is closed, or belongs to another loop or process.
         """
-        return await self._execute(Put(key, value, lease=lease, prev_kv=prev_kv), timeout)
+        return await self._execute(Put(key, value, lease=lease, prev_kv=prev_kv, needs=needs), timeout)
 
     async def put_many(
         self, items: Iterable[tuple[Key, BytesLike]], *, timeout: float | None = None
@@ -147,6 +150,7 @@ class KvCalls(BaseClient):
             InvalidArgumentError: a key is out of its limits, or the arguments contradict each other.
             ResourceExhaustedError: the delete covers more than 100,000 keys or 9 MiB of pairs; nothing was
                 deleted.
+            FailedPreconditionError: the interval holds encryption keys; nothing was deleted.
             RaftstateError: otherwise as `put`. With `in_portions`, it is about the portion that failed, and
                 `detail["deleted"]` is the number of keys deleted before.
         """
@@ -215,19 +219,24 @@ class KvCalls(BaseClient):
         number = limits.check_count(revision, "revision", 1, limits.REVISION_MAX)
         await self._execute(Compact(number), timeout)
 
-    async def erase(self, key: Key, *, timeout: float | None = None) -> EraseResult:
+    async def erase(
+        self, key: Key, *, keep_other_history: bool = False, timeout: float | None = None
+    ) -> EraseResult:
         """Delete a key and its history for good, from every file of every member.
 
         When this returns, no read or watch finds the key or its past. Stored answers that contain it can't be
         fetched again, either. Then each member rewrites its files, which takes a while: see
-        `erase_progress`. All other history up to this point is forgotten too, as by `compact`. Erase does not
-        reach copies outside the members' files: data held by clients, backups, and disks of removed members.
+        `erase_progress`. All other history up to this point is forgotten too, as by `compact`, unless you
+        keep it. Erase does not reach copies outside the members' files: data held by clients, backups, and
+        disks of removed members.
 
         On an etcd, this only deletes the key; the history goes when the etcd is compacted. The returned
         revision is 0.
 
         Args:
             key: one key. It may already be deleted.
+            keep_other_history: compact nothing, and remove only this key's values. Its name stays in the
+                history until that is compacted, and watches from the past still see its deletions.
             timeout: in seconds; None: the client's.
 
         Returns:
@@ -236,10 +245,11 @@ class KvCalls(BaseClient):
 
         Raises:
             InvalidArgumentError: the key is out of its limits; nothing was sent.
-            UnimplementedError: a member runs an older release.
+            UnimplementedError: a member runs an older release, or the store is an etcd and
+                `keep_other_history` is set.
             RaftstateError: otherwise as `put`.
         """
-        erased = await self._execute(Erase(key), timeout)
+        erased = await self._execute(Erase(key, keep_other_history=keep_other_history), timeout)
         # The newest index that this client knows: that of this erase, or a later one.
         return EraseResult(erased.revision, erased.deleted, self._connected().tracker.applied_index)
 

@@ -35,6 +35,7 @@ from raftstate.errors import (
     ConflictError,
     FailedPreconditionError,
     IndefiniteError,
+    NeededKeyMissingError,
     OutOfRangeError,
     RaftstateError,
 )
@@ -169,10 +170,16 @@ class AsyncTogether(ModelCalls):
         return sum(row is not None for row in ours.values()) - sum(row is not None for row in before)
 
     async def put(
-        self, key: Key, value: BytesLike, *, lease: int | HasId = 0, timeout: float | None = None
+        self,
+        key: Key,
+        value: BytesLike,
+        *,
+        lease: int | HasId = 0,
+        needs: Key | None = None,
+        timeout: float | None = None,
     ) -> PutResult:
         """Store a value under a key; see `AsyncClient.put`."""
-        done = await self.txn().then(Put(key, value, lease=lease)).commit(timeout=timeout)
+        done = await self.txn().then(Put(key, value, lease=lease, needs=needs)).commit(timeout=timeout)
         return PutResult(done.revision)
 
     async def delete(
@@ -215,6 +222,7 @@ class AsyncTogether(ModelCalls):
         if self._passes_on(None):
             return await self._client._execute(command, timeout)
         async with self._one_at_a_time:
+            await self._check_needs(command)
             holds = all(await asyncio.gather(*map(self._holds, command.compares)))
             self._steps += 1
             before = dict(self._written)
@@ -224,6 +232,14 @@ class AsyncTogether(ModelCalls):
                 self._written = before
                 raise
             return TxnResult(_UNCOMMITTED + self._steps, holds, tuple(responses))
+
+    async def _check_needs(self, command: TxnCommand) -> None:
+        """Read the keys that puts need. So the commit fails if one of them is deleted meanwhile."""
+        for each in (*command.success, *command.failure):
+            if isinstance(each, Put) and each.needs and await self.get(each.needs) is None:
+                raise NeededKeyMissingError(
+                    f"a put needs {each.needs!r}, which does not exist", field="needs"
+                )
 
     async def _holds(self, compare: Compare) -> bool:
         rows, holds = await self._covered(compare.key, compare.range_end), _HOLDS[compare.result]

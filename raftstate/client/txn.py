@@ -155,6 +155,7 @@ class AsyncTxn(_Builder):
             InvalidArgumentError: the transaction has more than 1,024 compares and operations, or more than 8
                 MiB, or two writes of a branch overlap; nothing was done.
             LeaseNotFoundError: a put names a lease that does not exist; nothing was done.
+            NeededKeyMissingError: a put of either branch needs a key that does not exist; nothing was done.
             OutOfRangeError: a revision to read is compacted or in the future; nothing was done.
             ResourceExhaustedError: the transaction covers too many keys or bytes; nothing was done.
             RaftstateError: otherwise as `AsyncClient.put`.

@@ -43,6 +43,12 @@ async def answer_of(
             "raftstate compacts no etcd: that is up to its --auto-compaction-retention, or `etcdctl compact`"
         )
         raise _failure(address, common_pb2.ERROR_CODE_UNIMPLEMENTED, text)
+    if command.erase.keep_other_history:
+        text = (
+            "an etcd can't erase the history of one key: its old values stay until the whole etcd is"
+            " compacted and defragmented, and in its logs and snapshots; nothing was deleted"
+        )
+        raise _failure(address, common_pb2.ERROR_CODE_UNIMPLEMENTED, text)
     return await _transact(command, members, address, session, timeout_s)
 
 
@@ -100,6 +106,9 @@ async def _once(
     done = marks.done(mark, found)
     if done is None:
         raise refusal
+    if done.lacked_key:
+        text = "a put needs a key that does not exist; nothing was written"
+        raise _failure(address, common_pb2.ERROR_CODE_NEEDED_KEY_MISSING, text)
     return await _told_again(txn, done, members, address, timeout_s), done.revision, found.header
 
 

@@ -13,6 +13,9 @@ running it again gives an equally good answer.
 The open serials of a session lie within a window, so every 4,096th serial can reuse the key of a mark. The
 value of a mark only grows. So a late copy finds a higher value and does not run.
 
+If puts need keys, the transaction is nested in one more that compares these. If one is missing, the mark says
+so, and no late copy runs when the key exists again.
+
 An etcd's space quota counts only puts at the top of a transaction (before 3.5.33, 3.6.14 and 3.7.1). Noting
 the repetition is such a put, and it counts even if it does not run. Without it, raftstate could fill the disk
 while the etcd refuses the writes of others. Deletes do without it, because they must work on a full etcd.
@@ -41,8 +44,8 @@ from raftstate.etcd.messages import (
 from raftstate.pb.etcd import rpc_pb2 as etcd
 from raftstate.pb.v1 import txn_pb2
 
-_ELSE, _THEN, _GIVEN_UP = range(3)
-"""The state of a write in its mark: which branch ran, or that it was given up."""
+_ELSE, _THEN, _GIVEN_UP, _REFUSED = range(4)
+"""The state of a write in its mark: which branch ran, that it was given up, or that it lacked a key."""
 _VALUE = struct.Struct(">QB")
 
 
@@ -68,11 +71,18 @@ class Done(NamedTuple):
 
     revision: int
     succeeded: bool
+    lacked_key: bool
 
 
 def once(txn: txn_pb2.TxnCommand, mark: Mark) -> etcd.TxnRequest:
     """Return a transaction in the form that runs only once."""
     request, inner = _unless_marked(mark)
+    needs = _needs(txn)
+    if needs:
+        for key in needs:
+            inner.compares.add(key=key, target=etcd.Compare.VERSION, result=etcd.Compare.GREATER, version=0)
+        _set(inner.failure.add(), mark, _REFUSED)
+        inner = inner.success.add().txn
     for compare in txn.compares:
         fill_compare(inner.compares.add(), compare)
     is_write = any(map(_writes, (*txn.success, *txn.failure)))
@@ -95,10 +105,14 @@ def never(mark: Mark) -> etcd.TxnRequest:
 
 
 def result(txn: txn_pb2.TxnCommand, reply: etcd.TxnResponse) -> txn_pb2.TxnResult | None:
-    """Return the result of a transaction; None: its mark was there, so it did not run."""
+    """Return the result of a transaction; None: it did not run, and its mark says why."""
     if reply.succeeded:
         return None
     [found] = reply.responses
+    if _needs(txn):
+        if not found.txn.succeeded:
+            return None
+        [found] = found.txn.responses
     branch = txn.success if found.txn.succeeded else txn.failure
     answers = found.txn.responses[len(found.txn.responses) - len(branch) :]  # without the mark's answer
     return txn_pb2.TxnResult(succeeded=found.txn.succeeded, responses=map(response, answers))
@@ -112,7 +126,13 @@ def done(mark: Mark, found: etcd.RangeResponse) -> Done | None:
         return None
     [row] = found.kvs
     serial, ran = _VALUE.unpack(row.value)
-    return None if serial != mark.serial or ran == _GIVEN_UP else Done(row.mod_revision, ran == _THEN)
+    if serial != mark.serial or ran == _GIVEN_UP:
+        return None
+    return Done(row.mod_revision, ran == _THEN, ran == _REFUSED)
+
+
+def _needs(txn: txn_pb2.TxnCommand) -> list[bytes]:
+    return sorted({operation.put.needs for operation in (*txn.success, *txn.failure)} - {b""})
 
 
 def _unless_marked(mark: Mark) -> tuple[etcd.TxnRequest, etcd.TxnRequest]:

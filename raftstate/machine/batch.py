@@ -18,6 +18,7 @@ import msgspec
 
 from raftstate.errors import InvariantError
 from raftstate.machine.budget import answer_bytes, answer_pairs, names
+from raftstate.machine.erasing import erase_alone
 from raftstate.machine.hot_rows import StoredAnswers
 from raftstate.machine.keyspace import Keyspace
 from raftstate.machine.limits import (
@@ -30,7 +31,7 @@ from raftstate.machine.sessions import Session, without_pairs
 from raftstate.machine.step import Step
 from raftstate.machine.txn import run_txn
 from raftstate.machine.types import Answer, BatchResult, Code, Fault, LeaseDone
-from raftstate.pb.v1.pipeline_pb2 import Command, CommandBatch, LeaseGrantCommand
+from raftstate.pb.v1.pipeline_pb2 import Command, CommandBatch, EraseCommand, LeaseGrantCommand
 from raftstate.pb.v1.txn_pb2 import DeleteCommand
 
 CANCELLED = Fault(
@@ -108,7 +109,8 @@ def run_batch(
             answer = Answer(serial, keyspace.revision, faults[position])
         elif command.HasField("put"):
             put = command.put
-            previous = keyspace.put(put.key, put.value, put.prev_kv, put.lease)
+            missing = keyspace.check_needs((needs,)) if (needs := put.needs) else None
+            previous = missing or keyspace.put(put.key, put.value, put.prev_kv, put.lease)
             if previous is None:
                 revision = results[serial] = keyspace.revision
                 serials.append(serial)
@@ -119,7 +121,7 @@ def run_batch(
             else:
                 answer = Answer(serial, keyspace.revision, prev_kvs=[previous])
         elif command.HasField("erase"):
-            answer = _erase(keyspace, serial, command.erase.key)
+            answer = _erase(keyspace, serial, command.erase)
             forgotten |= _forgotten(command.erase.key, answers)
         else:
             answer = _run(keyspace, at, command)
@@ -245,8 +247,12 @@ def _delete(keyspace: Keyspace, serial: int, command: DeleteCommand) -> Answer |
     return Answer(serial, keyspace.revision, deleted=deleted, prev_kvs=pairs)
 
 
-def _erase(keyspace: Keyspace, serial: int, key: bytes) -> Answer:
-    was_there = keyspace.erase(key)
+def _erase(keyspace: Keyspace, serial: int, command: EraseCommand) -> Answer:
+    if command.keep_other_history:
+        was_there = erase_alone(keyspace, command.key)
+    else:
+        was_there = keyspace.erase(command.key)
+        keyspace.compacted_revision = keyspace.revision
     return Answer(serial, keyspace.revision, deleted=int(was_there))
 
 

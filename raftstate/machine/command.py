@@ -122,7 +122,7 @@ def check_batch(
         # Nearly all commands are well-formed puts, so they are checked inline.
         if command.HasField("put"):
             put = command.put
-            if 0 < len(put.key) <= KEY_BYTES_MAX and len(put.value) <= VALUE_BYTES_MAX:
+            if 0 < len(put.key) <= KEY_BYTES_MAX >= len(put.needs) and len(put.value) <= VALUE_BYTES_MAX:
                 continue
         elif command.HasField("txn"):
             txn = command.txn
@@ -191,6 +191,8 @@ def _check_put(put: PutCommand) -> Fault | None:
         return _key_fault(put.key)
     if len(put.value) > VALUE_BYTES_MAX:
         return invalid(f"value must have at most {VALUE_BYTES_MAX} bytes, got {len(put.value)}", "value")
+    if len(put.needs) > KEY_BYTES_MAX:
+        return invalid(f"needs must have at most {KEY_BYTES_MAX} bytes, got {len(put.needs)}", "needs")
     return None
 
 

@@ -41,7 +41,7 @@ from raftstate.machine.types import Code, Fault, KeyValue
 
 # Looking up a member of an enum costs as much as unpacking a row.
 _CHANGES, _INDEX, _MILESTONES = Table.CHANGES, Table.INDEX, Table.MILESTONES
-_DELETE = ChangeKind.DELETE
+_PUT = ChangeKind.PUT
 
 FIRST_REVISION = 2
 """The first revision of a change. A store begins at revision 1, which has none."""
@@ -211,8 +211,8 @@ def previous_pair(
         compacted_revision: the compacted revision of `tables`.
 
     Returns:
-        None if there was no pair, or if it is compacted. That is the case for changes at `compacted_revision`
-        or earlier.
+        None if there was no pair, or if it is erased or compacted. It is compacted for changes at
+        `compacted_revision` or earlier.
 
     Raises `DataLossError` when it is damaged or missing.
     """
@@ -248,7 +248,7 @@ def _walk_back(
 ) -> tuple[int, int, Change] | None:
     """Follow the changes of `key` back from `begin` to the first one at `revision` or before.
 
-    Returns (revision, sub, change) of it, or None when the key was not there.
+    Returns (revision, sub, change) of it, or None when the key was not there or that value is erased.
     """
     at = begin
     for _ in range(MILESTONE_VERSIONS + 1):
@@ -261,7 +261,7 @@ def _walk_back(
         if at[0] <= revision:
             change = read_change(row_key, row)
             _check_key(at, key, change.key)
-            return None if change.kind is _DELETE else (*at, change)
+            return (*at, change) if change.kind is _PUT else None
         (_, _, _, _, version, _, previous_revision, previous_sub), found = read_head(row_key, row)
         _check_key(at, key, found)
         if version == 1:

@@ -24,7 +24,9 @@ from raftstate.machine.leases import Asking, Leases
 from raftstate.machine.limits import SESSION_TTL_MS_DEFAULT, SESSIONS_MAX
 from raftstate.machine.sessions import Session, Sessions
 from raftstate.machine.step import Step
+from raftstate.machine.too_new import too_new
 from raftstate.machine.types import (
+    KEYS_SINCE,
     MACHINE_VERSION,
     Batch,
     BatchResult,
@@ -141,6 +143,8 @@ class Items:
         fault = self._check_cluster(batch.cluster_id) or checked.fault
         if fault is not None:
             return fault
+        checked.faults.update(too_new(batch, self.machine_version))
+        keyspace.guards_wrapped_keys = self.machine_version >= KEYS_SINCE
         at = LogPosition(self.cluster_id, index, position, self.lease_clock_ms)
         if not batch.HasField("session"):
             result, _ = run_batch(keyspace, at, batch, checked.faults, None)

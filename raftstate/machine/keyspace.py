@@ -8,7 +8,8 @@ A put that is a command of its own is handled here. All other commands are a `St
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from bisect import bisect_left
+from collections.abc import Iterable, Sequence
 from itertools import islice, repeat
 
 from raftstate.machine.budget import Budget
@@ -29,6 +30,7 @@ from raftstate.machine.layout import (
     index_row,
     milestone_key,
     milestone_row,
+    name_key,
     read_change,
     read_index,
     read_index_links,
@@ -37,7 +39,8 @@ from raftstate.machine.layout import (
 )
 from raftstate.machine.leases import Leases
 from raftstate.machine.tables import Table, WriteTables
-from raftstate.machine.types import Fault, KeyValue, covers
+from raftstate.machine.types import Code, Fault, KeyValue, covers, failed_precondition
+from raftstate.wrapped_keys import PREFIX
 
 # Looking up a member of an enum costs as much as packing a row.
 _INDEX = Table.INDEX
@@ -86,6 +89,10 @@ class Keyspace:
         """If not None: each changed key, with the difference that it made to its bucket's sum."""
         self.checksums: list[int] = []
         """The checksums of changes that the digest does not cover yet."""
+        self.guards_wrapped_keys = False
+        """Whether the machine version refuses range deletes of wrapped keys."""
+        self._found_in_table: set[bytes] = set()
+        """Needed keys that the index has had since the last flush. Many puts need the same one."""
 
     def put(
         self, key: bytes, value: bytes, want_previous: bool, lease: int, sub: int = 0
@@ -176,14 +183,15 @@ class Keyspace:
         It writes the same rows as `bury`, but faster, because all other writers wait. It can't be undone,
         because the rows go straight to the tables.
 
-        Returns a RESOURCE_EXHAUSTED fault, with nothing deleted, if the batch has covered too many keys.
+        Returns a RESOURCE_EXHAUSTED fault, with nothing deleted, if the batch has covered too many keys, and
+        the fault of `check_range_delete`.
 
         Raises `LongApply`.
         """
         self.flush()
         self.budget.begin_command()
         found = list(islice(self.tables.scan(_INDEX, *covers(key, range_end)), self.budget.deletes_end))
-        fault = self.budget.meet_deletes(len(found))
+        fault = self.budget.meet_deletes(len(found)) or self.check_range_delete(found)
         if fault is not None or not found:
             return fault or 0
         self.revision += 1
@@ -211,19 +219,36 @@ class Keyspace:
         self.tables.put_many(Table.MILESTONES, milestones)
         return len(found)
 
+    def check_range_delete(self, found: Sequence[tuple[bytes, object]]) -> Fault | None:
+        """Refuse to delete these keys, given in order, if a wrapped key is among them.
+
+        Otherwise one careless delete would destroy all encrypted values, and after the next backup all their
+        copies, too.
+        """
+        at = bisect_left(found, (PREFIX,))
+        if not self.guards_wrapped_keys or at == len(found) or not found[at][0].startswith(PREFIX):
+            return None
+        return failed_precondition(
+            f"this range holds encryption keys, under {PREFIX!r}, and without them no encrypted"
+            " value or backup can be read; nothing was deleted; delete the ranges before and after them",
+            "range_end",
+        )
+
     def erase(self, key: bytes) -> bool:
-        """Delete a key, if it exists, and compact its history away. Return whether it existed."""
+        """Delete a key, if it exists, and add a revision that changes nothing. Return whether it existed.
+
+        The caller removes the key's history.
+        """
         live = self.find(key)
         if live is not None:
             self.bury([(key, live)], 0)
         # A compaction keeps the changes at its own revision. That must not be the deletion, which names the
-        # key.
+        # key. Without a compaction, this change tells readers that the history before it was altered.
         self.revision += 1
         row_key = change_key(self.revision, 0)
         row, own = change_row(row_key, ChangeKind.NOTHING, b"", b"", (0, 0, 0), (0, 0))
         self.changes[row_key] = row
         self.checksums.append(own)
-        self.compacted_revision = self.revision
         self.erased.append(key)
         return live is not None
 
@@ -253,6 +278,7 @@ class Keyspace:
         self.live.clear()
         self.changes.clear()
         self.milestones.clear()
+        self._found_in_table.clear()
 
     # -- looking
 
@@ -262,6 +288,18 @@ class Keyspace:
             return self.live[key]
         row = self.tables.get(_INDEX, key)
         return None if row is None else read_index(key, row)
+
+    def check_needs(self, keys: Iterable[bytes]) -> Fault | None:
+        """Return the refusal of a command if one of the keys that it needs does not exist."""
+        for key in keys:
+            if key in self._found_in_table and key not in self.live:
+                continue
+            if self.find(key) is None:
+                message = f"a put needs {name_key(key)}, which does not exist; nothing was written"
+                return Fault(Code.NEEDED_KEY_MISSING, message, "needs")
+            if key not in self.live:
+                self._found_in_table.add(key)
+        return None
 
     def change(self, key: bytes, live: IndexRow) -> Change:
         """Return the change that an index row of `key` names."""

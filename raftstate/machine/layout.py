@@ -72,7 +72,11 @@ class ChangeKind(IntEnum):
     PUT = 1
     DELETE = 2
     NOTHING = 3
-    """A change without a key. It only takes up a revision, so that everything before can be compacted."""
+    """A change without a key. It takes up the revision of an erase, so that everything before can be
+    compacted.
+    """
+    ERASED = 4
+    """A put whose value was erased; see `erasing`. From machine version 6 on."""
 
 
 class Change(NamedTuple):

@@ -168,7 +168,7 @@ class Reader:
 
     def _count(self, start: bytes, end: bytes | None, past: int) -> int | None:
         """Return the number of keys in an interval at a revision (0: the latest), without walking over them.
-        None: so much has changed since that walking is just as fast.
+        None: so much has changed since that walking is just as fast, or a key was erased since.
         """
         count = self._tables.count_between(Table.INDEX, start, end)
         if not past:
@@ -178,6 +178,8 @@ class Reader:
             return None
         for row_key, row in change_rows(self._tables, past + 1, 0):
             (_, kind, _, _, version, _, _, _), key = read_head(row_key, row)
+            if kind == ChangeKind.NOTHING:
+                return None  # an erase: a key that was deleted since may be gone from the past, too
             if start <= key and (end is None or key < end):
                 if kind == ChangeKind.DELETE:
                     count += 1

@@ -132,13 +132,13 @@ class Step:
         Returns:
             The number of deleted keys, and their pairs if wanted. Or a RESOURCE_EXHAUSTED fault, with nothing
             deleted, if the ranges of this batch have covered more than 100,000 keys so far, or if the wanted
-            pairs exceed 9 MiB or 10,000.
+            pairs exceed 9 MiB or 10,000. Or the fault of `Keyspace.check_range_delete`.
 
         Raises `LongApply`.
         """
         if range_end:
             found, count = self.find_range(key, range_end, self._budget.deletes_end)
-            fault = self._budget.meet_deletes(count)
+            fault = self._budget.meet_deletes(count) or self._keyspace.check_range_delete(found)
             if fault is not None:
                 return fault
         else:

@@ -1,8 +1,9 @@
 """Transactions: check compares, then run one of two lists of operations, as one step.
 
-The checks run in etcd's order. First come the compares. Then, for the branch that they chose, the leases of
-its puts and the revisions of its ranges are checked before anything is done. Some problems only show while it
-runs (too many keys, too many bytes, a full lease), and then everything is undone.
+First, the keys that the puts of both branches need must exist. The other checks run in etcd's order: the
+compares, and then, for the branch that they chose, the leases of its puts and the revisions of its ranges.
+Some problems only show while it runs (too many keys, too many bytes, a full lease), and then everything is
+undone.
 """
 
 from __future__ import annotations
@@ -76,7 +77,9 @@ class _Run:
         self._budget = keyspace.budget
 
     def run(self) -> TxnDone | Fault:
-        succeeded = self._compare()
+        both = self._success + self._failure
+        needs = [each.needs for each in both if isinstance(each, PutCommand) and each.needs]
+        succeeded = self._keyspace.check_needs(needs) or self._compare()
         if isinstance(succeeded, Fault):
             return succeeded
         operations = self._success if succeeded else self._failure

@@ -21,10 +21,10 @@ Uint = Annotated[int, msgspec.Meta(ge=0)]
 when rows are packed.
 """
 
-MACHINE_VERSION = 5
+MACHINE_VERSION = 6
 """The newest version of the rules that this code knows. A new cluster begins with it. An older cluster moves
 to it by a log entry (`MoveTo`) once all members support it. Version 4 added times of revisions, and users;
-5 the cluster's birth.
+5 the cluster's birth; 6 the rules for encryption keys.
 """
 OLDEST_MACHINE_VERSION = 3
 """The version of the oldest clusters that were ever released. There are no rules for lower ones."""
@@ -39,6 +39,10 @@ different releases, and their first states must be equal, so all begin with this
 """
 BIRTH_SINCE = 5
 """The first machine version in which a cluster has a birth."""
+KEYS_SINCE = 6
+"""The first machine version in which a put can need a key, an erase can keep the history of other keys, and
+no range delete removes wrapped keys.
+"""
 
 
 class Code(IntEnum):
@@ -61,6 +65,7 @@ class Code(IntEnum):
     LEASE_NOT_FOUND = 15
     UNAUTHENTICATED = 16
     PERMISSION_DENIED = 17
+    NEEDED_KEY_MISSING = 18
 
 
 class Fault(msgspec.Struct, array_like=True, frozen=True):

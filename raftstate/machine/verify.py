@@ -94,6 +94,7 @@ SLICE_WORK = 512 << 10
 """The work of a slice in bytes, including `ROW_WORK` for each row: a millisecond or two."""
 
 _PUT, _DELETE, _NOTHING = int(ChangeKind.PUT), int(ChangeKind.DELETE), int(ChangeKind.NOTHING)
+_ERASED = int(ChangeKind.ERASED)
 _CHANGES, _INDEX, _MILESTONES, _HOT = _TABLES = tuple(Table)
 _READ_SINGLE: dict[bytes, Callable[[ReadTables], object]] = {
     META_KEY: read_users,  # the machine's own record says whether there must be users
@@ -288,7 +289,7 @@ def _check_change(
 ) -> None:
     head, key = read_head(row_key, row)
     _, kind, key_bytes, create, version, lease, previous_revision, previous_sub = head
-    if kind == _PUT:
+    if kind in (_PUT, _ERASED):
         sound = 0 < create <= at[0] and version > 0 and (version == 1) == (previous_revision == 0)
     else:
         sound = kind in (_DELETE, _NOTHING) and not (create or version or lease)
@@ -309,7 +310,9 @@ def _check_change(
         )
     (_, found_kind, _, found_create, found_version, _, _, _), found = verified_head(previous)
     follows = kind == _DELETE or (create, version) == (found_create, found_version + 1)
-    if found != key or found_kind != _PUT or not follows:
+    # An erase takes all puts between a key's creation and its deletion, so the two kinds never mix there.
+    is_alike = found_kind in (_PUT, _ERASED) if kind == _DELETE else found_kind == kind
+    if found != key or not is_alike or not follows:
         raise DataLossError(
             f"change {at[0]}.{at[1]} of {name_key(key)} can't have replaced change "
             f"{previous_revision}.{previous_sub}, which is of {name_key(found)}, version {found_version}"
@@ -317,7 +320,7 @@ def _check_change(
 
 
 def _has_milestone(kind: int, version: int) -> bool:
-    return kind == _DELETE or (kind == _PUT and not version % MILESTONE_VERSIONS)
+    return kind == _DELETE or (kind in (_PUT, _ERASED) and not version % MILESTONE_VERSIONS)
 
 
 def _check_key(tables: ReadTables, key: bytes, row: bytes) -> int:

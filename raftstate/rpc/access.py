@@ -282,11 +282,12 @@ def judge(batch: pipeline_pb2.CommandBatch, rights: Rights | None) -> dict[int, 
     faults: dict[int, Fault] = {}
     if rights is None:
         return faults
-    writable = rights.keys["w"].prefixes
+    writable, readable = rights.keys["w"].prefixes, rights.keys["r"].prefixes
     for position, command in enumerate(batch.commands):
         if command.HasField("put"):  # nearly all commands are puts, and allowed
             put = command.put
-            if put.key.startswith(writable) and not put.prev_kv:
+            needs = put.needs
+            if put.key.startswith(writable) and not put.prev_kv and (not needs or needs.startswith(readable)):
                 continue
         kind = command.WhichOneof("op")
         if kind is None:

@@ -43,7 +43,11 @@ class KVHandlers:
         """Store a value under a key."""
         command = pipeline_pb2.Command(
             put=txn_pb2.PutCommand(
-                key=request.key, value=request.value, prev_kv=request.prev_kv, lease=request.lease
+                key=request.key,
+                value=request.value,
+                prev_kv=request.prev_kv,
+                lease=request.lease,
+                needs=request.needs,
             )
         )
         head, answer = await apply_command(self._service, command, request.context, timeout_s)
@@ -90,7 +94,8 @@ class KVHandlers:
 
     async def erase(self, request: kv_pb2.EraseRequest, timeout_s: float) -> kv_pb2.EraseResponse:
         """Delete a key together with its history."""
-        command = pipeline_pb2.Command(erase=pipeline_pb2.EraseCommand(key=request.key))
+        erase = pipeline_pb2.EraseCommand(key=request.key, keep_other_history=request.keep_other_history)
+        command = pipeline_pb2.Command(erase=erase)
         head, answer = await apply_command(self._service, command, request.context, timeout_s)
         return kv_pb2.EraseResponse(header=head, deleted=answer.deleted)
 

@@ -27,6 +27,8 @@ def _put(put: txn_pb2.PutCommand | kv_pb2.PutRequest) -> Iterator[Need]:
     yield keys_need(WRITE, put.key)
     if put.prev_kv:
         yield keys_need(READ, put.key)
+    if put.needs:
+        yield keys_need(READ, put.needs)
 
 
 def _delete(delete: txn_pb2.DeleteCommand | kv_pb2.DeleteRequest) -> Iterator[Need]:

@@ -33,7 +33,7 @@ from raftstate.rpc.pace import Pace
 from raftstate.rpc.refusals import RefusedError, refusal_of_error, refusal_of_fault
 from raftstate.rpc.stream import Stream
 from raftstate.rpc.validation import check_cluster
-from raftstate.rpc.writing import apply_item
+from raftstate.rpc.writing import apply_item, refuse_too_new
 
 STREAMS_MAX = 1_024
 """A process needs one stream, however many threads it has. The server's other calls are left for unary
@@ -183,7 +183,11 @@ class _Pipeline:
             denied = judge(batch, await asking.get().rights())
             if denied:
                 denied = judge(batch, await asking.get().rights(max_age_ms=0))
-            faults = {**denied, **check.faults}
+            faults = {
+                **await refuse_too_new(self._service, batch, _timeout_s(batch)),
+                **denied,
+                **check.faults,
+            }
             if faults:
                 note_refused(asking.get(), faults, batch)
                 refused = _take_out(batch, faults)
@@ -207,9 +211,8 @@ class _Pipeline:
         """Apply a checked batch. Return (index of its log entry, revision, result)."""
         if not batch.commands and not batch.HasField("session"):
             return 0, self._service.revision, BatchResult([], [], [])
-        timeout_s = batch.timeout_ms / 1_000 if batch.timeout_ms else TIMEOUT_S_DEFAULT
         return await apply_item(
-            self._service, item, BatchResult, commands=len(batch.commands), timeout_s=timeout_s
+            self._service, item, BatchResult, commands=len(batch.commands), timeout_s=_timeout_s(batch)
         )
 
     def _replies(self, ready: Iterable[_Done]) -> Iterator[pipeline_pb2.BatchReply]:
@@ -234,6 +237,10 @@ class _Pipeline:
     def _headed(self, reply: pipeline_pb2.BatchReply, index: int, revision: int) -> pipeline_pb2.BatchReply:
         reply.header.CopyFrom(write_header(self._service, index=index, revision=revision))
         return reply
+
+
+def _timeout_s(batch: pipeline_pb2.CommandBatch) -> float:
+    return batch.timeout_ms / 1_000 if batch.timeout_ms else TIMEOUT_S_DEFAULT
 
 
 def _take_out(batch: pipeline_pb2.CommandBatch, faults: dict[int, Fault]) -> list[pipeline_pb2.Answer]:

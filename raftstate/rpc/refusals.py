@@ -23,6 +23,7 @@ from raftstate.errors import (
     IndefiniteError,
     InvalidArgumentError,
     LeaseNotFoundError,
+    NeededKeyMissingError,
     NoLeaderError,
     OutOfRangeError,
     PermissionDeniedError,
@@ -74,6 +75,7 @@ ROWS = (
     Row(Code.LEASE_NOT_FOUND, LeaseNotFoundError, grpc.StatusCode.NOT_FOUND),
     Row(Code.UNAUTHENTICATED, UnauthenticatedError, grpc.StatusCode.UNAUTHENTICATED),
     Row(Code.PERMISSION_DENIED, PermissionDeniedError, grpc.StatusCode.PERMISSION_DENIED),
+    Row(Code.NEEDED_KEY_MISSING, NeededKeyMissingError, grpc.StatusCode.FAILED_PRECONDITION),
     # To clients, a stopping node is like a missing leader: nothing was appended, and another node may accept
     # the request.
     Row(Code.NO_LEADER, ClosedError, grpc.StatusCode.UNAVAILABLE),

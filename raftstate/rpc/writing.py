@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import TypeVar
 
 from raftstate.errors import InvalidArgumentError, InvariantError
 from raftstate.machine.command import check_batch, parse_batch
+from raftstate.machine.too_new import too_new
 from raftstate.machine.types import (
+    MACHINE_VERSION,
     Answer,
     Batch,
     BatchResult,
@@ -31,6 +34,11 @@ from raftstate.rpc.refusals import RefusedError, refusal_of_fault
 from raftstate.rpc.validation import check_cluster
 
 SERIAL_WITHOUT_SESSION = 1
+MOVE_WAIT_S = 1.0
+"""How long a command that is too new waits for the cluster to move to its machine version. A new cluster
+begins with an old version, and moves within a second of electing a leader.
+"""
+_MOVE_LOOK_S = 0.02
 
 Result = TypeVar("Result", BatchResult, Registered, Cancelled, Closed, DoneItem)
 Done = TypeVar("Done", TxnDone, LeaseDone)
@@ -96,7 +104,7 @@ async def apply_command(
     if isinstance(batch, Fault):
         raise RefusedError(refusal_of_fault(batch))
     check = check_batch(batch, size_bytes=len(raw))
-    fault = check.fault or check.faults.get(0)
+    fault = check.fault or check.faults.get(0) or (await refuse_too_new(service, batch, timeout_s)).get(0)
     if fault is not None:
         raise RefusedError(refusal_of_fault(fault))
     index, _, result = await apply_item(service, Batch(raw), BatchResult, timeout_s=timeout_s)
@@ -104,6 +112,23 @@ async def apply_command(
     if answer.fault is not None:
         raise RefusedError(refusal_of_fault(answer.fault))
     return write_header(service, index=index, revision=answer.revision), answer
+
+
+async def refuse_too_new(
+    service: LocalService, batch: pipeline_pb2.CommandBatch, timeout_s: float
+) -> dict[int, Fault]:
+    """Return the refusals of the commands that the cluster has no rules for yet, by position.
+
+    Raises `NoLeaderError` or `ClosedError` if this node can't tell, because it may be behind.
+    """
+    if not too_new(batch, service.machine_version):
+        return {}
+    await service.freshness.confirm(timeout_s)
+    for _ in range(round(min(MOVE_WAIT_S, timeout_s / 2) / _MOVE_LOOK_S)):
+        if service.machine_version == MACHINE_VERSION:
+            break
+        await asyncio.sleep(_MOVE_LOOK_S)
+    return too_new(batch, service.machine_version)
 
 
 def outcome(done: Done | None) -> Done:

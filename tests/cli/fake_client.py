@@ -222,7 +222,7 @@ class FakeClient:
         self.calls.append((name, options))
         return FakeLock(self)
 
-    def erase(self, key: bytes) -> EraseResult:
+    def erase(self, key: bytes, *, keep_other_history: bool) -> EraseResult:
         deleted = self.delete(key).deleted
         return EraseResult(self.revision + 1, bool(deleted), 77)
 

@@ -45,10 +45,12 @@ CLUSTER = 0xC1
 MEMBERS = [Member(n, 1, f"n{n}", f"127.0.0.1:{7100 + n}", f"127.0.0.1:{7000 + n}") for n in (1, 2, 3)]
 
 
-def put(serial: int, key: bytes, value: bytes = b"v", *, prev_kv: bool = False, lease: int = 0) -> Command:
+def put(
+    serial: int, key: bytes, value: bytes = b"v", *, prev_kv: bool = False, lease: int = 0, needs: bytes = b""
+) -> Command:
     command = Command(serial=serial)
     command.put.key, command.put.value, command.put.prev_kv = key, value, prev_kv
-    command.put.lease = lease
+    command.put.lease, command.put.needs = lease, needs
     return command
 
 
@@ -73,8 +75,10 @@ def compare(key: bytes, sign: str = "==", range_end: bytes = b"", **target: int 
     return Compare(key=key, range_end=range_end, result=result, **target)  # type: ignore[arg-type]
 
 
-def op_put(key: bytes, value: bytes = b"v", *, prev_kv: bool = False, lease: int = 0) -> RequestOp:
-    return RequestOp(put=put(0, key, value, prev_kv=prev_kv, lease=lease).put)
+def op_put(
+    key: bytes, value: bytes = b"v", *, prev_kv: bool = False, lease: int = 0, needs: bytes = b""
+) -> RequestOp:
+    return RequestOp(put=put(0, key, value, prev_kv=prev_kv, lease=lease, needs=needs).put)
 
 
 def op_delete(key: bytes, range_end: bytes = b"", *, prev_kv: bool = False) -> RequestOp:
@@ -89,8 +93,8 @@ def compact(serial: int, revision: int) -> Command:
     return Command(serial=serial, compact=CompactCommand(revision=revision))
 
 
-def erase(serial: int, key: bytes) -> Command:
-    return Command(serial=serial, erase=EraseCommand(key=key))
+def erase(serial: int, key: bytes, *, keep_other_history: bool = False) -> Command:
+    return Command(serial=serial, erase=EraseCommand(key=key, keep_other_history=keep_other_history))
 
 
 def grant(serial: int, id: int = 0, ttl_ms: int = 10_000) -> Command:

@@ -57,6 +57,7 @@ class StoreModel:
     # -- commands, by their names on the wire
 
     def put(self, command: Command) -> object:
+        self.require(command.put.needs)
         keys = dict(self.keys)
         previous = self.write(keys, command.put)
         self.history[self.revision + 1] = keys
@@ -71,6 +72,8 @@ class StoreModel:
 
     def txn(self, command: Command) -> object:
         txn: TxnCommand = command.txn
+        for operation in (*txn.success, *txn.failure):
+            self.require(operation.put.needs)
         succeeded = all(map(self.holds, txn.compares))
         branch: Iterable[RequestOp] = txn.success if succeeded else txn.failure
         for operation in branch:
@@ -105,8 +108,12 @@ class StoreModel:
         keys = {key: pair for key, pair in self.keys.items() if key != command.erase.key}
         if there:
             self.history[self.revision + 1] = keys
-        self.compacted = self.revision + 1
-        self.history[self.compacted] = keys
+        self.history[self.revision + 1] = keys
+        if command.erase.keep_other_history:
+            for past in self.history.values():
+                past.pop(command.erase.key, None)
+        else:
+            self.compacted = self.revision
         return (int(there), [])
 
     def lease_grant(self, command: Command) -> object:
@@ -137,6 +144,10 @@ class StoreModel:
         return len(gone)
 
     # -- parts
+
+    def require(self, key: bytes) -> None:
+        if key and key not in self.keys:
+            raise Refusal(Code.NEEDED_KEY_MISSING)
 
     def write(self, keys: Keys, put) -> KeyValue | None:  # type: ignore[no-untyped-def]
         if put.lease and put.lease not in self.leases:

@@ -70,7 +70,7 @@ class Writer:
         random = self.random
         kind = random.choices(
             ["put", "delete", "txn", "compact", "grant", "revoke", "renew", "erase"],
-            [6, 2, 8, 1, 2, 1, 1, 0.5],
+            [6, 2, 8, 1, 2, 1, 1, 1.5],
         )[0]
         match kind:
             case "put":
@@ -83,7 +83,7 @@ class Writer:
             case "compact":
                 return compact(serial, max(1, self.model.revision - random.randrange(-1, 12)))
             case "erase":
-                return erase(serial, self.key())
+                return erase(serial, self.key(), keep_other_history=random.random() < 0.7)
             case "grant":
                 return grant(serial, random.choice(LEASES), random.choice([1_000, 3_000]))
             case "revoke":
@@ -98,7 +98,8 @@ class Writer:
 
     def a_put(self) -> RequestOp:
         value = self.random.choice([b"", b"x", b"yy"])
-        return op_put(self.key(), value, prev_kv=self.random.random() < 0.3, lease=self.lease())
+        needs = self.key() if self.random.random() < 0.15 else b""
+        return op_put(self.key(), value, prev_kv=self.random.random() < 0.3, lease=self.lease(), needs=needs)
 
     def a_delete(self) -> RequestOp:
         return op_delete(self.key(), self.random.choice(ENDS), prev_kv=self.random.random() < 0.5)
@@ -163,6 +164,7 @@ def assert_agree(rig: Rig, model: StoreModel) -> None:
             change.key: key_value(change, at) for at, change in scan_at(rig.tables, b"\x00", None, revision)
         }
         assert pairs == model.history[revision], revision
+        assert rig.reader.range(b"\x00", None, revision=revision, count_only=True).count == len(pairs)
     assert {pair.key: pair for pair in rig.reader.range(b"\x00", None).kvs} == model.keys
     assert rig.machine.lease_count == len(model.leases)
     for id, (renewed, ttl_ms) in model.leases.items():

@@ -3,7 +3,7 @@
 An erase is applied like any command. From then on, no read finds the key or its history. But the files still
 contain the data, until these steps are done:
 
-    the sweep deletes the history that the erase has compacted
+    the sweep deletes the history that is compacted
     the state is rewritten, because the pages of its file still contain deleted rows
     the log is cut after the erase's entry, and rewritten
     the node checks that nothing else is left: old generations, snapshots, files put aside
@@ -94,6 +94,10 @@ class Eraser(DriverPart):
         """See `DriverPart.state_installed`. The log was emptied, too."""
         self._log_clean_index = self._retired_for = 0
         self._state_replaced()
+        # A snapshot's files hold only rows that existed when they were written. If the sweep has nothing left
+        # to delete, these rows include no erased data.
+        if not self._machine.sweep_pending:
+            self._clean_index = self._machine.last_erase_index
 
     def state_exchanged(self) -> None:
         """See `DriverPart.state_exchanged`."""
@@ -106,9 +110,8 @@ class Eraser(DriverPart):
         self._epoch += 1
         self._busy = self._is_rewriting = False
         self.erased_index = read_erased(self._files.generation())
-        # The new state's files hold only rows that existed when they were written. If the sweep has nothing
-        # left to delete now, these rows include no erased data.
-        self._clean_index = 0 if self._machine.sweep_pending else self._machine.last_erase_index
+        # If the log was replayed on the new state, an erase in it has left the values in free pages.
+        self._clean_index = 0
 
     def _look(self) -> None:
         if self._closing:
@@ -123,10 +126,12 @@ class Eraser(DriverPart):
 
     def _advance(self, now_ns: int) -> None:
         """Take the next step."""
-        if not self._is_quiet(now_ns) or self._machine.sweep_pending:
-            return
-        if self._clean_index < self._machine.last_erase_index:
-            self._begin(self._files.rewrite_state, self._state_rewritten, is_rewriting=True)
+        is_quiet = self._is_quiet(now_ns)
+        # A round that has rewritten the state is finished first. Otherwise steady erases would keep the log
+        # from ever being cut.
+        if self._clean_index <= self.erased_index:
+            if is_quiet and not self._machine.sweep_pending:
+                self._begin(self._files.rewrite_state, self._state_rewritten, is_rewriting=True)
             return
         target = self._clean_index
         if self._retired_for < target:

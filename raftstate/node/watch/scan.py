@@ -24,7 +24,7 @@ Position = tuple[int, int]
 EVENT_OVERHEAD_BYTES = 400
 """Memory that an event's objects take, besides its keys and values. The overhead on the wire is smaller."""
 
-_DELETE = ChangeKind.DELETE
+_DELETE, _ERASED = ChangeKind.DELETE, ChangeKind.ERASED
 
 
 class Wanting(Protocol):
@@ -161,7 +161,7 @@ def read_slice(
 def _found(
     tables: ReadTables, meta: Meta, position: Position, change: Change, matching: list[W]
 ) -> Found[W] | None:
-    if not matching:
+    if not matching or change.kind is _ERASED:
         return None
     if change.kind == _DELETE:
         wanted_by = [each for each in matching if not each.kind.no_delete]

@@ -37,6 +37,7 @@ class ErrorCode(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     ERROR_CODE_LEASE_NOT_FOUND: _ClassVar[ErrorCode]
     ERROR_CODE_UNAUTHENTICATED: _ClassVar[ErrorCode]
     ERROR_CODE_PERMISSION_DENIED: _ClassVar[ErrorCode]
+    ERROR_CODE_NEEDED_KEY_MISSING: _ClassVar[ErrorCode]
 CONSISTENCY_LINEARIZABLE: Consistency
 CONSISTENCY_BOUNDED: Consistency
 CONSISTENCY_LOCAL: Consistency
@@ -61,6 +62,7 @@ ERROR_CODE_FAILED_PRECONDITION: ErrorCode
 ERROR_CODE_LEASE_NOT_FOUND: ErrorCode
 ERROR_CODE_UNAUTHENTICATED: ErrorCode
 ERROR_CODE_PERMISSION_DENIED: ErrorCode
+ERROR_CODE_NEEDED_KEY_MISSING: ErrorCode
 
 class ResponseHeader(_message.Message):
     __slots__ = ("cluster_id", "node_id", "revision", "applied_index", "term", "staleness_bound_us", "birth")

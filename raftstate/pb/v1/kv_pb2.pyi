@@ -21,18 +21,20 @@ class WriteContext(_message.Message):
     def __init__(self, cluster_id: _Optional[int] = ..., session: _Optional[_Union[_common_pb2.SessionId, _Mapping]] = ..., serial: _Optional[int] = ..., floor: _Optional[int] = ...) -> None: ...
 
 class PutRequest(_message.Message):
-    __slots__ = ("key", "value", "prev_kv", "context", "lease")
+    __slots__ = ("key", "value", "prev_kv", "context", "lease", "needs")
     KEY_FIELD_NUMBER: _ClassVar[int]
     VALUE_FIELD_NUMBER: _ClassVar[int]
     PREV_KV_FIELD_NUMBER: _ClassVar[int]
     CONTEXT_FIELD_NUMBER: _ClassVar[int]
     LEASE_FIELD_NUMBER: _ClassVar[int]
+    NEEDS_FIELD_NUMBER: _ClassVar[int]
     key: bytes
     value: bytes
     prev_kv: bool
     context: WriteContext
     lease: int
-    def __init__(self, key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., prev_kv: _Optional[bool] = ..., context: _Optional[_Union[WriteContext, _Mapping]] = ..., lease: _Optional[int] = ...) -> None: ...
+    needs: bytes
+    def __init__(self, key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., prev_kv: _Optional[bool] = ..., context: _Optional[_Union[WriteContext, _Mapping]] = ..., lease: _Optional[int] = ..., needs: _Optional[bytes] = ...) -> None: ...
 
 class PutResponse(_message.Message):
     __slots__ = ("header", "prev_kv")
@@ -199,12 +201,14 @@ class CompactResponse(_message.Message):
     def __init__(self, header: _Optional[_Union[_common_pb2.ResponseHeader, _Mapping]] = ...) -> None: ...
 
 class EraseRequest(_message.Message):
-    __slots__ = ("key", "context")
+    __slots__ = ("key", "context", "keep_other_history")
     KEY_FIELD_NUMBER: _ClassVar[int]
     CONTEXT_FIELD_NUMBER: _ClassVar[int]
+    KEEP_OTHER_HISTORY_FIELD_NUMBER: _ClassVar[int]
     key: bytes
     context: WriteContext
-    def __init__(self, key: _Optional[bytes] = ..., context: _Optional[_Union[WriteContext, _Mapping]] = ...) -> None: ...
+    keep_other_history: bool
+    def __init__(self, key: _Optional[bytes] = ..., context: _Optional[_Union[WriteContext, _Mapping]] = ..., keep_other_history: _Optional[bool] = ...) -> None: ...
 
 class EraseResponse(_message.Message):
     __slots__ = ("header", "deleted")

@@ -135,9 +135,9 @@ class KVServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Erase(self, request, context):
-        """Deletes a key and its history from all files of all nodes. This also compacts the history of all other keys. Once
-        the call is answered, no read finds the key. The nodes clean their files afterwards: Cluster.Status shows how far
-        each node is. You can also erase a key that was deleted before.
+        """Deletes a key and its history from all files of all nodes. This also compacts the history of all other keys,
+        unless `keep_other_history` is set. Once the call is answered, no read finds the key. The nodes clean their files
+        afterwards: Cluster.Status shows how far each node is. You can also erase a key that was deleted before.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -53,10 +53,12 @@ class CompactCommand(_message.Message):
     def __init__(self, revision: _Optional[int] = ...) -> None: ...
 
 class EraseCommand(_message.Message):
-    __slots__ = ("key",)
+    __slots__ = ("key", "keep_other_history")
     KEY_FIELD_NUMBER: _ClassVar[int]
+    KEEP_OTHER_HISTORY_FIELD_NUMBER: _ClassVar[int]
     key: bytes
-    def __init__(self, key: _Optional[bytes] = ...) -> None: ...
+    keep_other_history: bool
+    def __init__(self, key: _Optional[bytes] = ..., keep_other_history: _Optional[bool] = ...) -> None: ...
 
 class LeaseGrantCommand(_message.Message):
     __slots__ = ("id", "ttl_ms")

@@ -25,17 +25,17 @@ _sym_db = _symbol_database.Default()
 from raftstate.pb.v1 import common_pb2 as raftstate_dot_v1_dot_common__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16raftstate/v1/txn.proto\x12\x0craftstate.v1\x1a\x19raftstate/v1/common.proto\"\x89\x01\n\nTxnCommand\x12\'\n\x08\x63ompares\x18\x01 \x03(\x0b\x32\x15.raftstate.v1.Compare\x12(\n\x07success\x18\x02 \x03(\x0b\x32\x17.raftstate.v1.RequestOp\x12(\n\x07\x66\x61ilure\x18\x03 \x03(\x0b\x32\x17.raftstate.v1.RequestOp\"\xa0\x02\n\x07\x43ompare\x12,\n\x06result\x18\x01 \x01(\x0e\x32\x1c.raftstate.v1.Compare.Result\x12\x0b\n\x03key\x18\x02 \x01(\x0c\x12\x11\n\trange_end\x18\x03 \x01(\x0c\x12\x11\n\x07version\x18\x04 \x01(\x04H\x00\x12\x19\n\x0f\x63reate_revision\x18\x05 \x01(\x04H\x00\x12\x16\n\x0cmod_revision\x18\x06 \x01(\x04H\x00\x12\x0f\n\x05value\x18\x07 \x01(\x0cH\x00\x12\x0f\n\x05lease\x18\x08 \x01(\x04H\x00\"U\n\x06Result\x12\x10\n\x0cRESULT_EQUAL\x10\x00\x12\x14\n\x10RESULT_NOT_EQUAL\x10\x01\x12\x12\n\x0eRESULT_GREATER\x10\x02\x12\x0f\n\x0bRESULT_LESS\x10\x03\x42\x08\n\x06target\"\x91\x01\n\tRequestOp\x12&\n\x05range\x18\x01 \x01(\x0b\x32\x15.raftstate.v1.RangeOpH\x00\x12\'\n\x03put\x18\x02 \x01(\x0b\x32\x18.raftstate.v1.PutCommandH\x00\x12-\n\x06\x64\x65lete\x18\x03 \x01(\x0b\x32\x1b.raftstate.v1.DeleteCommandH\x00\x42\x04\n\x02op\"\xcd\x01\n\x07RangeOp\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x11\n\trange_end\x18\x02 \x01(\x0c\x12\r\n\x05limit\x18\x03 \x01(\x04\x12\x10\n\x08revision\x18\x04 \x01(\x04\x12\x11\n\tkeys_only\x18\x05 \x01(\x08\x12\x12\n\ncount_only\x18\x06 \x01(\x08\x12+\n\nsort_order\x18\x07 \x01(\x0e\x32\x17.raftstate.v1.SortOrder\x12-\n\x0bsort_target\x18\x08 \x01(\x0e\x32\x18.raftstate.v1.SortTarget\"H\n\nPutCommand\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\r\n\x05value\x18\x02 \x01(\x0c\x12\x0f\n\x07prev_kv\x18\x03 \x01(\x08\x12\r\n\x05lease\x18\x04 \x01(\x04\"@\n\rDeleteCommand\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x11\n\trange_end\x18\x02 \x01(\x0c\x12\x0f\n\x07prev_kv\x18\x03 \x01(\x08\"K\n\tTxnResult\x12\x11\n\tsucceeded\x18\x01 \x01(\x08\x12+\n\tresponses\x18\x02 \x03(\x0b\x32\x18.raftstate.v1.ResponseOp\"\x94\x01\n\nResponseOp\x12*\n\x05range\x18\x01 \x01(\x0b\x32\x19.raftstate.v1.RangeResultH\x00\x12&\n\x03put\x18\x02 \x01(\x0b\x32\x17.raftstate.v1.PutResultH\x00\x12,\n\x06\x64\x65lete\x18\x03 \x01(\x0b\x32\x1a.raftstate.v1.DeleteResultH\x00\x42\x04\n\x02op\"O\n\x0bRangeResult\x12#\n\x03kvs\x18\x01 \x03(\x0b\x32\x16.raftstate.v1.KeyValue\x12\x0c\n\x04more\x18\x02 \x01(\x08\x12\r\n\x05\x63ount\x18\x03 \x01(\x04\"E\n\tPutResult\x12,\n\x07prev_kv\x18\x01 \x01(\x0b\x32\x16.raftstate.v1.KeyValueH\x00\x88\x01\x01\x42\n\n\x08_prev_kv\"I\n\x0c\x44\x65leteResult\x12\x0f\n\x07\x64\x65leted\x18\x01 \x01(\x04\x12(\n\x08prev_kvs\x18\x02 \x03(\x0b\x32\x16.raftstate.v1.KeyValue*O\n\tSortOrder\x12\x13\n\x0fSORT_ORDER_NONE\x10\x00\x12\x15\n\x11SORT_ORDER_ASCEND\x10\x01\x12\x16\n\x12SORT_ORDER_DESCEND\x10\x02*\x90\x01\n\nSortTarget\x12\x13\n\x0fSORT_TARGET_KEY\x10\x00\x12\x17\n\x13SORT_TARGET_VERSION\x10\x01\x12\x1f\n\x1bSORT_TARGET_CREATE_REVISION\x10\x02\x12\x1c\n\x18SORT_TARGET_MOD_REVISION\x10\x03\x12\x15\n\x11SORT_TARGET_VALUE\x10\x04\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16raftstate/v1/txn.proto\x12\x0craftstate.v1\x1a\x19raftstate/v1/common.proto\"\x89\x01\n\nTxnCommand\x12\'\n\x08\x63ompares\x18\x01 \x03(\x0b\x32\x15.raftstate.v1.Compare\x12(\n\x07success\x18\x02 \x03(\x0b\x32\x17.raftstate.v1.RequestOp\x12(\n\x07\x66\x61ilure\x18\x03 \x03(\x0b\x32\x17.raftstate.v1.RequestOp\"\xa0\x02\n\x07\x43ompare\x12,\n\x06result\x18\x01 \x01(\x0e\x32\x1c.raftstate.v1.Compare.Result\x12\x0b\n\x03key\x18\x02 \x01(\x0c\x12\x11\n\trange_end\x18\x03 \x01(\x0c\x12\x11\n\x07version\x18\x04 \x01(\x04H\x00\x12\x19\n\x0f\x63reate_revision\x18\x05 \x01(\x04H\x00\x12\x16\n\x0cmod_revision\x18\x06 \x01(\x04H\x00\x12\x0f\n\x05value\x18\x07 \x01(\x0cH\x00\x12\x0f\n\x05lease\x18\x08 \x01(\x04H\x00\"U\n\x06Result\x12\x10\n\x0cRESULT_EQUAL\x10\x00\x12\x14\n\x10RESULT_NOT_EQUAL\x10\x01\x12\x12\n\x0eRESULT_GREATER\x10\x02\x12\x0f\n\x0bRESULT_LESS\x10\x03\x42\x08\n\x06target\"\x91\x01\n\tRequestOp\x12&\n\x05range\x18\x01 \x01(\x0b\x32\x15.raftstate.v1.RangeOpH\x00\x12\'\n\x03put\x18\x02 \x01(\x0b\x32\x18.raftstate.v1.PutCommandH\x00\x12-\n\x06\x64\x65lete\x18\x03 \x01(\x0b\x32\x1b.raftstate.v1.DeleteCommandH\x00\x42\x04\n\x02op\"\xcd\x01\n\x07RangeOp\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x11\n\trange_end\x18\x02 \x01(\x0c\x12\r\n\x05limit\x18\x03 \x01(\x04\x12\x10\n\x08revision\x18\x04 \x01(\x04\x12\x11\n\tkeys_only\x18\x05 \x01(\x08\x12\x12\n\ncount_only\x18\x06 \x01(\x08\x12+\n\nsort_order\x18\x07 \x01(\x0e\x32\x17.raftstate.v1.SortOrder\x12-\n\x0bsort_target\x18\x08 \x01(\x0e\x32\x18.raftstate.v1.SortTarget\"W\n\nPutCommand\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\r\n\x05value\x18\x02 \x01(\x0c\x12\x0f\n\x07prev_kv\x18\x03 \x01(\x08\x12\r\n\x05lease\x18\x04 \x01(\x04\x12\r\n\x05needs\x18\x05 \x01(\x0c\"@\n\rDeleteCommand\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x11\n\trange_end\x18\x02 \x01(\x0c\x12\x0f\n\x07prev_kv\x18\x03 \x01(\x08\"K\n\tTxnResult\x12\x11\n\tsucceeded\x18\x01 \x01(\x08\x12+\n\tresponses\x18\x02 \x03(\x0b\x32\x18.raftstate.v1.ResponseOp\"\x94\x01\n\nResponseOp\x12*\n\x05range\x18\x01 \x01(\x0b\x32\x19.raftstate.v1.RangeResultH\x00\x12&\n\x03put\x18\x02 \x01(\x0b\x32\x17.raftstate.v1.PutResultH\x00\x12,\n\x06\x64\x65lete\x18\x03 \x01(\x0b\x32\x1a.raftstate.v1.DeleteResultH\x00\x42\x04\n\x02op\"O\n\x0bRangeResult\x12#\n\x03kvs\x18\x01 \x03(\x0b\x32\x16.raftstate.v1.KeyValue\x12\x0c\n\x04more\x18\x02 \x01(\x08\x12\r\n\x05\x63ount\x18\x03 \x01(\x04\"E\n\tPutResult\x12,\n\x07prev_kv\x18\x01 \x01(\x0b\x32\x16.raftstate.v1.KeyValueH\x00\x88\x01\x01\x42\n\n\x08_prev_kv\"I\n\x0c\x44\x65leteResult\x12\x0f\n\x07\x64\x65leted\x18\x01 \x01(\x04\x12(\n\x08prev_kvs\x18\x02 \x03(\x0b\x32\x16.raftstate.v1.KeyValue*O\n\tSortOrder\x12\x13\n\x0fSORT_ORDER_NONE\x10\x00\x12\x15\n\x11SORT_ORDER_ASCEND\x10\x01\x12\x16\n\x12SORT_ORDER_DESCEND\x10\x02*\x90\x01\n\nSortTarget\x12\x13\n\x0fSORT_TARGET_KEY\x10\x00\x12\x17\n\x13SORT_TARGET_VERSION\x10\x01\x12\x1f\n\x1bSORT_TARGET_CREATE_REVISION\x10\x02\x12\x1c\n\x18SORT_TARGET_MOD_REVISION\x10\x03\x12\x15\n\x11SORT_TARGET_VALUE\x10\x04\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'raftstate.v1.txn_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_SORTORDER']._serialized_start=1449
-  _globals['_SORTORDER']._serialized_end=1528
-  _globals['_SORTTARGET']._serialized_start=1531
-  _globals['_SORTTARGET']._serialized_end=1675
+  _globals['_SORTORDER']._serialized_start=1464
+  _globals['_SORTORDER']._serialized_end=1543
+  _globals['_SORTTARGET']._serialized_start=1546
+  _globals['_SORTTARGET']._serialized_end=1690
   _globals['_TXNCOMMAND']._serialized_start=68
   _globals['_TXNCOMMAND']._serialized_end=205
   _globals['_COMPARE']._serialized_start=208
@@ -47,17 +47,17 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_RANGEOP']._serialized_start=647
   _globals['_RANGEOP']._serialized_end=852
   _globals['_PUTCOMMAND']._serialized_start=854
-  _globals['_PUTCOMMAND']._serialized_end=926
-  _globals['_DELETECOMMAND']._serialized_start=928
-  _globals['_DELETECOMMAND']._serialized_end=992
-  _globals['_TXNRESULT']._serialized_start=994
-  _globals['_TXNRESULT']._serialized_end=1069
-  _globals['_RESPONSEOP']._serialized_start=1072
-  _globals['_RESPONSEOP']._serialized_end=1220
-  _globals['_RANGERESULT']._serialized_start=1222
-  _globals['_RANGERESULT']._serialized_end=1301
-  _globals['_PUTRESULT']._serialized_start=1303
-  _globals['_PUTRESULT']._serialized_end=1372
-  _globals['_DELETERESULT']._serialized_start=1374
-  _globals['_DELETERESULT']._serialized_end=1447
+  _globals['_PUTCOMMAND']._serialized_end=941
+  _globals['_DELETECOMMAND']._serialized_start=943
+  _globals['_DELETECOMMAND']._serialized_end=1007
+  _globals['_TXNRESULT']._serialized_start=1009
+  _globals['_TXNRESULT']._serialized_end=1084
+  _globals['_RESPONSEOP']._serialized_start=1087
+  _globals['_RESPONSEOP']._serialized_end=1235
+  _globals['_RANGERESULT']._serialized_start=1237
+  _globals['_RANGERESULT']._serialized_end=1316
+  _globals['_PUTRESULT']._serialized_start=1318
+  _globals['_PUTRESULT']._serialized_end=1387
+  _globals['_DELETERESULT']._serialized_start=1389
+  _globals['_DELETERESULT']._serialized_end=1462
 # @@protoc_insertion_point(module_scope)

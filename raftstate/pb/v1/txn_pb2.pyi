@@ -101,16 +101,18 @@ class RangeOp(_message.Message):
     def __init__(self, key: _Optional[bytes] = ..., range_end: _Optional[bytes] = ..., limit: _Optional[int] = ..., revision: _Optional[int] = ..., keys_only: _Optional[bool] = ..., count_only: _Optional[bool] = ..., sort_order: _Optional[_Union[SortOrder, str]] = ..., sort_target: _Optional[_Union[SortTarget, str]] = ...) -> None: ...
 
 class PutCommand(_message.Message):
-    __slots__ = ("key", "value", "prev_kv", "lease")
+    __slots__ = ("key", "value", "prev_kv", "lease", "needs")
     KEY_FIELD_NUMBER: _ClassVar[int]
     VALUE_FIELD_NUMBER: _ClassVar[int]
     PREV_KV_FIELD_NUMBER: _ClassVar[int]
     LEASE_FIELD_NUMBER: _ClassVar[int]
+    NEEDS_FIELD_NUMBER: _ClassVar[int]
     key: bytes
     value: bytes
     prev_kv: bool
     lease: int
-    def __init__(self, key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., prev_kv: _Optional[bool] = ..., lease: _Optional[int] = ...) -> None: ...
+    needs: bytes
+    def __init__(self, key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., prev_kv: _Optional[bool] = ..., lease: _Optional[int] = ..., needs: _Optional[bytes] = ...) -> None: ...
 
 class DeleteCommand(_message.Message):
     __slots__ = ("key", "range_end", "prev_kv")

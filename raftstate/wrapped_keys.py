@@ -1,0 +1,8 @@
+"""The place of the encryption keys in a store. Clients write them there, wrapped by a master key.
+
+They are ordinary rows, with two exceptions: no range delete removes them, and a backup keeps only their
+current values. This module imports none of our modules.
+"""
+
+PREFIX = b"\x07keys\x00"
+"""The prefix of all rows that hold wrapped keys."""
