@@ -17,6 +17,7 @@ from raftstate.calls.types import (
     NodeStatus,
     PeerProgress,
     RangeResult,
+    RightStatus,
 )
 from raftstate.pb.v1 import cluster_pb2, common_pb2, kv_pb2, lease_pb2
 
@@ -93,6 +94,7 @@ def node_status(endpoint: str, reply: cluster_pb2.StatusResponse) -> NodeStatus:
     fields["members"] = member_statuses(reply.members)
     fields["progress"] = _progress(reply.progress)
     fields["alarms"] = tuple(reply.alarms)
+    fields["rights"] = tuple(RightStatus(right.action, right.prefix) for right in reply.rights)
     return NodeStatus(endpoint=endpoint, **fields)
 
 

@@ -7,6 +7,7 @@ from typing import Literal
 
 import msgspec
 
+from raftstate.calls.escapes import escaped
 from raftstate.errors import InvalidArgumentError
 
 Consistency = Literal["linearizable", "bounded", "local", "session"]
@@ -99,13 +100,7 @@ class RightStatus(msgspec.Struct, frozen=True):
     prefix: bytes = b""
 
     def __str__(self) -> str:
-        text = self.prefix.decode(errors="replace")
-        if text.isprintable() and text.encode() == self.prefix:
-            text = text.replace("\\", r"\\")
-        else:
-            plain = {*range(0x20, 0x7F)} - {0x5C}
-            text = "".join(chr(byte) if byte in plain else f"\\x{byte:02x}" for byte in self.prefix)
-        return f"{self.action} {text}" if text else self.action
+        return f"{self.action} {escaped(self.prefix)}" if self.prefix else self.action
 
 
 class UserStatus(msgspec.Struct, frozen=True):
@@ -324,7 +319,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     it has reached `last_erase_index`. `state_free_bytes`: the unused part of `state_bytes`. `rebuild`: why
     the node is rewriting its state files, and how far it is, if it is doing so.
 
-    `restricted`: your user may not see the details, so most numbers are 0.
+    `restricted`: your user may not see the details, so most numbers are 0. `user` and `rights`: who you are
+    to this node, and what you may do. Both are empty while the cluster is open.
     """
 
     endpoint: str
@@ -373,3 +369,5 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     scrub_age_ms: int = 0
     scrub_period_ms: int = 0
     restricted: bool = False
+    user: str = ""
+    rights: tuple[RightStatus, ...] = ()

@@ -149,6 +149,7 @@ def _node_fields(node: NodeStatus, commit: int) -> dict[str, object]:
     del fields["error"]
     for key in _LARGE:
         fields[key] = f"{getattr(node, key):016x}"
+    fields["rights"] = [str(right) for right in node.rights]
     fields["lag"] = max(0, commit - node.applied_index)
     return fields
 

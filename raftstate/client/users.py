@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import hashlib
-import re
 import secrets
 from collections.abc import Iterable
 
 from raftstate.calls import limits
+from raftstate.calls.escapes import unescaped
 from raftstate.calls.types import RightStatus, UserList, UserStatus
 from raftstate.client.base import BaseClient
 from raftstate.client.methods import USER_CHANGE, USER_LIST
@@ -16,7 +16,6 @@ from raftstate.pb.v1 import users_pb2
 
 TOKEN_PREFIX = "raftstate_"
 TOKEN_BYTES = 32
-_ESCAPE = re.compile(rb"\\(?:x([0-9a-fA-F]{2})|\\)")
 
 
 class UserCalls(BaseClient):
@@ -162,16 +161,7 @@ def parse_right(text: str) -> users_pb2.Right:
             f"{text!r} has a space but no prefix after it; write {action!r} if all keys are meant",
             field="rights",
         )
-    raw = prefix.encode("utf-8", "surrogateescape")
-    if b"\\" in _ESCAPE.sub(b"", raw):
-        raise InvalidArgumentError(
-            rf"a backslash in a prefix is written \\, and any byte \xNN; got {text!r:.80}", field="rights"
-        )
-    return users_pb2.Right(action=action, prefix=_ESCAPE.sub(_unescaped, raw))
-
-
-def _unescaped(found: re.Match[bytes]) -> bytes:
-    return bytes([int(found[1], 16)]) if found[1] else b"\\"
+    return users_pb2.Right(action=action, prefix=unescaped(prefix, "rights"))
 
 
 def _name(name: str) -> str:

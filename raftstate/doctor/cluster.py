@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
 from raftstate.backup_note import FAILED_PREFIX, HOURS_MAX, LAST_KEY, FailedBackup, LastBackup, decode
-from raftstate.client import Client, NodeStatus
+from raftstate.client import Client, KeyValue, NodeStatus
 from raftstate.connecting import connect
 from raftstate.doctor import access
 from raftstate.doctor.finding import Finding, all_of, failed, note, ok, warning
@@ -50,13 +50,20 @@ def look(url: str | None, timeout_s: float, *, must_run: bool, tls: Path | None 
 
 
 def _backup(client: Client) -> Finding:
-    """Say how old the last backup is, and whether one has failed since."""
     try:
         pair = client.get(LAST_KEY, consistency="local")
         notes = client.range(prefix=FAILED_PREFIX, consistency="local").kvs
         cluster_ids = {node.cluster_id for node in client.status()}
     except RaftstateError as error:
         return note("backup", f"not known: {error.message}", "see the other findings")
+    return judge_backup(pair, notes, cluster_ids)
+
+
+def judge_backup(pair: KeyValue | None, notes: Sequence[KeyValue], cluster_ids: Collection[int]) -> Finding:
+    """Say how old the last backup is, and whether one has failed since.
+
+    `pair`: the pair of `LAST_KEY`. `notes`: those below `FAILED_PREFIX`.
+    """
     for failure in (decode(each.value, FailedBackup) for each in notes):
         if failure is not None and any(failure.counts(id, time.time_ns() // 1_000_000) for id in cluster_ids):
             return warning(

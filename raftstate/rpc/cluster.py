@@ -42,11 +42,18 @@ class ClusterHandlers:
         message = self._service.status()
         message.header.CopyFrom(present_header(self._service))
         rights = await asking.get().rights(max_age_ms=None)
-        if rights is None or rights.operations:
+        if rights is None:
             return message
-        for field in _OF_OPERATORS:
-            message.ClearField(field)
-        message.restricted = True
+        if not rights.operations:
+            for field in _OF_OPERATORS:
+                message.ClearField(field)
+            message.restricted = True
+        message.user = rights.user
+        for action, keys in rights.keys.items():
+            for prefix in keys.prefixes:
+                message.rights.add(action=action, prefix=prefix)
+        for operation in sorted(rights.operations):
+            message.rights.add(action=operation)
         return message
 
     async def transfer_leader(

@@ -322,10 +322,10 @@ async def test_a_lease_is_returned_with_its_remaining_time_and_its_keys(rig: Rig
 
 
 async def test_the_node_measures_each_field_of_its_status(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
-    """`raftstate.rpc.cluster` sets the header, and says whether the caller may see all fields."""
+    """`raftstate.rpc.cluster` sets the header, and the fields about the caller."""
     fields = cluster_pb2.StatusResponse.DESCRIPTOR.fields_by_name
     monkeypatch.setattr(cluster_pb2, "StatusResponse", SimpleNamespace)
-    assert vars(rig.node.status()).keys() | {"header", "restricted"} == {*fields}
+    assert vars(rig.node.status()).keys() | {"header", "restricted", "user", "rights"} == {*fields}
 
 
 async def test_watches_are_counted_and_receive_applied_changes(rig: Rig) -> None:

@@ -111,6 +111,7 @@ def test_every_node_allows_and_refuses_the_same_calls(closed: tuple[LocalCluster
                     pytest.fail(f"{name} gave {call(client)}")
             [status] = client.status(endpoint)
             assert status.restricted
+            assert (status.user, [str(right) for right in status.rights]) == ("bob", ["r jobs/", "w jobs/"])
             assert (status.keys, status.leases, status.sessions, status.digest) == (0, 0, 0, 0)
         for token in (None, "nobody's"):
             with raftstate.connect(endpoint, token=token, timeout=TIMEOUT_S) as client:
