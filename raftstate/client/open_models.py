@@ -7,6 +7,7 @@ from datetime import datetime, timedelta
 from types import EllipsisType
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast
 
+from raftstate.client.open_agents import AgentCalls, SyncAgentCalls
 from raftstate.client.open_files import FileCalls, SyncFileCalls
 from raftstate.sync_face import Run, SyncIterator, blocking, opening
 
@@ -26,7 +27,7 @@ if TYPE_CHECKING:
     from raftstate.models.web_session import AsyncWebSession, WebSession
 
 
-class ModelCalls(FileCalls):
+class ModelCalls(AgentCalls, FileCalls):
     """A client's access to the state models, which are imported on first use."""
 
     def workflows(
@@ -284,7 +285,7 @@ def _queue(inner: AsyncQueue, run: Run) -> Queue:
 M_co = TypeVar("M_co", bound=ModelCalls, covariant=True)
 
 
-class SyncModelCalls(SyncFileCalls[M_co]):
+class SyncModelCalls(SyncAgentCalls[M_co], SyncFileCalls[M_co]):
     """The same for threads."""
 
     workflows = opening(ModelCalls.workflows, SyncIterator[str])

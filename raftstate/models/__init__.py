@@ -4,6 +4,9 @@ Workflows have checkpoints (stored as a base and deltas), steps that run only on
 have messages. Events and messages are kept in logs, which store each entry once.
 """
 
+from raftstate.models.agent import AsyncAgent
+from raftstate.models.agent_rows import AgentStatus, Transition
+from raftstate.models.agent_stats import AgentStats, StateStats
 from raftstate.models.checkpoints import Checkpoint
 from raftstate.models.conversation import AsyncConversation
 from raftstate.models.conversation_lists import ConversationSummary, conversations
@@ -19,6 +22,7 @@ from raftstate.models.reports import Report
 from raftstate.models.rows import Damaged
 from raftstate.models.run import AsyncWorkflowRun
 from raftstate.models.steps import Step
+from raftstate.models.sync_agent import Agent
 from raftstate.models.sync_conversation import Conversation
 from raftstate.models.sync_queue import Job, Queue, Worker
 from raftstate.models.sync_workflow import Workflow, WorkflowRun
@@ -27,6 +31,10 @@ from raftstate.models.worker import AsyncWorker
 from raftstate.models.workflow import AsyncWorkflow, Merged, Restored
 
 __all__ = [
+    "Agent",
+    "AgentStats",
+    "AgentStatus",
+    "AsyncAgent",
     "AsyncConversation",
     "AsyncEvents",
     "AsyncFileReader",
@@ -55,7 +63,9 @@ __all__ = [
     "QueueStats",
     "Report",
     "Restored",
+    "StateStats",
     "Step",
+    "Transition",
     "Undecided",
     "WebSession",
     "Worker",

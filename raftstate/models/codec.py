@@ -4,7 +4,8 @@ These are saved as they are: None, bool, int (64 bits), float, str, bytes, list,
 as keys), UUID and datetime. An aware datetime is restored as the same instant in UTC, a naive one unchanged.
 A tuple is restored as a list, as in JSON. A dataclass, attrs class or msgspec Struct is saved as a dict of
 its fields. It is restored as a dict, or as an instance if `decode` is given the type. Its fields may also
-hold types that msgspec can convert (enums, sets, dates, Decimals).
+hold types that msgspec can convert (enums, sets, dates, Decimals). So is a Pydantic model; see
+`pydantic_models`.
 
 Everything else is refused when it is saved, with the path to it. That includes sets outside of typed fields,
 because their order is undefined and they would be restored as lists. Nothing is silently turned into None.
@@ -31,20 +32,21 @@ Key = str | int | bytes
 """Types for the keys of a saved dict."""
 
 
-def encode(state: object, field: str = "state", *, is_typed: bool = False) -> bytes:
+def encode(state: object, field: str = "state", *, is_typed: bool = False, as_fields: bool = False) -> bytes:
     """Return `state` as MessagePack. The same state gives the same bytes; dicts keep their order.
 
     Args:
         state: what to save.
         field: the name of the state in errors.
         is_typed: also refuse instances of classes with fields that `decode` could not restore by their class.
+        as_fields: the state holds fields of a class, so it may have all that these may have.
 
     Raises:
         InvalidArgumentError: something in the state can't be saved; the message says where.
     """
     try:
         records: list[Record] = []
-        encoded = encode_plain(state, field, records)
+        encoded = encode_plain(state, field, None if as_fields else records)
         for record in records if is_typed else ():
             check(record, _DECODER.decode)
         return encoded

@@ -16,6 +16,7 @@ import msgspec
 from raftstate.models.counted import Counted, CountedInt, uncounted
 from raftstate.models.fields import fields, is_record, saved_form
 from raftstate.models.instants import is_date, is_datetime, real_date, real_datetime
+from raftstate.models.pydantic_models import dumped, is_model
 
 EXT_NAIVE_DATETIME = 1
 EXT_UUID = 2
@@ -92,7 +93,7 @@ def _parts_of(dicts: list[dict[Any, Any]], lists: list[Any]) -> Iterator[Any]:
 
 def _path_of_fault(value: object, path: str, records: list[Record] | None) -> str:
     """Return the path of the part that MessagePack can't hold."""
-    records = None if is_record(value) else records
+    records = None if is_record(value) or is_model(value) else records
     for inner_path, part in _parts(value, path):
         try:
             _ENCODER.encode(_plain(part, inner_path, records))
@@ -108,6 +109,8 @@ def _parts(value: object, path: str) -> Iterator[tuple[str, object]]:
         yield from ((f"{path}[{position}]", part) for position, part in enumerate(value))
     elif is_record(value):
         yield from ((f"{path}.{name}", part) for name, part in fields(value))
+    elif is_model(value):
+        yield from ((f"{path}.{name}", part) for name, part in vars(value).items() if type(part) in _PLAIN)
 
 
 def _plain(value: object, path: str, records: list[Record] | None) -> object:
@@ -125,8 +128,8 @@ def _plain(value: object, path: str, records: list[Record] | None) -> object:
         return _plain_datetime(value, path)
     if isinstance(value, UUID):
         return msgspec.msgpack.Ext(EXT_UUID, value.bytes)
-    if is_record(value) and not isinstance(value, enum.Enum):
-        saved = _plain_record(value, path)
+    if (is_record(value) and not isinstance(value, enum.Enum)) or is_model(value):
+        saved = _plain_model(value, path) if is_model(value) else _plain_record(value, path)
         if records is not None:
             records.append(Record(value, saved, path))
         return saved
@@ -207,6 +210,14 @@ def _plain_record(value: object, path: str) -> object:
     return saved_form(value, values)
 
 
+def _plain_model(value: object, path: str) -> object:
+    try:
+        dump = dumped(value)
+    except ValueError as error:
+        raise _unsupported(value, path, str(error)) from None
+    return dump if is_plain(dump) else _plain(dump, path, None)
+
+
 def _plain_in_record(value: object, path: str) -> object:
     """Convert a value that only its field's type can restore."""
     if isinstance(value, enum.Enum):
@@ -253,7 +264,7 @@ def _advice(value: object) -> str:
         return "save a sorted list"
     if isinstance(value, bytearray | memoryview):
         return "save bytes"
-    for method in ("model_dump", "tolist"):  # pydantic models; numpy arrays and numbers
+    for method in ("model_dump", "tolist"):  # look-alikes of Pydantic's models; numpy arrays and numbers
         if hasattr(value, method):
             return f"save its {method}()"
     return "convert it to a dict, list or str (dataclasses and msgspec Structs are taken as they are)"

@@ -14,6 +14,7 @@ import msgspec
 
 from raftstate.models.fields import is_record_class
 from raftstate.models.plain import Record, UnsupportedError, is_plain
+from raftstate.models.pydantic_models import fields_of_model, is_model
 from raftstate.models.typed import (
     UNIONS,
     Sketch,
@@ -77,6 +78,10 @@ def _compare(value: Any, sketch: Any, path: str) -> None:
     if isinstance(sketch, Sketch):
         if type(value) is sketch.kind:
             parts = ((getattr(value, name), part, f".{name}") for name, part in sketch.values.items())
+    elif is_model(sketch):
+        if type(value) is type(sketch):  # the class itself says that excluded fields are not to be saved
+            names = [name for name, field in fields_of_model(type(value)).items() if not field.exclude]
+            parts = ((getattr(value, name, None), getattr(sketch, name), f".{name}") for name in names)
     elif isinstance(value, dict) and isinstance(sketch, dict):
         if len(value) == len(sketch) and _has_factory_of(value, sketch):
             parts = (
@@ -91,7 +96,8 @@ def _compare(value: Any, sketch: Any, path: str) -> None:
     elif _are_equal(value, sketch):
         return
     if parts is None:
-        shown = f"a {sketch.kind.__name__}" if isinstance(sketch, Sketch) else f"{sketch!r:.80}"
+        kind = sketch.kind if isinstance(sketch, Sketch) else type(sketch) if is_model(sketch) else None
+        shown = f"{sketch!r:.80}" if kind is None else f"a {kind.__name__}"
         raise UnsupportedError(
             f"can't save {path}: it is a {type(value).__name__}, and would come back as {shown}. {_ADVICE}"
         )

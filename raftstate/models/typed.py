@@ -5,7 +5,8 @@ of dataclasses. So classes with fields are read here: in the types of their cont
 place, and msgspec hands over what it finds there.
 
 This gives sketches first: which class, with which fields. `as_type` makes instances of them. `restorable`
-only compares them, and runs no code of the program's classes.
+only compares them, and runs no code of the program's classes. Pydantic's models are the exception: they
+validate themselves, so their sketches are instances already.
 """
 
 from __future__ import annotations
@@ -31,6 +32,7 @@ from raftstate.models.fields import (
 )
 from raftstate.models.instants import DATETIMES, like
 from raftstate.models.plain import DIRECT, UnsupportedError, encode_plain
+from raftstate.models.pydantic_models import fields_of_model, is_model_class, validated
 
 AS_THEY_ARE = (bytes, UUID, *DATETIMES)
 _READ = DIRECT.union(AS_THEY_ARE)
@@ -168,6 +170,8 @@ def _sketch_dict(origin: Any, args: tuple[Any, ...], saved: dict[Any, Any]) -> o
 def _sketch_own(hint: Any, saved: Any) -> object:
     """Convert to what a stand-in stands for: a TypedDict, or a class with fields."""
     kind = get_origin(hint) or hint
+    if is_model_class(kind):
+        return validated(kind, saved)
     hints = hints_of(hint)
     if _is_named_tuple(kind):
         if not isinstance(saved, list) or len(saved) > len(hints):
@@ -216,6 +220,8 @@ def _sketch_one_of(union: _StandIn, saved: Any) -> object:
             return 0
         if is_record_class(kind) and isinstance(saved, dict | list):
             return 1 + abs(len(fields_of(kind)) - len(saved))  # how many fields were not saved
+        if is_model_class(kind) and isinstance(saved, dict):
+            return 1 + abs(len(fields_of_model(kind)) - len(saved))
         return sys.maxsize
 
     if not union.members:
@@ -238,7 +244,7 @@ def native_type(hint: Any) -> Any:
     if origin in _QUALIFIERS:
         return native_type(args[0])
     kind = origin or hint
-    if is_record_class(kind) or typing.is_typeddict(kind) or _is_named_tuple(kind):
+    if is_record_class(kind) or is_model_class(kind) or typing.is_typeddict(kind) or _is_named_tuple(kind):
         return _StandIn("StandIn", (), {"hint": hint, "members": []})
     if not args or origin in (Literal, Callable):
         return hint

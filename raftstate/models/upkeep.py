@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
+from raftstate.models.agent_rows import clear_agents
 from raftstate.models.cache_rows import clear_cache
 from raftstate.models.conversation_lists import clear_conversations
 from raftstate.models.files import clear_files
@@ -20,6 +21,7 @@ Clear = Callable[[Store, float | None], Awaitable[int]]
 _KINDS: dict[str, Clear] = {
     "workflows": clear_workflows,
     "conversations": clear_conversations,
+    "agents": clear_agents,
     "threads": clear_threads,
     "sessions": clear_sessions,
     "jobs": clear_queues,

@@ -1,0 +1,151 @@
+"""Checks an agent's data: by the program's class, or by a JSON Schema.
+
+A schema is stored with the agent, so that programs without the class check, too. For a class it is derived,
+and knows the fields and their types, but not the class's own validators.
+"""
+
+from __future__ import annotations
+
+import json
+import typing
+from collections.abc import Mapping
+from functools import lru_cache
+from typing import Any
+
+import msgspec
+
+from raftstate.errors import FailedPreconditionError, InvalidArgumentError
+from raftstate.models import codec
+from raftstate.models.pydantic_models import is_model_class
+from raftstate.models.typed import as_type
+
+DATA_BYTES_MAX = 256_000
+"""A hand-over writes data five times, and an etcd takes 1.5 MB at once."""
+
+
+def encode_data(data: object, *, has_class: bool) -> bytes:
+    """Encode data. Raises InvalidArgumentError. `has_class`: whether a class will restore it."""
+    raw = codec.encode(data, "data", as_fields=has_class)
+    if len(raw) > DATA_BYTES_MAX:
+        raise InvalidArgumentError(
+            f"the agent's data would take {len(raw):,} bytes; the limit is {DATA_BYTES_MAX:,}. Keep large"
+            " data in a file or a conversation, and its name here",
+            field="data",
+        )
+    return raw
+
+
+def is_class(kind: Any) -> bool:
+    """Return whether the argument `type` is a Python type, not a schema or None."""
+    return kind is not None and not isinstance(kind, Mapping)
+
+
+def instance_of(data: object, kind: Any) -> Any:
+    """Return plain data as an instance of a class. Raises InvalidArgumentError."""
+    try:
+        return as_type(data, kind)
+    except (msgspec.ValidationError, TypeError, ValueError) as error:  # also from `__post_init__`
+        name = kind.__name__ if isinstance(kind, type) else kind
+        raise InvalidArgumentError(f"the data is not a valid {name}: {error}", field="data") from error
+
+
+def checked(data: object, kind: Any, schema: bytes) -> bytes:
+    """Return plain data as it is to be stored. A class fills in its defaults.
+
+    Args:
+        data: all of the agent's data.
+        kind: the argument `type`. If it is a class, it alone decides.
+        schema: the agent's schema; empty: none.
+
+    Raises:
+        InvalidArgumentError: the data does not fit.
+        FailedPreconditionError: it takes the package jsonschema to tell.
+    """
+    if is_class(kind):
+        return encode_data(instance_of(data, kind), has_class=True)
+    if schema:
+        _check_by_schema(data, schema)
+    return encode_data(data, has_class=False)
+
+
+def _check_by_schema(data: object, schema: bytes) -> None:
+    validator = _validator(schema)
+    from jsonschema.exceptions import best_match
+    from referencing.exceptions import Unresolvable
+
+    try:
+        error = best_match(validator.iter_errors(msgspec.to_builtins(data, str_keys=True)))
+    except Unresolvable as unknown:
+        raise FailedPreconditionError(
+            f"the agent's schema refers to {unknown.ref!r:.200}, which is not in it; put that under $defs"
+        ) from None
+    if error is not None:
+        raise InvalidArgumentError(
+            f"the data does not fit the agent's schema: {error.message:.300} - at `{error.json_path}`",
+            field="data",
+        )
+
+
+@lru_cache(maxsize=128)
+def _validator(schema: bytes) -> Any:
+    try:
+        import jsonschema
+        import referencing
+    except ImportError:
+        raise FailedPreconditionError(
+            "checking data by a JSON Schema needs the package jsonschema; install raftstate's extra `schema`,"
+            " or open the agent with its class as type="
+        ) from None
+    parsed = json.loads(schema)
+    kind = jsonschema.validators.validator_for(parsed, jsonschema.Draft202012Validator)
+    try:
+        kind.check_schema(parsed)
+    except jsonschema.SchemaError as error:
+        raise InvalidArgumentError(f"type is no valid JSON Schema: {error.message}", field="type") from None
+    # With a registry of its own, it never fetches what a schema refers to.
+    return kind(parsed, registry=referencing.Registry())
+
+
+def schema_of(kind: Any) -> bytes | None:
+    """Return the schema for the argument `type`, as JSON. Empty: the class has none. None: no type is given.
+
+    Raises InvalidArgumentError, or FailedPreconditionError for a schema without the package jsonschema.
+    """
+    if kind is None:
+        return None
+    if not isinstance(kind, Mapping):
+        if not isinstance(kind, type) and typing.get_origin(kind) is None:
+            raise InvalidArgumentError(
+                f"type must be a class, or a JSON Schema as a dict; got {kind!r:.80}", field="type"
+            )
+        return _derived(kind)
+    try:
+        schema = json.dumps(dict(kind), sort_keys=True).encode()
+    except (TypeError, ValueError) as error:
+        raise InvalidArgumentError(f"type is no valid JSON Schema: {error}", field="type") from None
+    _validator(schema)
+    return schema
+
+
+@lru_cache(maxsize=128)
+def _derived(kind: Any) -> bytes:
+    try:
+        if is_model_class(kind):
+            schema = kind.model_json_schema(by_alias=False)
+        else:
+            schema = msgspec.json.schema(kind, schema_hook=lambda _: {"title": "any"})
+    except (TypeError, NameError, RuntimeError):
+        return b""  # msgspec describes no union of dataclasses, for example
+    for each in (schema, *schema.get("$defs", {}).values()):
+        _fit_to_codec(each)
+    return msgspec.json.encode(schema, order="sorted")
+
+
+def _fit_to_codec(schema: dict[str, Any]) -> None:
+    """Make the schema of a class accept what `as_type` accepts."""
+    schema.pop("description", None)
+    if "properties" in schema:
+        schema.setdefault("additionalProperties", False)
+        for name, field in schema["properties"].items():
+            if field.pop("default", ...) is None:  # `error: str = None`
+                schema["properties"][name] = {"anyOf": [field, {"type": "null"}]}
