@@ -11,6 +11,7 @@ from raftstate.errors import *
 if TYPE_CHECKING:
     from raftstate.client import *
     from raftstate.connecting import connect, connect_async
+    from raftstate.encryption.keyring import Keyring
     from raftstate.models import Checkpoint, Conversation, Job, Queue, Restored, Workflow, WorkflowRun
 
     __version__: str
@@ -43,6 +44,7 @@ __all__ = [
     "EraseResult",
     "EventKind",
     "FailedPreconditionError",
+    "ForgetResult",
     "Get",
     "IfStale",
     "IndefiniteError",
@@ -51,6 +53,7 @@ __all__ = [
     "Job",
     "JobFailedError",
     "KeyValue",
+    "Keyring",
     "Leadership",
     "Lease",
     "LeaseNotFoundError",
@@ -116,6 +119,8 @@ def __getattr__(name: str) -> object:
         value: object = importlib.import_module("importlib.metadata").version("raftstate")
     elif name in _OF_CONNECTING:
         value = getattr(importlib.import_module("raftstate.connecting"), name)
+    elif name == "Keyring":
+        value = importlib.import_module("raftstate.encryption.keyring").Keyring
     elif name in _OF_MODELS:
         value = getattr(importlib.import_module("raftstate.models"), name)
     elif name in __all__:

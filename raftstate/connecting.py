@@ -10,6 +10,7 @@ import os
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
+from typing import Any, Literal
 
 from raftstate.calls.limits import TIMEOUT_S_DEFAULT
 from raftstate.client.async_client import AsyncClient
@@ -18,6 +19,7 @@ from raftstate.client.sync_client import Client
 from raftstate.client.token import NO_TOKEN, Token, token_from
 from raftstate.client.transport import Transport
 from raftstate.client.url import EMBEDDED, ETCD, StoreUrl, parse_url
+from raftstate.encryption.keyring import KEYS_FILE_VARIABLE, KEYS_VARIABLE, Keyring
 from raftstate.errors import InvalidArgumentError
 from raftstate.tls import TLS_VARIABLE, Certificates
 
@@ -29,13 +31,14 @@ def connect(
     cluster: str | int | None = None,
     tls: str | os.PathLike[str] | None = None,
     token: str | None = None,
+    keys: Keyring | Literal[False] | None = None,
 ) -> Client:
     """Return a thread-safe client of the cluster at `url`. Nothing is sent before the first call.
 
     Arguments and errors are those of `connect_async`.
     """
     parsed = parse_url(url, cluster)
-    open_store = None
+    make_async, open_store = _maker(keys), None
     if parsed.endpoints[0].startswith(EMBEDDED):
         from raftstate.embedded import open_node
 
@@ -46,6 +49,7 @@ def connect(
         cluster_id=parsed.cluster_id,
         transport=_transport(parsed, tls, token),
         open_store=open_store,
+        make_async=make_async,
     )
 
 
@@ -56,6 +60,7 @@ def connect_async(
     cluster: str | int | None = None,
     tls: str | os.PathLike[str] | None = None,
     token: str | None = None,
+    keys: Keyring | Literal[False] | None = None,
 ) -> AsyncClient:
     """Return a client of the cluster at `url`. Nothing is sent before the first call.
 
@@ -76,6 +81,10 @@ def connect_async(
             TLS. "": no TLS.
         token: your user's token, for a cluster with users. None: the token in the environment variable
             RAFTSTATE_TOKEN, or in the file that RAFTSTATE_TOKEN_FILE names, or no token.
+        keys: the master keys, for a store with encrypted values; see `raftstate.Keyring`. An empty store
+            becomes one with the first call. None: the keys in RAFTSTATE_KEYS, or in the file that
+            RAFTSTATE_KEYS_FILE names, or no keys. False: read and write values as they are stored, as a
+            backup does.
 
     Raises:
         ConfigError: the URL is malformed, or a certificate, key or token file can't be used.
@@ -83,12 +92,34 @@ def connect_async(
             is not an id, contradicts the URL, or was given for an embedded store, as was `tls`.
     """
     parsed = parse_url(url, cluster)
-    return AsyncClient(
+    return _maker(keys)(
         parsed.endpoints,
         timeout=timeout,
         cluster_id=parsed.cluster_id,
         transport=_transport(parsed, tls, token),
     )
+
+
+def _maker(keys: Keyring | Literal[False] | None) -> Callable[..., AsyncClient]:
+    """Return what makes an `AsyncClient` with these keys. Raises the errors of `connect_async`."""
+    if keys is False:
+        return _raw_client
+    if keys is None and not (os.environ.get(KEYS_VARIABLE, "").strip() or os.environ.get(KEYS_FILE_VARIABLE)):
+        return AsyncClient
+    from raftstate.encryption.client import EncryptingClient
+
+    if keys is not None and not isinstance(keys, Keyring):
+        raise InvalidArgumentError(
+            f"keys must be a raftstate.Keyring, such as Keyring.from_file(path); got {type(keys).__name__}",
+            field="keys",
+        )
+    return partial(EncryptingClient, keyring=keys or Keyring.from_env())
+
+
+def _raw_client(endpoints: tuple[str, ...], **arguments: Any) -> AsyncClient:
+    client = AsyncClient(endpoints, **arguments)
+    client._is_raw = True
+    return client
 
 
 def certificates_for(parsed: StoreUrl) -> str:

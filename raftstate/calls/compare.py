@@ -6,11 +6,14 @@ raftstate.where(prefix="jobs/").lease != 0
 
 from __future__ import annotations
 
+import operator
+from collections.abc import Callable
 from dataclasses import dataclass, replace
-from typing import Literal, cast
+from typing import Any, Literal, cast
 
 from raftstate.calls import limits, requests
 from raftstate.calls.limits import BytesLike, HasId, Key
+from raftstate.calls.types import KeyValue
 from raftstate.errors import InvalidArgumentError
 from raftstate.pb.v1 import txn_pb2
 
@@ -24,6 +27,12 @@ _NOT_EQUAL = txn_pb2.Compare.RESULT_NOT_EQUAL
 _GREATER = txn_pb2.Compare.RESULT_GREATER
 _LESS = txn_pb2.Compare.RESULT_LESS
 _SIGNS = {_EQUAL: "==", _NOT_EQUAL: "!=", _GREATER: ">", _LESS: "<"}
+_HOLDS: dict[int, Callable[[Any, Any], bool]] = {
+    _EQUAL: operator.eq,
+    _NOT_EQUAL: operator.ne,
+    _GREATER: operator.gt,
+    _LESS: operator.lt,
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +60,12 @@ class Compare:
         compare.key = self.key
         compare.range_end = self.range_end
         setattr(compare, self.target, self.operand)
+
+    def holds_for(self, pair: KeyValue | None) -> bool:
+        """Return whether it holds for a pair, as a node would. None: the key is missing."""
+        if pair is None:
+            return self.target != "value" and _HOLDS[self.result](0, self.operand)
+        return _HOLDS[self.result](getattr(pair, self.target), self.operand)
 
     def __bool__(self) -> bool:
         raise InvalidArgumentError(

@@ -12,6 +12,7 @@ from typing import ClassVar, NamedTuple, Protocol, TypeVar
 from raftstate.calls import limits, requests
 from raftstate.calls.limits import BytesLike, HasId, Key
 from raftstate.calls.results import key_value
+from raftstate.calls.sealed import checked_owner
 from raftstate.calls.types import DeleteResult, KeyValue, PutResult, RangeResult, SortBy
 from raftstate.errors import IndefiniteError
 from raftstate.pb.v1 import pipeline_pb2, txn_pb2
@@ -73,6 +74,7 @@ class Put:
         prev_kv: also return the previous pair.
         needs: a key that must exist, or the store raises `NeededKeyMissingError`. In a transaction, it must
             exist before the transaction, whichever branch runs.
+        owner: encrypt the value under this owner's key; see `AsyncClient.put`.
 
     Raises:
         InvalidArgumentError: an argument is out of its limits.
@@ -83,6 +85,7 @@ class Put:
     lease: int
     prev_kv: bool
     needs: bytes
+    owner: str | None
     size_bytes: int = field(repr=False, compare=False)
 
     def __init__(
@@ -93,12 +96,14 @@ class Put:
         lease: int | HasId = 0,
         prev_kv: bool = False,
         needs: Key | None = None,
+        owner: str | None = None,
     ) -> None:
         self.key = key = limits.encode_key(key)
         self.value = value = limits.encode_value(value)
         self.lease = limits.lease_id(lease) if lease != 0 else 0
         self.prev_kv = prev_kv if prev_kv is False else limits.check_flag(prev_kv, "prev_kv")
         self.needs = needs = b"" if needs is None else limits.encode_key(needs, "needs")
+        self.owner = None if owner is None else checked_owner(owner)
         self.size_bytes = len(key) + len(value) + len(needs) + _COMMAND_BYTES
 
     def fill(self, command: pipeline_pb2.Command | txn_pb2.RequestOp) -> None:

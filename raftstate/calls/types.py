@@ -60,6 +60,14 @@ class KeyValue(_Aged, frozen=True):
     version: int
     lease: int = 0
 
+    @property
+    def owner(self) -> str | None:
+        """The owner whose key has sealed the value; None: it is no owner's.
+
+        If you pass it on to a put as `owner`, that put is refused once the owner is forgotten.
+        """
+        return None
+
 
 class PutResult(msgspec.Struct, frozen=True):
     """The result of a put. `prev_kv`: the previous pair, if there was one and it was asked for."""
@@ -89,6 +97,18 @@ class EraseResult(msgspec.Struct, frozen=True):
     revision: int
     deleted: bool
     index: int
+
+
+class ForgetResult(msgspec.Struct, frozen=True):
+    """The result of a forget.
+
+    `had_key`: whether this call has destroyed a key. `index`: pass it to `erase_progress`; 0: the owner never
+    had a key. `rows`: how many rows the sweep has deleted, also those of owners who were forgotten before.
+    """
+
+    had_key: bool
+    index: int
+    rows: int
 
 
 class RightStatus(msgspec.Struct, frozen=True):

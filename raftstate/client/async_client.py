@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, TypeVar, cast
 from raftstate.calls import limits
 from raftstate.calls.limits import Key
 from raftstate.calls.results import lease_status
-from raftstate.calls.types import LeaseStatus
+from raftstate.calls.sealed import NO_KEYS
+from raftstate.calls.types import ForgetResult, LeaseStatus
 from raftstate.client.election import AsyncElection
 from raftstate.client.kv import KvCalls
 from raftstate.client.lease import AsyncLease
@@ -27,8 +28,8 @@ from raftstate.client.url import require_nodes
 from raftstate.client.users import UserCalls
 from raftstate.client.watch import AsyncWatch, watch_request
 from raftstate.client.watch_inbox import EventKind
-from raftstate.errors import InvalidArgumentError
-from raftstate.pb.v1 import lease_pb2
+from raftstate.errors import FailedPreconditionError, InvalidArgumentError
+from raftstate.pb.v1 import lease_pb2, watch_pb2
 
 if TYPE_CHECKING:
     from raftstate.models.store import Store
@@ -140,8 +141,10 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
         Raises:
             InvalidArgumentError: an argument is out of its limits, or the arguments contradict each other.
         """
-        request = watch_request(key, range_end, prefix, start_revision, prev_kv, kinds)
-        return AsyncWatch(lambda: self._connected().watcher, request, self.timeout_s)
+        return self._watch(watch_request(key, range_end, prefix, start_revision, prev_kv, kinds))
+
+    def _watch(self, request: watch_pb2.WatchCreate) -> AsyncWatch:
+        return AsyncWatch(lambda: self._connected().watcher, request, self.timeout_s, is_raw=self._is_raw)
 
     def mirror(self, prefix: Key, *, max_lag_ms: int | None = None) -> AsyncMirror:
         """Return an in-memory copy of all pairs under a prefix, which follows the store.
@@ -248,12 +251,34 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
             finally:
                 attempt.end()
 
+    async def forget(self, owner: str, *, sweep: bool = True, timeout: float | None = None) -> ForgetResult:
+        """Destroy an owner's key, and with it all that was encrypted under it. This needs a client with keys.
+
+        When this returns, after a second at least, no client reads anything of the owner, and nodes refuse
+        writes under the old key. Then each member removes the key from its files: see `erase_progress`.
+        Backups lose it with their next run. Everybody else keeps their values and their history.
+
+        If the call fails, repeat it. The name can be used again, and gets a new key.
+
+        Args:
+            owner: as it was given to `put` and to the models.
+            sweep: also delete the owner's rows, which nobody can open any more. This reads the whole store.
+                False: leave that to the next `upkeep`. Until then, the store's clients are slower.
+            timeout: in seconds, for each request; None: the client's.
+
+        Raises:
+            FailedPreconditionError: the client has no keys, or the store still has values in clear.
+            UnimplementedError: the store is an etcd.
+            RaftstateError: otherwise as `put`.
+        """
+        raise FailedPreconditionError(f"only a client with keys can forget an owner; {NO_KEYS}")
+
     async def upkeep(self, *, timeout: float | None = None) -> dict[str, int]:
         """Delete everything that has outlived its `keep`, in all models.
 
         Nobody sees such things any more, and each model deletes a few of its own as it is used. This frees
         the room of the rest. Call it now and then, as `raftstate upkeep` does. It also enters what older
-        releases have written into `recent_conversations`.
+        releases have written into `recent_conversations`, and finishes each `forget`.
 
         Args:
             timeout: in seconds, for each request; None: the client's.

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from raftstate.calls import limits, requests
 from raftstate.calls.limits import MAX_LAG_MS_DEFAULT, BytesLike, HasId, Key
 from raftstate.calls.operations import Compact, Delete, Erase, Put, Range
-from raftstate.calls.results import pair_read, range_result
+from raftstate.calls.results import pair_read
+from raftstate.calls.sealed import owner_needs_keys
 from raftstate.calls.types import (
     Consistency,
     DeleteResult,
@@ -19,11 +20,11 @@ from raftstate.calls.types import (
     RangeResult,
     SortBy,
 )
-from raftstate.client.base import BaseClient
 from raftstate.client.ledger import Write
-from raftstate.client.methods import GET, RANGE
+from raftstate.client.methods import GET
 from raftstate.client.scan import AsyncScan
 from raftstate.client.txn import AsyncTxn
+from raftstate.client.values import ValueCalls
 from raftstate.errors import IndefiniteError, InvalidArgumentError, RaftstateError
 from raftstate.pb.v1 import kv_pb2
 
@@ -33,7 +34,7 @@ DELETED_AT_ONCE = 1_000
 """Keys in one portion of a delete. All other requests to the cluster wait while a portion is deleted."""
 
 
-class KvCalls(BaseClient):
+class KvCalls(ValueCalls):
     """The part of a client that writes and reads pairs."""
 
     # ---- writes
@@ -46,6 +47,7 @@ class KvCalls(BaseClient):
         lease: int | HasId = 0,
         prev_kv: bool = False,
         needs: Key | None = None,
+        owner: str | None = None,
         timeout: float | None = None,
     ) -> PutResult:
         """Store a value under a key.
@@ -57,6 +59,8 @@ class KvCalls(BaseClient):
                 ends. A key has at most one lease; 0 detaches it.
             prev_kv: also return the previous pair.
             needs: a key that must exist when the write is applied. This takes the right to read it.
+            owner: encrypt the value under this owner's key, so that `forget` takes it along. This needs a
+                client with keys. None: such a client uses the store's own key.
             timeout: in seconds; None: the client's.
 
         Returns:
@@ -71,10 +75,10 @@ class KvCalls(BaseClient):
             ResourceExhaustedError: the cluster refuses writes for now; the write was not applied.
             ClosedError, FailedPreconditionError: the client is closed, or belongs to another loop or process.
         """
-        return await self._execute(Put(key, value, lease=lease, prev_kv=prev_kv, needs=needs), timeout)
+        return await self._put(Put(key, value, lease=lease, prev_kv=prev_kv, needs=needs, owner=owner), timeout)
 
     async def put_many(
-        self, items: Iterable[tuple[Key, BytesLike]], *, timeout: float | None = None
+        self, items: Iterable[tuple[Key, BytesLike]], *, owner: str | None = None, timeout: float | None = None
     ) -> list[PutResult]:
         """Store many pairs, as fast as the cluster takes them.
 
@@ -83,6 +87,7 @@ class KvCalls(BaseClient):
 
         Args:
             items: pairs of key and value, as `put` takes them.
+            owner: as in `put`.
             timeout: how long the cluster may take to store the next pair, in seconds; None: the client's. The
                 whole call may take longer.
 
@@ -94,13 +99,18 @@ class KvCalls(BaseClient):
             RaftstateError: as `put`. If several writes fail, the first error is raised, `IndefiniteError`
                 before others. The other writes may have been applied.
         """
-        timeout_s = self._timeout_s(timeout)
+        self._timeout_s(timeout)
+        if owner is not None and self.encryption is None:
+            raise owner_needs_keys(owner)
         puts: list[Put] = []
         for key, value in limits.encode_items(items):
-            puts.append(Put(key, value))
+            puts.append(Put(key, value, owner=owner))
             if not len(puts) % PORTION:
                 await asyncio.sleep(0)
-        pipeline = self._connected().pipeline
+        return await self._put_all(puts, timeout)
+
+    async def _put_all(self, puts: Sequence[Put], timeout: float | None) -> list[PutResult]:
+        timeout_s, pipeline = self._timeout_s(timeout), self._connected().pipeline
         writes: list[Write] = []
         try:
             for put in puts:
@@ -156,7 +166,7 @@ class KvCalls(BaseClient):
         """
         operation = Delete(key, range_end=range_end, prefix=prefix, prev_kv=prev_kv)
         if not limits.check_flag(in_portions, "in_portions") or not operation.range_end:
-            return await self._execute(operation, timeout)
+            return await self._write(operation, timeout)
         if prev_kv:
             raise InvalidArgumentError(
                 "prev_kv and in_portions can't be combined, because an error would lose the pairs that are"
@@ -176,7 +186,7 @@ class KvCalls(BaseClient):
                     return DeleteResult(page.revision, deleted)
                 # Not from `start`: the node would pass all the keys again that are already deleted.
                 portion = Delete(page.kvs[0].key, range_end=page.next_start or end)
-                done = await self._execute(portion, timeout)
+                done = await self._write(portion, timeout)
                 deleted += done.deleted
                 if page.next_start is None:
                     return DeleteResult(done.revision, deleted)
@@ -202,7 +212,7 @@ class KvCalls(BaseClient):
 
         Nothing is sent before `commit`.
         """
-        return AsyncTxn(self._execute)
+        return AsyncTxn(self._write)
 
     async def compact(self, revision: int, *, timeout: float | None = None) -> None:
         """Forget the history before a revision. Reads at that revision or later still work.
@@ -249,7 +259,7 @@ class KvCalls(BaseClient):
                 `keep_other_history` is set.
             RaftstateError: otherwise as `put`.
         """
-        erased = await self._execute(Erase(key, keep_other_history=keep_other_history), timeout)
+        erased = await self._write(Erase(key, keep_other_history=keep_other_history), timeout)
         # The newest index that this client knows: that of this erase, or a later one.
         return EraseResult(erased.revision, erased.deleted, self._connected().tracker.applied_index)
 
@@ -295,7 +305,8 @@ class KvCalls(BaseClient):
         request = kv_pb2.GetRequest(key=limits.encode_key(key), revision=number)
         requests.set_freshness(request, consistency, max_lag_ms, if_stale)
         reply = await self._read(GET, self._in_session(request, consistency), timeout, if_stale)
-        return pair_read(reply)
+        pair = pair_read(reply)
+        return None if pair is None else await self._opened(pair, timeout)
 
     async def range(
         self,
@@ -359,8 +370,7 @@ class KvCalls(BaseClient):
         request = kv_pb2.RangeRequest(skip_count=limits.check_flag(skip_count, "skip_count"))
         query.fill(request)
         requests.set_freshness(request, consistency, max_lag_ms, if_stale)
-        reply = await self._read(RANGE, self._in_session(request, consistency), timeout, if_stale)
-        return range_result(reply, by_key=query.by_key)
+        return (await self._page(self._in_session(request, consistency), timeout, if_stale))[0]
 
     def scan(
         self,

@@ -48,7 +48,7 @@ DRIFT = 1.12
 _CLOCK = getattr(time, "CLOCK_BOOTTIME", None)
 
 
-def _now_ns() -> int:
+def now_ns() -> int:
     """Return the time of a clock that keeps running while the machine sleeps, if there is one."""
     if sys.platform == "win32" or _CLOCK is None:
         return time.monotonic_ns()
@@ -102,7 +102,7 @@ class AsyncMirror(Mapping[Key, bytes]):
         """The copy's maximum age: it includes every write acknowledged earlier than that."""
         if self._known_ns is None:
             return float("inf")
-        return (_now_ns() - self._known_ns) * DRIFT / 1e6
+        return (now_ns() - self._known_ns) * DRIFT / 1e6
 
     def __getitem__(self, key: Key) -> bytes:
         return self._young_pairs()[key.encode() if isinstance(key, str) else key]
@@ -171,10 +171,10 @@ class AsyncMirror(Mapping[Key, bytes]):
         """
         self._client._connected()
         timeout_s = self._client._timeout_s(timeout)
-        now_ns = _now_ns()
+        called_ns = now_ns()
         try:
             async with asyncio.timeout(timeout_s):
-                while self._known_ns is None or self._known_ns < now_ns:
+                while self._known_ns is None or self._known_ns < called_ns:
                     self._wanted.set()
                     self._moved.clear()
                     await self._moved.wait()
@@ -188,7 +188,7 @@ class AsyncMirror(Mapping[Key, bytes]):
 
     async def _load(self) -> None:
         """Copy all pairs, and replace the old copy."""
-        asked_ns = _now_ns()
+        asked_ns = now_ns()
         scan = self._client.scan(prefix=self._prefix)
         skipped = len(self._prefix)
         pairs = {pair.key[skipped:]: pair.value async for page in Pages(scan) for pair in page}
@@ -238,7 +238,7 @@ class AsyncMirror(Mapping[Key, bytes]):
         )
         while True:
             self._wanted.clear()
-            asked_ns = _now_ns()
+            asked_ns = now_ns()
             try:
                 reply = await self._client._read(RANGE, request, None)
             except ClosedError:

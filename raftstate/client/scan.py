@@ -5,14 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Self
 
-from raftstate.calls.results import range_result
 from raftstate.calls.types import KeyValue
-from raftstate.client.methods import RANGE
 from raftstate.pb.v1 import common_pb2, kv_pb2
 from raftstate.sync_face import Run, SyncFace, SyncIterator
 
 if TYPE_CHECKING:
-    from raftstate.client.base import BaseClient
+    from raftstate.client.values import ValueCalls
 
 
 class AsyncScan:
@@ -22,7 +20,7 @@ class AsyncScan:
     before, and fixes the revision. Later pages may come from any node that has applied that revision.
     """
 
-    def __init__(self, client: BaseClient, request: kv_pb2.RangeRequest, timeout: float | None) -> None:
+    def __init__(self, client: ValueCalls, request: kv_pb2.RangeRequest, timeout: float | None) -> None:
         self._client = client
         self._request = request
         self._timeout = timeout
@@ -48,13 +46,12 @@ class AsyncScan:
         if self._done:
             raise StopAsyncIteration
         request = self._request
-        reply = await self._client._read(RANGE, request, self._timeout)
+        page, header = await self._client._page(request, self._timeout)
         if self.revision is None:
-            self.revision = request.revision = reply.header.revision
+            self.revision = request.revision = header.revision
         if request.consistency != common_pb2.CONSISTENCY_LOCAL:
             request.consistency = common_pb2.CONSISTENCY_LOCAL
-            request.min_applied_index = reply.header.applied_index
-        page = range_result(reply)
+            request.min_applied_index = header.applied_index
         start = page.next_start
         if start is None:
             self._done = True

@@ -47,7 +47,8 @@ class Client(SyncModelCalls[AsyncClient]):
     Calls, arguments, results and errors are those of `AsyncClient`. Each call blocks its thread until it is
     done. Ctrl-C cancels it.
 
-    `open_store`: opens an embedded store at once. The client then runs on the store's thread.
+    `open_store`: opens an embedded store at once. The client then runs on the store's thread. `make_async`:
+    makes the `AsyncClient` from the other arguments.
     """
 
     def __init__(
@@ -58,8 +59,9 @@ class Client(SyncModelCalls[AsyncClient]):
         cluster_id: int = 0,
         transport: Callable[[], Transport] = to_nodes,
         open_store: Callable[[], SharedLoop] | None = None,
+        make_async: Callable[..., AsyncClient] = AsyncClient,
     ) -> None:
-        self._async = AsyncClient(endpoints, timeout=timeout, cluster_id=cluster_id, transport=transport)
+        self._async = make_async(endpoints, timeout=timeout, cluster_id=cluster_id, transport=transport)
         self._take_loop = open_store or share_thread
         # Reentrant, because a signal handler may take it. The store's own threads never take it.
         self._starting = threading.RLock()
@@ -105,12 +107,12 @@ class Client(SyncModelCalls[AsyncClient]):
     put = blocking(AsyncClient.put)
 
     def put_many(
-        self, items: Iterable[tuple[Key, BytesLike]], *, timeout: float | None = None
+        self, items: Iterable[tuple[Key, BytesLike]], *, owner: str | None = None, timeout: float | None = None
     ) -> list[PutResult]:
         """Store many pairs, as fast as the cluster takes them; see `AsyncClient.put_many`. The items are
         checked and taken from their iterator on the calling thread.
         """
-        return self._run(self._async.put_many(list(limits.check_items(items)), timeout=timeout))
+        return self._run(self._async.put_many(list(limits.check_items(items)), owner=owner, timeout=timeout))
 
     delete = blocking(AsyncClient.delete)
     compact = blocking(AsyncClient.compact)
@@ -119,7 +121,7 @@ class Client(SyncModelCalls[AsyncClient]):
 
     def txn(self) -> Txn:
         """Begin a transaction; see `AsyncClient.txn`."""
-        return Txn(self._async._execute, self._run)
+        return Txn(self._async._write, self._run)
 
     get = blocking(AsyncClient.get)
     range = blocking(AsyncClient.range)
@@ -150,6 +152,7 @@ class Client(SyncModelCalls[AsyncClient]):
     set_role = blocking(AsyncClient.set_role)
     remove_role = blocking(AsyncClient.remove_role)
 
+    forget = blocking(AsyncClient.forget)
     upkeep = blocking(AsyncClient.upkeep)
 
     def together(self, function: Callable[[Together], T], *, timeout: float | None = None) -> T:

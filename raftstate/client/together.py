@@ -15,11 +15,9 @@ won't be done later. A client uses its marks again until the day ends. A new mar
 from __future__ import annotations
 
 import asyncio
-import operator
 import os
 import random
 import time
-from collections.abc import Callable
 from secrets import token_bytes
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 from weakref import WeakKeyDictionary
@@ -28,6 +26,7 @@ from raftstate.calls import limits
 from raftstate.calls.compare import Compare, where
 from raftstate.calls.limits import BytesLike, HasId, Key
 from raftstate.calls.operations import Delete, Get, Put, Range
+from raftstate.calls.sealed import OwnedKeyValue
 from raftstate.calls.types import DeleteResult, KeyValue, PutResult, RangeResult, Response, TxnResult
 from raftstate.client.open_models import ModelCalls, SyncModelCalls
 from raftstate.client.txn import AsyncTxn, Txn, TxnCommand, TxnOperation
@@ -54,12 +53,6 @@ _UNCOMMITTED = 1 << 62
 """Writes get revisions above this until the commit. No store has these, so nothing compares equal later."""
 _MARKS = b"\x07together\x00"
 _DAY_S, _DAYS_KEPT = 86_400, 3
-_HOLDS: dict[int, Callable[[Any, Any], bool]] = {
-    txn_pb2.Compare.RESULT_EQUAL: operator.eq,
-    txn_pb2.Compare.RESULT_NOT_EQUAL: operator.ne,
-    txn_pb2.Compare.RESULT_GREATER: operator.gt,
-    txn_pb2.Compare.RESULT_LESS: operator.lt,
-}
 
 
 class OutdatedError(Exception):
@@ -87,6 +80,7 @@ class AsyncTogether(ModelCalls):
 
     def __init__(self, client: AsyncClient, timeout: float | None) -> None:
         self._client = client
+        self.encryption = client.encryption
         self._timeout = timeout
         self._revision = 0
         self._steps = 0
@@ -176,10 +170,12 @@ class AsyncTogether(ModelCalls):
         *,
         lease: int | HasId = 0,
         needs: Key | None = None,
+        owner: str | None = None,
         timeout: float | None = None,
     ) -> PutResult:
         """Store a value under a key; see `AsyncClient.put`."""
-        done = await self.txn().then(Put(key, value, lease=lease, needs=needs)).commit(timeout=timeout)
+        put = Put(key, value, lease=lease, needs=needs, owner=owner)
+        done = await self.txn().then(put).commit(timeout=timeout)
         return PutResult(done.revision)
 
     async def delete(
@@ -220,7 +216,7 @@ class AsyncTogether(ModelCalls):
 
     async def _apply(self, command: TxnCommand, timeout: float | None) -> TxnResult:
         if self._passes_on(None):
-            return await self._client._execute(command, timeout)
+            return await self._client._write(command, timeout)
         async with self._one_at_a_time:
             await self._check_needs(command)
             holds = all(await asyncio.gather(*map(self._holds, command.compares)))
@@ -242,10 +238,8 @@ class AsyncTogether(ModelCalls):
                 )
 
     async def _holds(self, compare: Compare) -> bool:
-        rows, holds = await self._covered(compare.key, compare.range_end), _HOLDS[compare.result]
-        if not rows:
-            return compare.target != "value" and holds(0, compare.operand)
-        return all(holds(getattr(row, compare.target), compare.operand) for row in rows)
+        rows = await self._covered(compare.key, compare.range_end)
+        return all(map(compare.holds_for, rows)) if rows else compare.holds_for(None)
 
     async def _covered(self, key: bytes, range_end: bytes) -> list[KeyValue]:
         """Return the pairs of a key or an interval. The commit compares each of them."""
@@ -268,7 +262,9 @@ class AsyncTogether(ModelCalls):
             key = operation.key
             old = await self.get(key) if operation.prev_kv else self._written.get(key, self._seen.get(key))
             created, version = (revision, 1) if old is None else (old.create_revision, old.version + 1)
-            self._written[key] = KeyValue(key, operation.value, created, revision, version, operation.lease)
+            fields = key, operation.value, created, revision, version, operation.lease
+            owner = operation.owner
+            self._written[key] = OwnedKeyValue(*fields, owner) if owner else KeyValue(*fields)
             return PutResult(revision, old if operation.prev_kv else None)
         if isinstance(operation, Delete):
             gone = await self._covered(operation.key, operation.range_end)
@@ -337,7 +333,10 @@ class AsyncTogether(ModelCalls):
 
     def _writes(self) -> list[Put | Delete]:
         rows = self._written.items()
-        return [Delete(key) if row is None else Put(key, row.value, lease=row.lease) for key, row in rows]
+        return [
+            Delete(key) if row is None else Put(key, row.value, lease=row.lease, owner=row.owner)
+            for key, row in rows
+        ]
 
     async def _settle(self, key: bytes, unmoved: Compare, lost: IndefiniteError) -> TxnResult:
         """Move the mark unless the commit has; otherwise read it. Raises `lost` if nobody answers."""

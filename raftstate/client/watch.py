@@ -10,6 +10,7 @@ from typing import Self
 from raftstate.calls import limits
 from raftstate.calls.limits import Key
 from raftstate.calls.requests import interval_to_compare, interval_to_read
+from raftstate.calls.sealed import refuse_sealed
 from raftstate.client.watch_inbox import EventKind, Inbox, WatchEvent
 from raftstate.client.watch_stream import Watcher
 from raftstate.errors import (
@@ -83,8 +84,14 @@ class AsyncWatch:
     """
 
     def __init__(
-        self, connect: Callable[[], Watcher], request: watch_pb2.WatchCreate, timeout_s: float
+        self,
+        connect: Callable[[], Watcher],
+        request: watch_pb2.WatchCreate,
+        timeout_s: float,
+        *,
+        is_raw: bool = False,
     ) -> None:
+        self._is_raw = is_raw
         self._connect = connect
         self._timeout_s = timeout_s
         self._watcher: Watcher | None = None
@@ -217,6 +224,8 @@ class AsyncWatch:
         if event is None and error is not None:
             raise _copy(error)
         self._refill()
+        if event is not None and not self._is_raw:
+            refuse_sealed((event.kv, event.prev_kv))
         return event
 
     async def arrival(self, timeout: float | None, waited_s: float = 0.0) -> None:

@@ -13,7 +13,7 @@ import pytest
 import raftstate
 from cluster.interface import around
 from cluster.local import LocalServices
-from raftstate.client.mirror import _now_ns
+from raftstate.client.mirror import now_ns
 
 pytestmark = pytest.mark.processes
 
@@ -29,7 +29,7 @@ def test_no_read_is_older_than_it_says_despite_pauses_cuts_and_wrong_clocks(tmp_
     def write(store: raftstate.Client) -> None:
         while not ends.is_set():
             store.put("n", b"%d" % len(acknowledged))
-            acknowledged.append(_now_ns())
+            acknowledged.append(now_ns())
 
     def disturb() -> None:
         while not ends.is_set():
@@ -52,7 +52,7 @@ def test_no_read_is_older_than_it_says_despite_pauses_cuts_and_wrong_clocks(tmp_
         older."""
         with raftstate.connect(endpoint, timeout=1) as store:
             while not ends.is_set():
-                began_ns = _now_ns()
+                began_ns = now_ns()
                 how: raftstate.Consistency = "bounded" if len(ages_ms) % 2 else "local"
                 try:
                     pair = store.get("n", consistency=how, max_lag_ms=200, if_stale="fail")

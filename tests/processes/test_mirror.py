@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 import raftstate
-from raftstate.client.mirror import _now_ns
+from raftstate.client.mirror import now_ns
 from raftstate.supervisor import LocalCluster
 
 pytestmark = pytest.mark.processes
@@ -33,7 +33,7 @@ def test_a_mirror_is_never_older_than_it_says_while_nodes_are_paused_and_killed(
     def write(store: raftstate.Client) -> None:
         while not ends.is_set():
             store.put("n", b"%d" % len(acknowledged))
-            acknowledged.append(_now_ns())
+            acknowledged.append(now_ns())
 
     def disturb(cluster: LocalCluster, reader: raftstate.Client) -> None:
         while not ends.is_set():
@@ -67,7 +67,7 @@ def test_a_mirror_is_never_older_than_it_says_while_nodes_are_paused_and_killed(
             try:
                 until_s = time.monotonic() + 20
                 while time.monotonic() < until_s:
-                    now_ns, age_ms, shown = _now_ns(), copy.staleness_ms, int(copy["n"])
+                    now_ns, age_ms, shown = now_ns(), copy.staleness_ms, int(copy["n"])
                     missed_ns = acknowledged[shown + 1] if shown + 1 < len(acknowledged) else now_ns
                     assert (now_ns - missed_ns) / 1e6 <= age_ms
                     time.sleep(0.001)

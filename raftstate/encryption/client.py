@@ -1,0 +1,130 @@
+"""The client with keys: it seals each value on its way out, and opens it on its way in.
+
+Everything else that a client offers stands on the few calls here, so it needs no code for encryption.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, TypeVar
+
+from raftstate.calls import limits
+from raftstate.calls.limits import TIMEOUT_S_DEFAULT
+from raftstate.calls.operations import Delete, Erase, Operation, Put
+from raftstate.calls.sealed import Owner, checked_owner
+from raftstate.calls.types import ForgetResult, IfStale, KeyValue, PutResult, RangeResult
+from raftstate.client.async_client import AsyncClient
+from raftstate.client.kv import PORTION, KvCalls
+from raftstate.client.links import Links, to_nodes
+from raftstate.client.transport import Transport
+from raftstate.client.txn import TxnCommand
+from raftstate.client.url import require_nodes
+from raftstate.client.watch import AsyncWatch
+from raftstate.encryption import comparing, forgetting, reading, writing
+from raftstate.encryption.keyring import Keyring
+from raftstate.encryption.keys import Keys
+from raftstate.encryption.watching import OpeningWatch
+from raftstate.pb.v1 import common_pb2, kv_pb2, watch_pb2
+
+T = TypeVar("T")
+
+
+class _Raw(KvCalls):
+    """Reads and writes values as they are stored, through the connections of another client."""
+
+    _is_raw = True
+
+    def __init__(self, client: AsyncClient) -> None:
+        super().__init__(client.endpoints, timeout=client.timeout_s)
+        self._client = client
+
+    def _connected(self) -> Links:
+        return self._client._connected()
+
+    def _execute(self, operation: Operation[T], timeout: float | None, *, first: bool = False) -> Any:
+        return self._client._execute(operation, timeout, first=first)
+
+    def _read(self, *arguments: Any, **named: Any) -> Any:
+        return self._client._read(*arguments, **named)
+
+
+class EncryptingClient(AsyncClient):
+    """An `AsyncClient` with keys. `raftstate.connect_async` makes it."""
+
+    encryption: Keys
+
+    def __init__(
+        self,
+        endpoints: tuple[str, ...],
+        *,
+        keyring: Keyring,
+        timeout: float = TIMEOUT_S_DEFAULT,
+        cluster_id: int = 0,
+        transport: Callable[[], Transport] = to_nodes,
+    ) -> None:
+        super().__init__(endpoints, timeout=timeout, cluster_id=cluster_id, transport=transport)
+        self.encryption = Keys(_Raw(self), keyring)
+
+    def _forget_parent(self) -> None:
+        super()._forget_parent()
+        self.encryption.forget_parent()
+
+    # ---- on the way out
+
+    def _put(self, put: Put, timeout: float | None) -> Awaitable[PutResult]:
+        known, owner = self.encryption.trusted(), put.owner
+        if known is not None and not put.prev_kv and known.root.phase != "announced":
+            key = known.store_key if not owner else None if type(owner) is Owner else known.by_name.get(owner)
+            if key is not None:
+                return self._execute(writing.seal(put, key), timeout)
+        return self._write(put, timeout)
+
+    async def _put_all(self, puts: Sequence[Put], timeout: float | None) -> list[PutResult]:
+        known = await self.encryption.fresh(timeout)
+        sealed = []
+        for put in puts:
+            sealed.append(await writing.sealed(self.encryption, known, put, timeout))
+            if not len(sealed) % PORTION:
+                await asyncio.sleep(0)
+        return await super()._put_all(sealed, timeout)
+
+    async def _write(self, operation: Operation[T], timeout: float | None) -> Any:
+        keys = self.encryption
+        if isinstance(operation, TxnCommand):
+            return await comparing.commit(keys, operation, timeout)
+        if isinstance(operation, Erase):
+            writing.refuse_key_row(operation.key)
+            return await self._execute(operation, timeout)
+        assert isinstance(operation, Put | Delete)
+        return await writing.write(keys, operation, timeout)
+
+    # ---- on the way in
+
+    async def _opened(self, pair: KeyValue, timeout: float | None) -> KeyValue | None:
+        return (await self.encryption.for_rows((pair,), timeout)).open(pair)
+
+    async def _page(
+        self, request: kv_pb2.RangeRequest, timeout: float | None, if_stale: IfStale = "forward"
+    ) -> tuple[RangeResult, common_pb2.ResponseHeader]:
+        return await reading.page(self.encryption, request, timeout, if_stale)
+
+    def _watch(self, request: watch_pb2.WatchCreate) -> AsyncWatch:
+        return OpeningWatch(lambda: self._connected().watcher, request, self.timeout_s, self.encryption)
+
+    # ---- forgetting
+
+    async def forget(self, owner: str, *, sweep: bool = True, timeout: float | None = None) -> ForgetResult:
+        """See `AsyncClient.forget`."""
+        require_nodes(
+            self.endpoints,
+            "can forget: an etcd would keep the owner's key in its history, its free pages and its snapshots",
+        )
+        limits.check_flag(sweep, "sweep")
+        return await forgetting.forget(self.encryption, str(checked_owner(owner)), sweep, timeout)
+
+    async def upkeep(self, *, timeout: float | None = None) -> dict[str, int]:
+        """See `AsyncClient.upkeep`."""
+        await forgetting.finish_erasing(self.encryption, b"", timeout)
+        swept = await forgetting.sweep(self.encryption, timeout)
+        return await super().upkeep(timeout=timeout) | {"rows of forgotten owners": swept}

@@ -1,0 +1,137 @@
+"""Forgets owners.
+
+1. One transaction deletes the owner's key, writes its tombstone, and changes the root row. From then on the
+   owner is forgotten: nodes refuse writes under the key, and clients drop it (see `keys`).
+2. An erase removes the key from the history, the logs and the free pages of all nodes.
+3. A sweep deletes the owner's rows, which nobody can open any more.
+
+The tombstone says whether step 2 was done, and the row `SWEPT` does so for step 3. So another forget or an
+upkeep finishes what was interrupted.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Collection, Iterable
+
+import msgspec
+from msgspec.structs import replace
+
+from raftstate.calls.compare import where
+from raftstate.calls.operations import Delete, Put
+from raftstate.calls.types import ForgetResult, KeyValue
+from raftstate.client.kv import KvCalls
+from raftstate.encryption import key_rows
+from raftstate.encryption.key_rows import FORGOTTEN, KEYS, SWEPT, Tombstone
+from raftstate.encryption.keys import Keys, is_unsealed
+from raftstate.encryption.sealing import ID, is_sealed
+from raftstate.errors import FailedPreconditionError, RaftstateError
+
+_PAGE_ROWS = 1_000
+"""Other tasks of the program get a turn after so many rows."""
+
+
+async def forget(keys: Keys, owner: str, sweeps: bool, timeout: float | None) -> ForgetResult:
+    """Forget an owner; see `AsyncClient.forget`."""
+    had_key = await _destroy_key(keys, owner, timeout)
+    try:
+        index = await finish_erasing(keys, keys.id_start(owner), timeout, again=True)
+        await keys.outlast_trust()
+        return ForgetResult(had_key, index, await sweep(keys, timeout) if sweeps else 0)
+    except RaftstateError as error:
+        if not had_key:
+            raise
+        message = (
+            f"the key of {owner!r:.80} is deleted, but the rest of the forget is not done; call it again, or"
+            f" run `raftstate upkeep`: {error.message}"
+        )
+        raise type(error)(message, field=error.field, detail=error.detail) from error
+
+
+async def _destroy_key(keys: Keys, owner: str, timeout: float | None) -> bool:
+    async with keys.turn(FORGOTTEN):
+        while True:
+            known = await keys.look(timeout)
+            if known.root.phase != "encrypted":
+                raise FailedPreconditionError(
+                    "this store still has values in clear, so nobody can be forgotten; run `raftstate keys"
+                    " init --move` to its end"
+                )
+            found = await keys.raw.range(prefix=KEYS + keys.id_start(owner), keys_only=True, timeout=timeout)
+            if not found.kvs:
+                return False
+            key = found.kvs[0].key
+            tombstone = _put(FORGOTTEN + key.removeprefix(KEYS), Tombstone(time.time_ns() // 1_000_000))
+            root = replace(known.root, forgets=known.root.forgets + 1)
+            if await keys.replace_root(known, root, Delete(key), tombstone, timeout=timeout):
+                return True
+
+
+async def finish_erasing(keys: Keys, id_start: bytes, timeout: float | None, *, again: bool = False) -> int:
+    """Erase the forgotten keys whose ids begin like this, and return the index for `erase_progress`; 0: there
+    are none. `again`: return an index for those that are erased already, too.
+    """
+    index = 0
+    async for row in keys.raw.scan(prefix=FORGOTTEN + id_start, timeout=timeout):
+        tombstone = key_rows.decode(row, Tombstone)
+        if not tombstone.is_erased:
+            key = KEYS + row.key.removeprefix(FORGOTTEN)
+            index = (await keys.raw.erase(key, keep_other_history=True, timeout=timeout)).index
+            await keys.raw._execute(_put(row.key, replace(tombstone, is_erased=True)), timeout)
+        elif again:
+            index = keys.raw._connected().tracker.applied_index
+    return index
+
+
+def _put(key: bytes, tombstone: Tombstone) -> Put:
+    return Put(key, msgspec.msgpack.encode(tombstone))
+
+
+async def sweep(keys: Keys, timeout: float | None) -> int:
+    """Delete the rows of all forgotten owners, and return their number. This reads the whole store."""
+    known = await keys.look(timeout)
+    if known.is_swept:
+        return 0
+    tombstones = keys.raw.scan(prefix=FORGOTTEN, keys_only=True, timeout=timeout)
+    ids = {row.key.removeprefix(FORGOTTEN) async for row in tombstones}
+    count = 0
+    async for rows in pages(keys.raw, None, None, timeout):
+        sealed = (row for row in rows if is_sealed(row.value) and not is_unsealed(row.key))
+        count += await _delete(keys.raw, [row for row in sealed if row.value[ID] in ids], timeout)
+    while True:  # another sweep may have begun later, and ended earlier
+        row = await keys.raw.get(SWEPT, timeout=timeout)
+        if row is not None and key_rows.decode(row, int) >= known.root.forgets:
+            break
+        txn = keys.raw.txn().when(where(SWEPT).mod_revision == (row.mod_revision if row else 0))
+        await txn.then(Put(SWEPT, msgspec.msgpack.encode(known.root.forgets))).commit(timeout=timeout)
+    await keys.look(timeout)
+    return count
+
+
+async def delete_forgotten(keys: Keys, intervals: Collection[tuple[bytes, bytes]], timeout: float | None) -> None:
+    """Delete the rows of forgotten owners in some intervals. An empty end stands for one key."""
+
+    async def clear(start: bytes, end: bytes) -> None:
+        async for rows in pages(keys.raw, start, end or start + b"\x00", timeout):
+            known = await keys.for_rows(rows, timeout)
+            await _delete(keys.raw, filter(known.is_forgotten, rows), timeout)
+
+    await asyncio.gather(*(clear(*each) for each in intervals))
+
+
+async def pages(
+    raw: KvCalls, start: bytes | None, end: bytes | None, timeout: float | None
+) -> AsyncIterator[tuple[KeyValue, ...]]:
+    """Yield all rows of an interval as they are stored. Unlike a scan, this outlasts a compaction."""
+    while True:
+        page = await raw.range(start, end, limit=_PAGE_ROWS, skip_count=True, timeout=timeout)
+        yield page.kvs
+        if (start := page.next_start) is None:
+            return
+
+
+async def _delete(raw: KvCalls, rows: Iterable[KeyValue], timeout: float | None) -> int:
+    """Delete those rows that are as they were read, and return their number."""
+    txns = (raw.txn().when(where(row.key).mod_revision == row.mod_revision).then(Delete(row.key)) for row in rows)
+    return sum(done.succeeded for done in await asyncio.gather(*(txn.commit(timeout=timeout) for txn in txns)))

@@ -1,0 +1,159 @@
+"""Master keys, and where a program gets them.
+
+A master key is written as NAME:TEXT. The text holds 32 random bytes and a checksum, so a key with a typing
+mistake can be told from a wrong one. No message repeats any part of the text.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import secrets
+from base64 import urlsafe_b64decode, urlsafe_b64encode
+from collections.abc import Callable
+from pathlib import Path
+from zlib import crc32
+
+from raftstate.errors import ConfigError, InvalidArgumentError
+from raftstate.textfile import decoded
+
+KEYS_VARIABLE, KEYS_FILE_VARIABLE = "RAFTSTATE_KEYS", "RAFTSTATE_KEYS_FILE"
+KEY_BYTES = 32
+_NAME = re.compile(r"[A-Za-z0-9._-]{1,40}")
+_TEXT = re.compile(r"[A-Za-z0-9_-]{48}")
+
+
+class Keyring:
+    """The master keys of a program. Pass it to `raftstate.connect` as `keys`.
+
+    Get one from `from_env` or `from_file`, or give it a function that asks your key management service.
+
+    Args:
+        fetch: takes the name of a master key, and returns its 32 bytes, or None if there is no such key. It
+            runs on a separate thread, once for each name.
+        name: the master key that a new store begins with, and that a rotation changes to.
+        source: where the keys come from, for messages.
+    """
+
+    def __init__(self, fetch: Callable[[str], bytes | None], name: str, *, source: str = "") -> None:
+        if not callable(fetch):
+            raise InvalidArgumentError(
+                f"Keyring takes a function, got {type(fetch).__name__}; for other keys use Keyring.from_env"
+                " or Keyring.from_file",
+                field="fetch",
+            )
+        self.name = checked_name(name)
+        self.source = source or f"the function {getattr(fetch, '__qualname__', type(fetch).__name__)}"
+        self._fetch = fetch
+        self._fetched: dict[str, bytes] = {}
+
+    def __repr__(self) -> str:
+        return f"Keyring({self.name!r} from {self.source})"
+
+    @classmethod
+    def from_env(cls) -> Keyring:
+        """Return the keys in RAFTSTATE_KEYS, separated by commas, or else those in the file that
+        RAFTSTATE_KEYS_FILE names. Raises `ConfigError` if there are none, or one is damaged.
+        """
+        if text := os.environ.get(KEYS_VARIABLE, "").strip():
+            keys = _parsed(text, KEYS_VARIABLE)
+            return cls(keys.get, next(iter(keys)), source=KEYS_VARIABLE)
+        if path := os.environ.get(KEYS_FILE_VARIABLE, ""):
+            return cls.from_file(path)
+        raise ConfigError(
+            f"there are no master keys: set {KEYS_VARIABLE} or {KEYS_FILE_VARIABLE}. `raftstate keys new` makes a"
+            " key",
+            field="keys",
+        )
+
+    @classmethod
+    def from_file(cls, path: str | os.PathLike[str]) -> Keyring:
+        """Return the keys in a file, one a line. Raises `ConfigError` if it has none, or one is damaged.
+
+        The file is read again when the store names another key. So a rotation needs no restart.
+        """
+        source = f"the file {os.fspath(path)}"
+        whole = Path(path).expanduser().absolute()
+
+        def read() -> dict[str, bytes]:
+            try:
+                text = decoded(whole.read_bytes())
+            except (OSError, ValueError) as error:
+                why = error.strerror if isinstance(error, OSError) else "it is no text"
+                raise ConfigError(f"can't read the master keys in {source}: {why}", field="keys") from None
+            return _parsed(text, source)
+
+        first = read()
+        return cls(lambda name: first.get(name) or read().get(name), next(iter(first)), source=source)
+
+    def has_fetched(self, name: str) -> bool:
+        """Return whether `master` answers at once."""
+        return name in self._fetched
+
+    def master(self, name: str) -> bytes:
+        """Return a master key. This may block. Raises `ConfigError`."""
+        if name in self._fetched:
+            return self._fetched[name]
+        try:
+            key = self._fetch(name)
+        except ConfigError:
+            raise
+        except Exception as error:
+            raise ConfigError(
+                f"can't get master key {name!r}: {self.source} raised {error!r}", field="keys"
+            ) from error
+        if key is None:
+            raise ConfigError(
+                f"master key {name!r} is needed, and {self.source} has no key of that name; add it there",
+                field="keys",
+            )
+        if not isinstance(key, bytes) or len(key) != KEY_BYTES:
+            got = f"{len(key)} bytes" if isinstance(key, bytes) else f"a {type(key).__name__}"
+            raise ConfigError(
+                f"master key {name!r} from {self.source} must have {KEY_BYTES} bytes, got {got}", field="keys"
+            )
+        self._fetched[name] = key
+        return key
+
+
+def new_master_key(name: str) -> str:
+    """Return a new master key as NAME:TEXT."""
+    key = secrets.token_bytes(KEY_BYTES)
+    return f"{checked_name(name)}:{urlsafe_b64encode(key + _checksum(key)).decode()}"
+
+
+def checked_name(name: str) -> str:
+    """Return the name of a master key. Raises `InvalidArgumentError`."""
+    if not isinstance(name, str) or not _NAME.fullmatch(name):
+        raise InvalidArgumentError(
+            "the name of a master key has 1 to 40 letters, digits, dots, dashes and underscores", field="name"
+        )
+    return name
+
+
+def _parsed(text: str, source: str) -> dict[str, bytes]:
+    lines = (line.partition("#")[0] for line in text.splitlines())
+    keys: dict[str, bytes] = {}
+    for number, word in enumerate(" ".join(lines).replace(",", " ").split(), 1):
+        name, colon, letters = word.partition(":")
+        if not colon or not _NAME.fullmatch(name):
+            raise ConfigError(
+                f"master key number {number} in {source} is not NAME:TEXT, as `raftstate keys new` prints it",
+                field="keys",
+            )
+        raw = urlsafe_b64decode(letters) if _TEXT.fullmatch(letters) else b""
+        key = raw[:KEY_BYTES]
+        if raw[KEY_BYTES:] != _checksum(key):
+            raise ConfigError(
+                f"master key {name!r} in {source} is damaged: a letter is wrong or missing; copy it again",
+                field="keys",
+            )
+        if keys.setdefault(name, key) != key:
+            raise ConfigError(f"{source} has two different master keys named {name!r}", field="keys")
+    if not keys:
+        raise ConfigError(f"{source} has no master key; `raftstate keys new` makes one", field="keys")
+    return keys
+
+
+def _checksum(key: bytes) -> bytes:
+    return crc32(key).to_bytes(4)

@@ -1,0 +1,400 @@
+"""The keys that a client knows, and for how long it may use them.
+
+Nodes refuse a write whose key is gone. But they can't stop a client from opening values with a key that it
+has in memory. So a client trusts its keys for only `TRUST_S` after it asked for the root row, and drops them
+all when that row has changed. A forget changes the row, and returns only after that time. So no read that
+begins after a forget opens a value of that owner. This costs a busy client about two reads a second, however
+many owners it serves. It needs no synchronised clocks.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Hashable, Sequence
+from contextlib import asynccontextmanager, suppress
+from secrets import token_bytes
+from weakref import WeakValueDictionary
+
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+from raftstate import backup_note
+from raftstate.calls.compare import where
+from raftstate.calls.operations import Delete, Put
+from raftstate.calls.sealed import OwnedKeyValue, Owner, checked_owner
+from raftstate.calls.types import KeyValue
+from raftstate.client.kv import KvCalls
+from raftstate.client.mirror import DRIFT, now_ns
+from raftstate.encryption import key_rows
+from raftstate.encryption.key_rows import END, FORGOTTEN, KEYS, ROOT, START, SWEPT, Phase, Root, StoredKey
+from raftstate.encryption.keyring import KEY_BYTES, Keyring
+from raftstate.encryption.sealing import (
+    CIPHERTEXT_START,
+    HEADER_BYTES,
+    ID,
+    ID_BYTES,
+    OwnerKey,
+    derived,
+    is_sealed,
+)
+from raftstate.errors import (
+    DataLossError,
+    FailedPreconditionError,
+    NeededKeyMissingError,
+    PermissionDeniedError,
+)
+
+TRUST_S = 1.0
+"""All clients of a store must agree on this."""
+_RENEWED_AFTER = 0.6
+"""After this part of the time, one call asks again, while the others go on."""
+_KNOWN_MAX = 10_000
+"""How many keys a client holds, and how many ciphers. Each takes about 2 KB."""
+_TURN_S_MAX = 1.0
+"""How long to wait for another task that does the same. It may have a longer timeout."""
+
+
+class Known:
+    """What a client knows while the root row stays the same."""
+
+    def __init__(self, root: Root, master: str, revision: int, store_key: OwnerKey) -> None:
+        self.root = root
+        self.master = master
+        self.revision = revision
+        self.store_key = store_key
+        self.is_swept = not root.forgets
+        """Whether all rows of forgotten owners are deleted."""
+        self.by_id: dict[bytes, OwnerKey | None] = {}
+        """None: the key was forgotten."""
+        self.by_name: dict[str, OwnerKey] = {}
+        self.ciphers: dict[bytes, tuple[AESGCM, Owner] | None] = {}
+        """By the header of a value. None: its key was forgotten."""
+        self.compared: dict[bytes, KeyValue] = {}
+        """Small rows whose values were compared; see `comparing`."""
+
+    def emptied(self) -> Known:
+        """Return the same without the owners' keys."""
+        known = Known(self.root, self.master, self.revision, self.store_key)
+        known.is_swept = self.is_swept
+        return known
+
+    def can_open(self, row: KeyValue) -> bool:
+        """Return whether `open` needs nothing more for this row."""
+        return row.value[:HEADER_BYTES] in self.ciphers or not is_sealed(row.value) or is_unsealed(row.key)
+
+    def is_forgotten(self, row: KeyValue) -> bool:
+        """Return whether the owner of a row that it `can_open` was forgotten."""
+        return self.ciphers.get(row.value[:HEADER_BYTES], ()) is None and not is_unsealed(row.key)
+
+    def open(self, row: KeyValue) -> KeyValue | None:
+        """Return a row with its value in clear; None: it is not to be shown. Raises `DataLossError`."""
+        key, value = row.key, row.value
+        if is_unsealed(key):
+            return None if START <= key < END else row
+        if not is_sealed(value):
+            if self.root.phase != "encrypted":
+                return row
+            raise DataLossError(
+                f"the value of {key!r:.200} is not encrypted, though the store is, so it was not returned."
+                " If you trust whoever wrote it, `raftstate keys init --move` encrypts it"
+            )
+        header = value[:HEADER_BYTES]
+        found = self.ciphers[header]
+        if found is None:
+            return None
+        cipher, owner = found
+        try:
+            value = cipher.decrypt(value[HEADER_BYTES:CIPHERTEXT_START], value[CIPHERTEXT_START:], header + key)
+        except InvalidTag:
+            raise _forged(key) from None
+        numbers = row.create_revision, row.mod_revision, row.version, row.lease
+        if owner:
+            return OwnedKeyValue(key, value, *numbers, owner, staleness_ms=row.staleness_ms)
+        return KeyValue(key, value, *numbers, staleness_ms=row.staleness_ms)
+
+
+def is_unsealed(key: bytes) -> bool:
+    """Return whether a row stays as it is: those of the keys, and those of backups, which have no keyring."""
+    return START <= key < END or key.startswith(backup_note.PREFIX)
+
+
+class Keys:
+    """The keys of one client. Implements `models.store.Encryption`.
+
+    Args:
+        raw: reads and writes values as they are stored.
+        keyring: the master keys.
+    """
+
+    def __init__(self, raw: KvCalls, keyring: Keyring) -> None:
+        self.raw = raw
+        self.keyring = keyring
+        self.known: Known | None = None
+        """It may be outdated; see `trusted` and `fresh`."""
+        self._renew_ns = self._trusted_ns = 0
+        self._turns: WeakValueDictionary[Hashable, asyncio.Lock] = WeakValueDictionary()
+
+    def forget_parent(self) -> None:
+        """Drop the locks after a fork. Their holders don't run here."""
+        self._turns = WeakValueDictionary()
+
+    @asynccontextmanager
+    async def turn(self, name: Hashable) -> AsyncIterator[None]:
+        """Let tasks that do the same take turns. This only saves work, so nobody waits for long."""
+        lock, is_held = self._turns.setdefault(name, asyncio.Lock()), False
+        if lock.locked():
+            with suppress(TimeoutError):
+                is_held = await asyncio.wait_for(lock.acquire(), _TURN_S_MAX)
+        else:
+            is_held = await lock.acquire()
+        try:
+            yield
+        finally:
+            if is_held:
+                lock.release()
+
+    # ---- the root row
+
+    def trusted(self) -> Known | None:
+        """Return what is known, unless it is time to ask again. Any thread may call this."""
+        return self.known if now_ns() < self._renew_ns else None
+
+    async def fresh(self, timeout: float | None) -> Known:
+        """Return what may be used for a call that has begun by now."""
+        began_ns = now_ns()
+        if began_ns >= self._trusted_ns:
+            async with self.turn(ROOT):
+                if began_ns >= self._trusted_ns:
+                    await self.look(timeout)
+        elif began_ns >= self._renew_ns:
+            self._renew_ns = self._trusted_ns
+            await self.look(timeout)
+        assert self.known is not None
+        return self.known
+
+    async def look(self, timeout: float | None) -> Known:
+        """Read the root row. An empty store gets one."""
+        asked_ns = now_ns()
+        while (row := await self.raw.get(ROOT, timeout=timeout)) is None:
+            await self._begin_empty_store(timeout)
+        known = self.known
+        if known is None or row.mod_revision > known.revision:
+            known = await self._read_root(row, timeout)
+        elif len(known.by_id) + len(known.ciphers) > 2 * _KNOWN_MAX:
+            known = known.emptied()
+        if not known.is_swept:
+            swept = await self.raw.get(SWEPT, timeout=timeout)
+            known.is_swept = swept is not None and key_rows.decode(swept, int) >= known.root.forgets
+        if self.known is None or known.revision >= self.known.revision:
+            self.known = known
+        if (until_ns := asked_ns + int(TRUST_S * 1e9)) > self._trusted_ns:
+            self._trusted_ns, self._renew_ns = until_ns, asked_ns + int(TRUST_S * _RENEWED_AFTER * 1e9)
+        return self.known
+
+    async def outlast_trust(self) -> None:
+        """Wait until all clients ask for the root row again."""
+        await asyncio.sleep(TRUST_S * DRIFT)
+
+    async def _read_root(self, row: KeyValue, timeout: float | None) -> Known:
+        root, master = await key_rows.unwrap(self.keyring, row, Root)
+        if root.phase == "announced" and self.known is not None and self.known.root.phase != "announced":
+            raise DataLossError("an old root row of the keys was put back, which asks for values in clear")
+        own = await self.raw.get(KEYS + root.store_key_id, timeout=timeout)
+        if own is None:
+            raise _missing(root.store_key_id, "the store's own key")
+        return Known(root, master, row.mod_revision, await self._unwrapped(own))
+
+    async def _begin_empty_store(self, timeout: float | None) -> None:
+        is_empty = False
+        with suppress(PermissionDeniedError):  # then the advice below is the right one
+            is_empty = await self.is_empty(timeout)
+        if is_empty:
+            await self.begin("encrypted", timeout)
+        elif await self.raw.get(ROOT, timeout=timeout) is None:
+            raise FailedPreconditionError(
+                f"this client has master keys from {self.keyring.source}, but the store is not encrypted, or"
+                " the root row of its keys was deleted. `raftstate keys init` prepares a store"
+            )
+
+    async def is_empty(self, timeout: float | None) -> bool:
+        """Return whether the store has no row."""
+        return not (await self.raw.range(limit=1, keys_only=True, skip_count=True, timeout=timeout)).kvs
+
+    async def begin(self, phase: Phase, timeout: float | None) -> None:
+        """Give a store its first keys, unless it has some."""
+        root, master = Root(token_bytes(KEY_BYTES), token_bytes(ID_BYTES), phase), self.keyring.name
+        puts = [
+            Put(ROOT, await key_rows.wrap(self.keyring, master, ROOT, root)),
+            await self._new_key(master, root.store_key_id, ""),
+            *([Put(key_rows.REQUIRED, b"")] if phase == "encrypted" else []),
+        ]
+        await self.raw.txn().when(where(START, range_end=END).missing()).then(*puts).commit(timeout=timeout)
+
+    async def replace_root(
+        self, known: Known, root: Root, *beside: Put | Delete, master: str = "", timeout: float | None = None
+    ) -> bool:
+        """Write the root row, unless it has changed since it was `known`. Return whether it was written."""
+        put = Put(ROOT, await key_rows.wrap(self.keyring, master or known.master, ROOT, root))
+        txn = self.raw.txn().when(where(ROOT).mod_revision == known.revision).then(put, *beside)
+        return (await txn.commit(timeout=timeout)).succeeded
+
+    # ---- the keys of owners
+
+    async def key_of(self, known: Known, owner: str | None, timeout: float | None) -> OwnerKey:
+        """Return the key that seals an owner's values. A name that has none gets one.
+
+        Raises `NeededKeyMissingError` for an `Owner` who was forgotten.
+        """
+        if not owner:
+            return known.store_key
+        if not isinstance(owner, Owner):
+            return known.by_name.get(owner) or await self._found_or_made(known, owner, timeout)
+        key = await self._by_id(known, owner.key_id, timeout)
+        if key is None:
+            raise forgotten(owner)
+        return key
+
+    def id_start(self, owner: str) -> bytes:
+        """Return how the ids of an owner's keys begin."""
+        assert self.known is not None
+        return derived(self.known.root.hash_secret, b"key of " + owner.encode())[: key_rows.HASH_BYTES]
+
+    async def _found_or_made(self, known: Known, owner: str, timeout: float | None) -> OwnerKey:
+        async with self.turn(owner):
+            while (key := known.by_name.get(owner) or await self._find(known, owner, timeout)) is None:
+                start = self.id_start(owner)
+                put = await self._new_key(known.master, start + token_bytes(ID_BYTES - len(start)), owner)
+                # A rotation changes the root row first. So it misses no key under the old master key.
+                compares = where(prefix=KEYS + start).missing(), where(ROOT).mod_revision == known.revision
+                if not (await self.raw.txn().when(*compares).then(put).commit(timeout=timeout)).succeeded:
+                    known = await self.look(timeout)
+            return key
+
+    async def _find(self, known: Known, owner: str, timeout: float | None) -> OwnerKey | None:
+        for row in await self.raw.range(prefix=KEYS + self.id_start(owner), timeout=timeout):
+            key = await self._unwrapped(row)
+            known.by_name[owner] = known.by_id[key.owner.key_id] = key
+            return key
+        return None
+
+    async def _new_key(self, master: str, id: bytes, owner: str) -> Put:
+        stored = StoredKey(owner, (token_bytes(KEY_BYTES),), time.time_ns() // 1_000_000)
+        return Put(KEYS + id, await key_rows.wrap(self.keyring, master, KEYS + id, stored))
+
+    async def _by_id(self, known: Known, id: bytes, timeout: float | None) -> OwnerKey | None:
+        if id == known.root.store_key_id:
+            return known.store_key
+        return known.by_id[id] if id in known.by_id else await self._fetch(known, id, timeout)
+
+    async def _fetch(self, known: Known, id: bytes, timeout: float | None) -> OwnerKey | None:
+        row = await self.raw.get(KEYS + id, timeout=timeout)
+        if row is None:
+            if await self.raw.get(FORGOTTEN + id, timeout=timeout) is None:
+                raise _missing(id, "a value's key")
+            self._renew_ns = 0  # the root row may have changed, too
+        key = known.by_id[id] = None if row is None else await self._unwrapped(row)
+        return key
+
+    async def _unwrapped(self, row: KeyValue) -> OwnerKey:
+        stored, _ = await key_rows.unwrap(self.keyring, row, StoredKey)
+        return OwnerKey(Owner(stored.owner, row.key.removeprefix(KEYS)), row.key, stored.secrets)
+
+    # ---- opening values
+
+    async def opened(self, rows: Sequence[KeyValue], timeout: float | None) -> list[KeyValue]:
+        """Return the rows that are to be shown, with their values in clear. Raises `DataLossError`."""
+        known = await self.for_rows(rows, timeout)
+        return [row for row in map(known.open, rows) if row is not None]
+
+    async def for_rows(self, rows: Sequence[KeyValue], timeout: float | None) -> Known:
+        """Return what opens these rows."""
+        known = self.trusted()
+        if known is None:
+            known = self.known
+            # The store's own key is never forgotten. So local reads of its values need no leader.
+            if known is None or any(row.value[ID] != known.root.store_key_id for row in rows):
+                known = await self.fresh(timeout)
+        unknown = {row.value[:HEADER_BYTES]: row.key for row in rows if not known.can_open(row)}
+        if unknown:
+            await asyncio.gather(*(self._learn(known, *each, timeout) for each in unknown.items()))
+        return known
+
+    async def _learn(self, known: Known, header: bytes, row_key: bytes, timeout: float | None) -> None:
+        try:
+            key = await self._by_id(known, header[ID], timeout)
+            if key is not None and key.cipher(header) is None:  # a rotation has added a generation
+                key = await self._fetch(known, header[ID], timeout)
+        except DataLossError as error:
+            raise DataLossError(f"can't open the value of {row_key!r:.200}: {error.message}") from None
+        if key is None:
+            known.ciphers[header] = None
+        elif (cipher := key.cipher(header)) is not None:
+            known.ciphers[header] = cipher, key.owner
+        else:
+            raise _forged(row_key)
+
+    # ---- for the models
+
+    async def phase(self, timeout: float | None) -> Phase:
+        """See `Encryption.phase`."""
+        return (await self.fresh(timeout)).root.phase
+
+    async def owner(self, name: str | None, timeout: float | None, *, returns: bool = True) -> Owner:
+        """See `Encryption.owner`."""
+        known = await self.fresh(timeout)
+        if name:
+            check_phase(known, checked_owner(name))
+        if name and not returns and name not in known.by_name and not await self._find(known, name, timeout):
+            if await self.raw.range(prefix=FORGOTTEN + self.id_start(name), timeout=timeout):
+                raise forgotten(name)
+        return (await self.key_of(known, name, timeout)).owner
+
+    async def hash_key(self, owner: str | None, timeout: float | None) -> bytes:
+        """See `Encryption.hash_key`."""
+        key = await self.key_of(await self.fresh(timeout), owner, timeout)
+        return derived(key.secrets[0], b"hashes")
+
+    def hashed(self, owner: str) -> bytes | None:
+        """See `Encryption.hashed`."""
+        assert self.known is not None
+        root = self.known.root
+        return None if root.phase == "announced" else derived(root.hash_secret, b"list of " + owner.encode())[:16]
+
+    @property
+    def has_forgotten(self) -> bool:
+        """See `Encryption.has_forgotten`."""
+        known = self.known
+        return known is not None and (known.root.forgets > 0 or None in known.by_id.values())
+
+
+def check_phase(known: Known, owner: str) -> None:
+    """Raise `FailedPreconditionError` if values are still written in clear."""
+    if known.root.phase == "announced":
+        raise FailedPreconditionError(
+            f"owner {owner!r:.80} can have no key yet, because this store still writes in clear. Once all"
+            " programs have the master key, run `raftstate keys init --move`"
+        )
+
+
+def forgotten(owner: str) -> NeededKeyMissingError:
+    """Return the error for a write with a key that was forgotten."""
+    return NeededKeyMissingError(
+        f"owner {owner!r:.80} was forgotten, so nothing was written. To begin anew under that name, open a new"
+        " object",
+        field="owner",
+    )
+
+
+def _missing(id: bytes, what: str) -> DataLossError:
+    return DataLossError(
+        f"{what}, key/{id.hex()}, is not among the store's rows of keys, and nobody has forgotten it. The row"
+        " was deleted, or the value is damaged or comes from another store"
+    )
+
+
+def _forged(key: bytes) -> DataLossError:
+    return DataLossError(
+        f"the value of {key!r:.200} was changed after it was encrypted, or was moved here from another key, so"
+        " it was not returned"
+    )

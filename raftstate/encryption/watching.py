@@ -1,0 +1,86 @@
+"""A watch that opens the values of its events.
+
+Events wait sealed, and are opened when they are taken. So a reader that is behind gets nothing of an owner who
+was forgotten meanwhile.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from raftstate.client.watch import AsyncWatch
+from raftstate.client.watch_inbox import WatchEvent
+from raftstate.client.watch_stream import Watcher
+from raftstate.calls.types import KeyValue
+from raftstate.encryption.key_rows import END, START
+from raftstate.encryption.keys import Keys, Known
+from raftstate.errors import DataLossError, DeadlineError, NoLeaderError
+from raftstate.pb.v1 import watch_pb2
+
+
+class OpeningWatch(AsyncWatch):
+    """See `AsyncWatch`. Puts of forgotten owners and changes to the rows of the keys are left out."""
+
+    def __init__(
+        self, connect: Callable[[], Watcher], request: watch_pb2.WatchCreate, timeout_s: float, keys: Keys
+    ) -> None:
+        super().__init__(connect, request, timeout_s, is_raw=True)
+        self._keys = keys
+        self._prepared: Known | None = None
+        """For the next `take`. With it, a watch goes on even if the keys take longer than they are trusted."""
+
+    def take(self) -> WatchEvent | None:
+        """See `AsyncWatch.take`. It also returns None if the next event's key must be read first."""
+        known, self._prepared = self._keys.trusted() or self._prepared, None
+        events = self._inbox.events
+        while True:
+            try:
+                event = events[0]
+            except IndexError:
+                # An event may come between any two lines, and `super().take` would return it sealed.
+                if self._inbox.error is not None and not events:
+                    return super().take()
+                self._refill()
+                return None
+            if known is None or not all(map(known.can_open, _sealed_rows(event))):
+                return None
+            super().take()
+            if (opened := _opened(known, event)) is not None:
+                return opened
+
+    async def arrival(self, timeout: float | None, waited_s: float = 0.0) -> None:
+        """See `AsyncWatch.arrival`."""
+        await super().arrival(timeout, waited_s)
+        await self._prepare(is_patient=timeout is None)
+
+    async def news(self, known: int) -> list[WatchEvent]:
+        """See `AsyncWatch.news`."""
+        while not (events := await super().news(known)) and self._inbox.events:
+            await self._prepare(is_patient=True)
+        return events
+
+    async def _prepare(self, *, is_patient: bool) -> None:
+        """Read the keys of the events that wait."""
+        events = list(self._inbox.events.copy())
+        if not events:
+            return
+        try:
+            try:
+                rows = [row for event in events for row in _sealed_rows(event)]
+                self._prepared = await self._keys.for_rows(rows, None)
+            except DataLossError:  # the damage may be in a later event, and those before it must come first
+                self._prepared = await self._keys.for_rows(_sealed_rows(events[0]), None)
+        except (DeadlineError, NoLeaderError):
+            if not is_patient:  # a watch without a timeout outlasts a missing leader
+                raise
+
+
+def _sealed_rows(event: WatchEvent) -> list[KeyValue]:
+    return [event.kv] * (event.kind == "put") + ([] if event.prev_kv is None else [event.prev_kv])
+
+
+def _opened(known: Known, event: WatchEvent) -> WatchEvent | None:
+    row = known.open(event.kv) if event.kind == "put" else event.kv
+    if row is None or START <= row.key < END:
+        return None
+    return WatchEvent(event.kind, row, event.prev_kv and known.open(event.prev_kv))

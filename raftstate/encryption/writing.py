@@ -1,0 +1,196 @@
+"""Sends writes with their values sealed, and opens what they return."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from itertools import islice
+
+from msgspec.structs import replace
+
+from raftstate import backup_note
+from raftstate.calls import limits
+from raftstate.calls.compare import Compare
+from raftstate.calls.operations import Delete, Put, Range
+from raftstate.calls.types import DeleteResult, KeyValue, PutResult, RangeResult, Response, TxnResult
+from raftstate.client.txn import TxnCommand, TxnOperation
+from raftstate.encryption import reading
+from raftstate.encryption.forgetting import delete_forgotten
+from raftstate.encryption.key_rows import END, START
+from raftstate.encryption.keys import Keys, Known, check_phase
+from raftstate.encryption.sealing import OVERHEAD_BYTES, OwnerKey
+from raftstate.errors import IndefiniteError, InvalidArgumentError, NeededKeyMissingError, RaftstateError
+from raftstate.pb.v1 import kv_pb2
+
+VALUE_BYTES_MAX = limits.VALUE_BYTES_MAX - OVERHEAD_BYTES
+_UNSEALED = (START[:-1], backup_note.PREFIX)
+"""All rows that are not sealed begin with one of these."""
+
+
+def refuse_key_row(key: bytes) -> None:
+    """Raise `InvalidArgumentError` if a row belongs to the keys."""
+    if START <= key < END:
+        raise InvalidArgumentError(
+            f"{key!r:.80} is reserved for the store's encryption keys; use `raftstate keys`", field="key"
+        )
+
+
+def seal(put: Put, key: OwnerKey) -> Put:
+    """Seal the value of a put in place, and return the put."""
+    if put.needs:
+        raise InvalidArgumentError(
+            "an encrypted value needs its encryption key, and can need no other; use a transaction with"
+            " where(key).exists()",
+            field="needs",
+        )
+    if len(put.value) > VALUE_BYTES_MAX:
+        raise InvalidArgumentError(
+            f"an encrypted value has at most {VALUE_BYTES_MAX} bytes, got {len(put.value)}; split it over"
+            " several keys",
+            field="value",
+        )
+    if put.key.startswith(_UNSEALED):
+        refuse_key_row(put.key)
+        if put.key.startswith(backup_note.PREFIX):
+            return put
+    put.value, put.needs = key.seal(put.key, put.value), key.row
+    put.size_bytes += OVERHEAD_BYTES + len(key.row)
+    return put
+
+
+async def sealed(keys: Keys, known: Known, put: Put, timeout: float | None) -> Put:
+    """Return a put as it is sent. The caller may use its own again."""
+    if put.owner:
+        check_phase(known, put.owner)
+    if known.root.phase == "announced":
+        refuse_key_row(put.key)
+        return put
+    key = await keys.key_of(known, put.owner, timeout) if put.owner else known.store_key
+    return seal(Put(put.key, put.value, lease=put.lease, prev_kv=put.prev_kv, needs=put.needs or None), key)
+
+
+async def write(keys: Keys, operation: Put | Delete, timeout: float | None) -> Response:
+    """Run a put or a delete."""
+    parts = await _parts(keys, await keys.fresh(timeout), operation, timeout)
+    if len(parts) != 1:
+        return (await commit(keys, (), (operation,), (), timeout))[0]
+    assert isinstance(parts[0], Put | Delete)
+    done = await keys.raw._execute(parts[0], timeout)
+    assert isinstance(done, PutResult | DeleteResult)
+    with _after_write(done.revision):
+        return await _opened(keys, done, timeout)
+
+
+async def commit(
+    keys: Keys,
+    compares: tuple[Compare, ...],
+    success: Sequence[TxnOperation],
+    failure: Sequence[TxnOperation],
+    timeout: float | None,
+) -> TxnResult:
+    """Commit a transaction that compares no sealed value."""
+    known = keys.trusted() or await keys.fresh(timeout)
+    if not known.is_swept:
+        # Readers don't see the rows of forgotten owners, so compares must not see them either.
+        await delete_forgotten(keys, {(each.key, each.range_end) for each in compares}, timeout)
+    then = [await _parts(keys, known, each, timeout) for each in success]
+    otherwise = [await _parts(keys, known, each, timeout) for each in failure]
+    try:
+        done = await keys.raw._execute(TxnCommand(compares, _flat(then), _flat(otherwise)), timeout)
+    except NeededKeyMissingError:
+        await _explain(keys, (*success, *failure), timeout)
+        raise
+    branch, sent = (success, then) if done.succeeded else (failure, otherwise)
+    if all(type(each) is Put and not each.prev_kv for each in branch):
+        return done
+    answers, responses = iter(done.responses), list[Response]()
+    writes = any(isinstance(each, Put | Delete) for each in branch)
+    with _after_write(done.revision if writes else 0):
+        for operation, parts in zip(branch, sent, strict=True):
+            found = list(islice(answers, len(parts)))
+            if isinstance(operation, Range):
+                responses.append(await _range(keys, operation, parts[0], found[0], writes, timeout))
+            else:
+                whole = _joined(found, done.revision) if isinstance(operation, Delete) else found[0]
+                responses.append(await _opened(keys, whole, timeout))
+    return replace(done, responses=tuple(responses))
+
+
+def _flat(parts: list[tuple[TxnOperation, ...]]) -> tuple[TxnOperation, ...]:
+    return tuple([operation for each in parts for operation in each])
+
+
+async def _parts(
+    keys: Keys, known: Known, operation: TxnOperation, timeout: float | None
+) -> tuple[TxnOperation, ...]:
+    """Return what is sent for an operation."""
+    if isinstance(operation, Put):
+        return (await sealed(keys, known, operation, timeout),)
+    if isinstance(operation, Delete):
+        start, end = operation.key, operation.range_end
+        if not end:
+            refuse_key_row(start)
+        elif reading.of_keys(start, end):
+            spans = [(start, START)] * (start < START) + [(END, end)] * (end > END or end == limits.ALL_KEYS)
+            return tuple(Delete(first, range_end=last, prev_kv=operation.prev_kv) for first, last in spans)
+    elif isinstance(operation, Range):
+        reading.refuse_sorting_by_value(operation.query.sort_target)
+        if operation.query.keys_only and not known.is_swept:
+            with_values = Range()
+            with_values.query = operation.query._replace(keys_only=False)
+            with_values.size_bytes = operation.size_bytes
+            return (with_values,)
+    return (operation,)
+
+
+def _joined(results: Sequence[Response], revision: int) -> DeleteResult:
+    parts = [each for each in results if isinstance(each, DeleteResult)]
+    previous = tuple(pair for each in parts for pair in each.prev_kvs)
+    return DeleteResult(revision, sum(each.deleted for each in parts), previous)
+
+
+async def _opened(keys: Keys, response: Response, timeout: float | None) -> Response:
+    if isinstance(response, KeyValue):
+        return (await keys.for_rows((response,), timeout)).open(response)
+    if isinstance(response, PutResult) and response.prev_kv is not None:
+        return PutResult(response.revision, *await keys.opened((response.prev_kv,), timeout))
+    if isinstance(response, DeleteResult) and response.prev_kvs:
+        return replace(response, prev_kvs=tuple(await keys.opened(response.prev_kvs, timeout)))
+    return response
+
+
+async def _range(
+    keys: Keys, wanted: Range, sent: TxnOperation, found: Response, writes: bool, timeout: float | None
+) -> RangeResult:
+    assert isinstance(sent, Range)
+    assert isinstance(found, RangeResult)
+    keys_only = wanted.query.keys_only
+    if writes:  # no later read sees what this one saw, so the page can't be filled up
+        rows = await reading.shown(
+            keys, found.kvs, keys_only=keys_only, has_values=not sent.query.keys_only, timeout=timeout
+        )
+        return replace(found, kvs=tuple(rows), count=found.count - len(found.kvs) + len(rows))
+    asked = kv_pb2.RangeRequest()
+    sent.query._replace(revision=sent.query.revision or found.revision).fill(asked)
+    return await reading.filled(keys, asked, found, keys_only, timeout)
+
+
+@contextmanager
+def _after_write(revision: int) -> Iterator[None]:
+    """Keep errors from saying that nothing was written. `revision` 0: nothing was."""
+    try:
+        yield
+    except RaftstateError as error:
+        if not revision:
+            raise
+        raise IndefiniteError(
+            f"the write was applied at revision {revision}, but its result can't be opened: {error.message}"
+        ) from error
+
+
+async def _explain(keys: Keys, operations: Sequence[TxnOperation], timeout: float | None) -> None:
+    """Raise an error that names the owner whose key a node has missed, if that can be found out."""
+    await keys.look(timeout)
+    for each in operations:
+        if isinstance(each, Put) and each.owner:
+            await keys.owner(each.owner, timeout, returns=False)
