@@ -6,10 +6,10 @@ from collections.abc import AsyncIterator
 from datetime import timedelta
 from typing import IO, TYPE_CHECKING, Any, Literal, TypeVar, cast, overload
 
-from raftstate.sync_face import SyncFace, SyncIterator, blocking, opening
+from raftstate.sync_face import Run, SyncFace, SyncIterator, blocking, opening
 
 if TYPE_CHECKING:
-    from raftstate.models import AsyncFileReader, AsyncFileWriter, FileInfo
+    from raftstate.models import AsyncFileReader, AsyncFileWriter, AsyncFollower, FileInfo, Follower
     from raftstate.models.store import Store
 
 Reading = Literal["r", "rb", "rt"]
@@ -85,11 +85,30 @@ class FileCalls:
 
         return Files(cast("Store", self), timeout).listed(prefix)
 
+    def follow_file(self, name: str, *, after: str | int | None = None) -> AsyncFollower:
+        """Return a file's bytes, and then those that are appended, as `tail -F` does. It need not exist yet.
+
+        The kinds of updates: "data" with bytes, and "deleted", also before the bytes that replace the file.
+
+        Args:
+            name: the file's name.
+            after: the id of the last update that you have, or a number of bytes; None: from the beginning.
+        """
+        from raftstate.models.file_following import follow
+
+        return follow(cast("Store", self), name, after)
+
     async def delete_file(self, name: str, *, timeout: float | None = None) -> bool:
         """Delete a file. Return whether there was one. Readers that have it open can read on."""
         from raftstate.models.files import Files
 
         return await Files(cast("Store", self), timeout).delete(name)
+
+
+def _follower(inner: AsyncFollower, run: Run) -> Follower:
+    from raftstate.models import Follower
+
+    return Follower(inner, run)
 
 
 F_co = TypeVar("F_co", bound=FileCalls, covariant=True)
@@ -123,4 +142,5 @@ class SyncFileCalls(SyncFace[F_co]):
         return sync_file(open_file(store, name, mode, keep, encoding, errors, newline, timeout), self._run)
 
     files = opening(FileCalls.files, SyncIterator["FileInfo"])
+    follow_file = opening(FileCalls.follow_file, _follower)
     delete_file = blocking(FileCalls.delete_file)

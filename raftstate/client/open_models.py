@@ -182,7 +182,9 @@ class ModelCalls(AgentCalls, FileCalls):
         *,
         owner: str | None = None,
         title: str | None = None,
+        metadata: Mapping[Any, Any] | None = None,
         keep: float | timedelta | None = None,
+        migrations: Migrations | None = None,
     ) -> AsyncConversation:
         """Return a conversation: an ordered list of messages, each stored once. Nothing is sent yet.
 
@@ -192,6 +194,8 @@ class ModelCalls(AgentCalls, FileCalls):
                 raise `InvalidArgumentError`. This guards against mistakes, but not against programs that name
                 no owner. None: accept any owner; a new conversation gets none.
             title: the title of a new conversation, which the first message stores. `set_title` changes it.
+            metadata: the same for its metadata: a dict of up to 4 KiB. `update_metadata` changes it.
+            migrations: functions that bring the contents of old messages up to date, as for `workflow`.
             keep: how long the conversation lives after its last message, edit or new title, in seconds or as
                 a timedelta. The next of these stores it for all programs. `math.inf`: for ever. None: as it
                 is stored, or else for ever.
@@ -204,7 +208,9 @@ class ModelCalls(AgentCalls, FileCalls):
         """
         from raftstate.models import AsyncConversation
 
-        return AsyncConversation(cast("Store", self), name, owner, title=title, keep=keep)
+        return AsyncConversation(
+            cast("Store", self), name, owner, title=title, metadata=metadata, keep=keep, migrations=migrations
+        )
 
     def queues(self) -> AsyncIterator[str]:
         """Return the names of all queues that have jobs or workers, as an async iterator."""

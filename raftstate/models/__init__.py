@@ -7,14 +7,20 @@ have messages. Events and messages are kept in logs, which store each entry once
 from raftstate.models.agent import AsyncAgent
 from raftstate.models.agent_rows import AgentStatus, Transition
 from raftstate.models.agent_stats import AgentStats, StateStats
+from raftstate.models.answers import Answer, AsyncAnswer
 from raftstate.models.checkpoints import Checkpoint
 from raftstate.models.conversation import AsyncConversation
+from raftstate.models.conversation_details import Details
 from raftstate.models.conversation_lists import ConversationSummary, conversations
+from raftstate.models.conversation_notes import Part, Summary
 from raftstate.models.differences import Difference, Undecided
 from raftstate.models.events import AsyncEvents, Event, Events, NewEvent
 from raftstate.models.file_objects import AsyncFileReader, AsyncFileWriter
 from raftstate.models.files import FileInfo
-from raftstate.models.job import AsyncJob, LogLine
+from raftstate.models.following import AsyncFollower, Follower, Update
+from raftstate.models.job import AsyncJob
+from raftstate.models.job_following import JobStatus
+from raftstate.models.job_log import LogLine
 from raftstate.models.messages import Edit, Message
 from raftstate.models.names import names
 from raftstate.models.queue import AsyncQueue, QueueStats
@@ -34,11 +40,14 @@ __all__ = [
     "Agent",
     "AgentStats",
     "AgentStatus",
+    "Answer",
     "AsyncAgent",
+    "AsyncAnswer",
     "AsyncConversation",
     "AsyncEvents",
     "AsyncFileReader",
     "AsyncFileWriter",
+    "AsyncFollower",
     "AsyncJob",
     "AsyncQueue",
     "AsyncWebSession",
@@ -49,24 +58,30 @@ __all__ = [
     "Conversation",
     "ConversationSummary",
     "Damaged",
+    "Details",
     "Difference",
     "Edit",
     "Event",
     "Events",
     "FileInfo",
+    "Follower",
     "Job",
+    "JobStatus",
     "LogLine",
     "Merged",
     "Message",
     "NewEvent",
+    "Part",
     "Queue",
     "QueueStats",
     "Report",
     "Restored",
     "StateStats",
     "Step",
+    "Summary",
     "Transition",
     "Undecided",
+    "Update",
     "WebSession",
     "Worker",
     "Workflow",

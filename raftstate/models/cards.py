@@ -25,6 +25,7 @@ from raftstate.models import records
 from raftstate.models.arguments import name_component, owner_component
 from raftstate.models.change import Change, commit
 from raftstate.models.codec import decode_row
+from raftstate.models.conversation_notes import drop_all
 from raftstate.models.filters import microseconds
 from raftstate.models.hooked import send
 from raftstate.models.keeping import FOR_EVER, GUARDED_KEYS_MAX, Stamp, clear_few, not_after, untouched
@@ -52,10 +53,15 @@ class Label(msgspec.Struct, array_like=True, frozen=True):
     owner: str | None
 
 
-class Titled(Label, array_like=True, frozen=True):
-    """The label of a conversation's log. Older releases keep it whole, and read what they know."""
+class Titled(Label, array_like=True, frozen=True, omit_defaults=True):
+    """The label of a conversation's log. Older releases keep it whole, and read what they know.
+
+    `metadata`: encoded; empty: none.
+    """
 
     title: str | None = None
+    metadata: bytes = b""
+    assigned: str | None = None
 
 
 class Card(Stamp, array_like=True, frozen=True, tag=1):
@@ -174,8 +180,8 @@ class Cards:
             return Change()
         start, end = prefix_range((PENDING, self.component))
         owner = decode_row(head.label, Label, self._what).owner
-        notes = [Delete(start, range_end=end), *([] if owner is None else [Delete(self.owned_key(owner))])]
-        return change + Change((), tuple(notes))
+        listed = [] if owner is None else [Delete(self.owned_key(owner))]
+        return change + Change((), (Delete(start, range_end=end), drop_all(self.component), *listed))
 
     async def has_expired(self, timeout: float | None) -> bool:
         """Return whether readers must take the conversation for deleted."""

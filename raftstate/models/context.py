@@ -2,83 +2,109 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import aclosing
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
+from raftstate.models.conversation_notes import Summary
 from raftstate.models.log import Log
 from raftstate.models.log_rows import Head
 from raftstate.models.messages import Message, message_of
+from raftstate.models.migrations import Migrations
 from raftstate.models.tool_calls import is_answer, is_instruction, repair
 
+SUMMARY_BEGINS = "A summary of our conversation so far:\n\n"
 _LETTERS_PER_TOKEN = 4
 _IMAGE_TOKENS = 1_600
 """Roughly the cost of the largest images. It does not depend on the size of their data."""
 
 
-async def choose(
-    log: Log,
-    head: Head,
-    waiting: set[str],
-    asked: set[str] | None,
-    max_tokens: int,
-    count: Callable[[Any], int],
-    timeout: float | None,
-) -> list[Any]:
-    """Return the contents for a model; see `AsyncConversation.context`.
+class Context(NamedTuple):
+    """What to choose from; see `AsyncConversation.context`.
 
-    Args:
+    Attributes:
         log: the conversation's messages.
         head: the log's head; later messages are left out.
         waiting: the ids of the messages that were pending then.
         asked: those of them that the model is to answer; None: all.
         max_tokens: the maximum for all messages together.
         count: returns the number of tokens of a content.
+        migrations: bring contents up to date.
         timeout: seconds for each request to the store.
-
-    Raises:
-        ConflictError: the conversation was erased meanwhile.
     """
-    begin = await _instructions(log, head, timeout)
-    left_tokens = max_tokens - sum(map(count, begin))
-    left_out = set() if asked is None else waiting - asked
-    chosen: list[Message] = []
-    async with aclosing(log.backwards(head, timeout=timeout)) as entries:
-        async for entry in entries:
-            message = message_of(entry)
-            if message.position <= len(begin):
-                break
-            if message.id not in left_out:
-                left_tokens -= count(message.content)
-                if left_tokens < 0:
+
+    log: Log
+    head: Head
+    waiting: set[str]
+    asked: set[str] | None
+    max_tokens: int
+    count: Callable[[Any], int]
+    migrations: Migrations | None
+    timeout: float | None
+
+    async def choose(self, summary: Summary | None) -> list[Any]:
+        """Return the contents for a model. Raises ConflictError if the conversation was erased meanwhile."""
+        begin = await self._instructions()
+        if summary is not None:
+            told = {"role": "user", "content": SUMMARY_BEGINS + summary.text}
+            context = await self._after([*begin, told], max(len(begin), summary.upto))
+            # The last message counts for more than a summary that leaves no room for it.
+            if context and (context[-1] != told or summary.upto == self.head.length):
+                return context
+        return await self._after(begin, len(begin))
+
+    async def _after(self, begin: list[Any], position: int) -> list[Any]:
+        """Return `begin`, and the last messages behind a position that fit."""
+        count = self.count
+        left_tokens = self.max_tokens - sum(map(count, begin))
+        left_out = set() if self.asked is None else self.waiting - self.asked
+        chosen: list[Message] = []
+        async with aclosing(self._backwards(position)) as messages:
+            async for message in messages:
+                if message.id not in left_out:
+                    left_tokens -= count(message.content)
+                    if left_tokens < 0:
+                        break
+                    chosen.append(message)
+        chosen.reverse()
+        if chosen and is_answer(chosen[-1].content):
+            # A question that arrived while another was being answered comes before that answer.
+            chosen.sort(key=lambda message: message.id in self.waiting)
+        contents = [message.content for message in chosen]
+        is_whole = left_tokens >= 0
+        while is_whole or contents:
+            context = repair(begin + contents) if is_whole else begin + repair(contents)
+            if context == begin + contents or sum(map(count, context)) <= self.max_tokens:
+                return context
+            is_whole, contents = False, contents[1:]
+        return []
+
+    async def _backwards(self, position: int) -> AsyncGenerator[Message]:
+        """Yield the messages behind a position, the last first, and then the earlier ones that still wait."""
+        waiting = set(self.waiting)
+        async with aclosing(self.log.backwards(self.head, timeout=self.timeout)) as entries:
+            async for entry in entries:
+                if entry.position <= position:
                     break
-                chosen.append(message)
-    chosen.reverse()
-    if chosen and is_answer(chosen[-1].content):
-        # A question that arrived while another was being answered comes before that answer.
-        chosen.sort(key=lambda message: message.id in waiting)
-    contents = [message.content for message in chosen]
-    is_whole = left_tokens >= 0
-    while is_whole or contents:
-        context = repair(begin + contents) if is_whole else begin + repair(contents)
-        if context == begin + contents or sum(map(count, context)) <= max_tokens:
-            return context
-        is_whole, contents = False, contents[1:]
-    return []
+                waiting.discard(entry.id)
+                yield message_of(entry, self.migrations)
+        found = [each for id in waiting if (each := await self.log.find(id, timeout=self.timeout))]
+        for entry in sorted(found, key=lambda each: -each.position):
+            if not is_instruction((message := message_of(entry, self.migrations)).content):
+                yield message
 
-
-async def _instructions(log: Log, head: Head, timeout: float | None) -> list[Any]:
-    """Return the contents of the system messages at the beginning."""
-    found: list[Any] = []
-    while len(found) < head.length:
-        [entry] = await log.read(head, len(found) + 1, len(found) + 1, timeout)
-        content = message_of(entry).content
-        if not is_instruction(content):
-            break
-        found.append(content)
-    return found
+    async def _instructions(self) -> list[Any]:
+        """Return the contents of the system messages at the beginning."""
+        found: list[Any] = []
+        while len(found) < self.head.length:
+            [entry] = await self.log.read(self.head, len(found) + 1, len(found) + 1, self.timeout)
+            content = message_of(entry, self.migrations).content
+            if not is_instruction(content):
+                break
+            found.append(content)
+        return found
 
 
 def estimate_tokens(content: object) -> int:

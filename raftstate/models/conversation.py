@@ -3,95 +3,51 @@ is sent.
 
     ("conversation", name, ...)            the log, see `log`
     ("conversation of", owner, name)       lists the conversations of an owner
-    ("conversation pending", name, id)     a message that waits for an answer
 
 These rows, and those of `cards`, are written in the same transaction that stores a message or ends a
-conversation. A message is stored with all its versions. The last version is current; the others are from
-before it was edited.
+conversation. `conversation_questions` and `conversation_notes` have the other rows.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
-from datetime import UTC, datetime
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
-from raftstate.calls.operations import Delete, Put
-from raftstate.errors import ConflictError, InvalidArgumentError, OutOfRangeError
+from raftstate.calls.operations import Put
+from raftstate.errors import ConflictError, OutOfRangeError
 from raftstate.models import codec
-from raftstate.models.arguments import check_whole, owner_component
-from raftstate.models.cards import PENDING, Cards, Label, Titled, component
-from raftstate.models.change import Change, commit, unmoved
+from raftstate.models.answers import CLAIM_S, AsyncAnswer
+from raftstate.models.arguments import check_whole, name_component
+from raftstate.models.cards import Cards, Label, component
+from raftstate.models.change import Change, commit
 from raftstate.models.codec import decode_row
-from raftstate.models.context import choose, estimate_tokens
+from raftstate.models.context import Context, estimate_tokens
+from raftstate.models.conversation_following import follow
+from raftstate.models.conversation_notes import Summary
+from raftstate.models.conversation_questions import ConversationQuestions
+from raftstate.models.following import AsyncFollower
+from raftstate.models.hooked import send
 from raftstate.models.instants import real_datetime
-from raftstate.models.keeping import FOR_EVER, Keep, keep_ms_of
-from raftstate.models.log import Append, Entry, Log
+from raftstate.models.log import Append, Entry
 from raftstate.models.log_rows import OPEN, Head
-from raftstate.models.messages import Message, Version, message_of, versions_of
-from raftstate.models.scan import scan
-from raftstate.models.store import Store
-from raftstate.models.tuples import pack, prefix_range
-
-T = TypeVar("T")
+from raftstate.models.messages import Message, Version, check_schema, message_of, versions_of
+from raftstate.models.tuples import pack
 
 PAGE = 100
-TITLE_LETTERS_MAX = 1_000
-"""Each message writes the title again."""
-_EDITS_WITH_CARD_MAX = 3
-"""How often an edit tries to write the card, too. Each message moves the card, so the edit of a busy
+_EDITS_WITH_HEAD_MAX = 3
+"""How often an edit tries to write the head and the card, too. Each message moves them, so the edit of a busy
 conversation would be refused for ever.
 """
 
 
-class _Pending(Label, array_like=True, frozen=True):
-    id: str
-
-
-class AsyncConversation:
-    """The messages of a conversation. `AsyncClient.conversation` makes it.
-
-    Any number of programs may write to it.
-
-    Args:
-        store: the store that holds it.
-        name: the conversation's name; not empty.
-        owner: the conversation's owner; see `AsyncClient.conversation`.
-        now: the clock for `created_at`.
-        title, keep: see `AsyncClient.conversation`.
+class AsyncConversation(ConversationQuestions):
+    """The messages of a conversation. `AsyncClient.conversation` makes it. Any number of programs may write
+    to it.
     """
-
-    def __init__(
-        self,
-        store: Store,
-        name: str,
-        owner: str | None = None,
-        *,
-        now: Callable[[], datetime] = lambda: datetime.now(UTC),
-        title: str | None = None,
-        keep: Keep = None,
-    ) -> None:
-        self.name = name
-        self._store = store
-        self._owner = owner
-        self._now = now
-        self._cards = Cards(store, name, keep_ms_of(keep))
-        self._tidies = keep is not None
-        """Whether a first message is still to delete some conversations that have expired."""
-        self._key = self._cards.component
-        if owner is not None:
-            owner_component(owner, "conversation")
-        self._what = f"conversation {name!r}"
-        self._log = Log(
-            store,
-            ("conversation", self._key),
-            label=_label(name, owner, title),
-            check=self._check_owner,
-            what=self._what,
-            unit="message",
-        )
 
     async def append(
         self,
@@ -101,6 +57,7 @@ class AsyncConversation:
         after: int | None = None,
         pending: bool = False,
         answers: str | list[str] | None = None,
+        by: str | None = None,
         timeout: float | None = None,
     ) -> Message:
         """Add a message at the end. When this returns, a majority of the nodes has it on disk.
@@ -113,6 +70,7 @@ class AsyncConversation:
                 messages that others have added.
             pending: mark the message as waiting for an answer; see `pending`.
             answers: the id of the pending message that this one answers, or a list of ids.
+            by: the name of the person or agent who writes it, for `Message.by`.
             timeout: seconds for each request to the store.
 
         Returns:
@@ -120,86 +78,105 @@ class AsyncConversation:
 
         Raises:
             ConflictError: there are already messages after `after`, a message in `answers` is no longer
-                pending, or the list is empty. Nothing was stored.
+                pending or is claimed by `answer`, or the list is empty. Nothing was stored.
             InvalidArgumentError: the message contains something that can't be saved.
         """
         if after is not None:
             check_whole(after, "after", 0)
-        now = real_datetime(self._now())
-        data = msgspec.msgpack.encode([Version(now, codec.encode(content, "content"))])
+        questions = answers if answers is None or isinstance(answers, list) else [answers]
+        return await self._append(content, id, after, pending, answers=questions, by=by, timeout=timeout)
+
+    async def _append(
+        self,
+        content: object,
+        id: str | None = None,
+        after: int | None = None,
+        pending: bool = False,
+        *,
+        answers: list[str] | None,
+        by: str | None,
+        attempt: int = 0,
+        timeout: float | None,
+    ) -> Message:
+        """See `append`. `attempt`: that of the `AsyncAnswer` which has claimed the question."""
+        questions = tuple(dict.fromkeys(answers or ()))
+        for question in questions:
+            self._key_of_pending(question)
+        version = replace(self._version(content, by), answers=questions)
         if self._cards.seen is not None and self._cards.seen.is_due:
             await self._cards.clear(timeout)
 
-        async def notes(append: Append) -> Change:
+        async def beside(append: Append) -> Change:
             if append.begins and self._tidies:
                 self._tidies = False
                 await self._cards.clear_others(timeout)
-            return await self._notes(append, pending, answers, timeout) + self._cards.written(
-                append.head, now
-            )
+            change = Change((), self._begin() if append.begins else ())
+            if pending:
+                change += self._asked(append.head, append.entries[0].id)
+            if answers is not None:
+                change += await self._answered(append.head, questions, attempt, timeout)
+            return change + self._cards.written(append.head, version.at)
 
         [entry] = await self._log.append(
-            [(id, data)],
+            [(id, msgspec.msgpack.encode([version]))],
             after=after,
-            beside=notes,
+            beside=beside,
             refresh=lambda: self._cards.clear(timeout),
             timeout=timeout,
         )
-        return message_of(entry).noted(entry.is_new)
+        return message_of(entry, self._migrations).noted(entry.is_new)
 
-    async def _notes(
-        self, append: Append, pending: bool, answers: str | list[str] | None, timeout: float | None
-    ) -> Change:
-        """Return the other writes that go with a message."""
-        change = Change((), self._begin() if append.begins else ())
-        if pending:
-            [entry] = append.entries
-            note = msgspec.msgpack.encode(
-                _Pending(self.name, decode_row(append.head.label, Label, self._what).owner, entry.id)
-            )
-            change += Change((), (Put(self._key_of_pending(entry.id), note),))
-        if answers == []:
-            raise ConflictError(f"no message of {self._what} waits for this answer; nothing was stored")
-        questions = answers if answers is None or isinstance(answers, list) else [answers]
-        for question in dict.fromkeys(questions or ()):
-            key = self._key_of_pending(question)
-            row = await self._store.get(key, timeout=timeout)
-            if row is None:
-                raise ConflictError(
-                    f"message {question!r:.80} of {self._what} does not wait for an answer; nothing was"
-                    " stored"
-                )
-            change += Change((unmoved(key, row),), (Delete(key),))
-        return change
+    def _version(self, content: object, by: str | None) -> Version:
+        if by is not None:
+            component(by, "message", "by")
+        encoded = codec.encode(content, "content")
+        return Version(real_datetime(self._now()), encoded, len(self._migrations or ()), by)
 
-    async def pending(self, *, timeout: float | None = None) -> list[Message]:
-        """Return the unanswered messages, in order.
+    def answer(
+        self, question: str, *, by: str | None = None, ttl: float = CLAIM_S, timeout: float | None = None
+    ) -> AsyncAnswer:
+        """Answer a pending message part by part, so that followers see the answer grow.
 
-        These are the messages stored with `pending=True` that no message `answers` and nobody has
-        acknowledged. After a restart, a program finds here what it still has to do.
+            async with chat.answer("m1") as answer:
+                async for part in stream:
+                    await answer.write(part)
+
+        The block claims the question, and its end stores the message. If the block raises or the program
+        dies, the text is marked as cut off, and the question waits again.
+
+        Args:
+            question: the id of the pending message.
+            by: who answers; see `append`.
+            ttl: how long the claim survives a writer that has died or lost its connection, in seconds.
+            timeout: seconds for each request to the store.
+
+        Raises:
+            ConflictError: at the beginning of the block: the message does not wait, or has another writer.
         """
-        if await self._cards.has_expired(timeout):
-            return []
-        found = [await self._log.find(id, timeout=timeout) for id in await self._waiting(None, timeout)]
-        return sorted((message_of(entry) for entry in found if entry), key=lambda message: message.position)
+        self._key_of_pending(question)
+        self._version(None, by)
+        return AsyncAnswer(self, question, by, ttl, timeout)
 
-    async def _waiting(self, revision: int | None, timeout: float | None) -> set[str]:
-        """Return the ids of the unanswered messages at a revision of the store; None: now."""
-        rows = scan(self._store, *self._all_pending(), revision=revision, timeout=timeout)
-        return {
-            decode_row(row.value, _Pending, f"a pending message of {self._what}").id async for row in rows
-        }
+    def follow(self, *, after: str | int | None = None) -> AsyncFollower:
+        """Return the conversation's messages, and then each change as it happens. It need not exist yet.
 
-    async def acknowledge(self, id: str, *, timeout: float | None = None) -> None:
-        """Mark a message as no longer pending. Repeating this has no effect.
+        The kinds of updates, with their data:
 
-        Raises `OutOfRangeError` if there is no message with this id.
+            "message", "edit"   a `Message`
+            "part"              a `Part`: more text of an unfinished answer
+            "cut off"           a `Part` without text: the writer of that answer is gone
+            "dropped"           a `Part` without text: the question was acknowledged
+            "details"           `Details`: title, metadata, and to whom the conversation is assigned
+            "deleted"           None: the conversation was erased; later messages belong to a new one
+
+        Args:
+            after: the id of the last update that you have, or a message's position; None: from the beginning.
         """
-        await self._cards.clear(timeout)
-        await self._find(id, timeout)
-        await self._store.txn().then(Delete(self._key_of_pending(id))).commit(timeout=timeout)
+        return follow(self, after)
 
-    async def edit(self, id: str, content: object, *, timeout: float | None = None) -> Message:
+    async def edit(
+        self, id: str, content: object, *, by: str | None = None, timeout: float | None = None
+    ) -> Message:
         """Replace the content of a message, here and in all forks that share it.
 
         `Message.edits` keeps the old content until the conversation is erased. Repeating an edit has no
@@ -207,7 +184,7 @@ class AsyncConversation:
 
         Args:
             id: the message's id.
-            content: as for `append`.
+            content, by: as for `append`.
             timeout: seconds for each request to the store.
 
         Returns:
@@ -217,7 +194,7 @@ class AsyncConversation:
             OutOfRangeError: there is no message with this id.
             InvalidArgumentError: the new content can't be saved.
         """
-        version = Version(real_datetime(self._now()), codec.encode(content, "content"))
+        version = self._version(content, by)
         entry: Entry
         await self._cards.clear(timeout)
         attempts = 0
@@ -226,54 +203,78 @@ class AsyncConversation:
             nonlocal entry, attempts
             entry = await self._find(id, timeout)
             versions = versions_of(entry)
-            if versions[-1].content == version.content:
+            check_schema(entry, versions[-1], self._migrations or ())
+            if (versions[-1].content, versions[-1].schema) == (version.content, version.schema):
                 return Change()
+            seen, renewal = await self._begin_write(timeout, version.at)
             data = msgspec.msgpack.encode([*versions, version])
             change = self._log.prepare_rewrite(entry, data)
-            if (attempts := attempts + 1) <= _EDITS_WITH_CARD_MAX:
-                change += await self._renewal(version.at, timeout)
+            change += Change((), (self._notes(seen.head).put_edit(entry.position),))
+            if (attempts := attempts + 1) <= _EDITS_WITH_HEAD_MAX:
+                change += renewal + self._relabel(seen)
             entry = entry._replace(data=data)
             return change
 
         await commit(self._store, prepare, timeout=timeout)
-        return message_of(entry)
+        if attempts > _EDITS_WITH_HEAD_MAX and (seen := await self._log.stored(timeout)).head is not None:
+            # Followers look when the head moves. If this is refused, somebody else has moved it.
+            await send(self._store, self._relabel(seen), timeout)
+        return message_of(entry, self._migrations)
 
-    async def _renewal(self, now: datetime, timeout: float | None) -> Change:
-        """Return the change that lets the time to keep the conversation begin anew."""
-        cards = self._cards.copy()  # appends must not take this card for written
-        await cards.look(timeout)
-        if cards.keep_ms == FOR_EVER and (cards.seen is None or cards.seen.keep_ms == FOR_EVER):
-            return Change()
-        head = await self._log.head(timeout=timeout)
-        return Change() if head is None else cards.written(head, now, moves=False)
+    async def migrate(self, *, timeout: float | None = None) -> int:
+        """Store all messages as the migrations give them, and return how many were behind.
 
-    async def set_title(self, title: str | None, *, timeout: float | None = None) -> None:
-        """Give the conversation a title for lists, of up to 1,000 letters; None: remove it.
-
-        Raises `OutOfRangeError` if the conversation has no message yet.
+        Each keeps its old content in `Message.edits`, with the time, and `by="migration 2"` for the second
+        migration. Others may write meanwhile. If this is interrupted, repeat it.
         """
-        _label(self.name, None, title)
+        count = len(self._migrations or ())
+        position = migrated = 0
+
+        async def prepare(entry: Entry) -> Change:
+            versions = versions_of(entry)
+            if versions[-1].schema >= count:
+                return Change()
+            version = self._version(message_of(entry, self._migrations).content, f"migration {count}")
+            return self._log.prepare_rewrite(entry, msgspec.msgpack.encode([*versions, version]))
+
+        await self._cards.clear(timeout)
+        while page := await self._log.page(after=position, limit=PAGE, timeout=timeout):
+            changes = [change for entry in page if (change := await prepare(entry)).operations]
+            done = await asyncio.gather(*(send(self._store, change, timeout) for change in changes))
+            migrated += sum(each.succeeded for each in done)
+            if all(each.succeeded for each in done):  # else somebody has edited one, so read them again
+                position = page[-1].position
+        return migrated
+
+    async def summarize(self, text: str, *, upto: str | int, timeout: float | None = None) -> None:
+        """Let a text stand in `context` for the messages up to one. The messages stay.
+
+        Args:
+            text: the summary. Write it from `context`, so that it includes the summary before it.
+            upto: the id or position of the last message that it covers.
+            timeout: seconds for each request to the store.
+
+        Raises:
+            OutOfRangeError: there is no such message.
+        """
+        name_component(text, "summary", field="text")
+        if not isinstance(upto, str):
+            check_whole(upto, "upto", 1)
 
         async def prepare() -> Change:
-            await self._cards.clear(timeout)
-            cards, seen = self._cards.copy(), await self._log.stored(timeout)
-            if seen.head is None:
-                raise OutOfRangeError(
-                    f"{self._what} has no message yet; append one first, or open it with title="
-                )
-            owner = decode_row(seen.head.label, Label, self._what).owner
-            change = self._log.prepare_relabel(seen, _label(self.name, owner, title))
-            return change + cards.written(seen.head, self._now(), moves=False)
+            seen, change = await self._begin_write(timeout)
+            position = (await self._find(upto, timeout)).position if isinstance(upto, str) else upto
+            if seen.head is None or position > seen.head.length:
+                raise OutOfRangeError(f"{self._what} has no message {position}", field="upto")
+            put = self._notes(seen.head).put_summary(Summary(text, position, real_datetime(self._now())))
+            return change + self._relabel(seen) + Change((), (put,))
 
         await commit(self._store, prepare, timeout=timeout)
 
-    async def title(self, *, timeout: float | None = None) -> str | None:
-        """Return the title. None: the conversation has no title, or no messages yet."""
+    async def summary(self, *, timeout: float | None = None) -> Summary | None:
+        """Return the summary that covers the most messages; None: there is none."""
         head = await self._head(timeout)
-        return None if head is None else decode_row(head.label, Titled, self._what).title
-
-    async def _head(self, timeout: float | None) -> Head | None:
-        return None if await self._cards.has_expired(timeout) else await self._log.head(timeout=timeout)
+        return None if head is None else await self._notes(head).summary(head.length, timeout)
 
     async def messages(
         self,
@@ -293,7 +294,7 @@ class AsyncConversation:
         if await self._cards.has_expired(timeout):
             return []
         page = await self._log.page(after=after, before=before, limit=limit, timeout=timeout)
-        return [message_of(entry) for entry in page]
+        return [message_of(entry, self._migrations) for entry in page]
 
     async def latest(self, limit: int = PAGE, *, timeout: float | None = None) -> list[Message]:
         """Return the last `limit` messages, in order."""
@@ -304,11 +305,6 @@ class AsyncConversation:
         head = await self._head(timeout)
         return 0 if head is None else head.length
 
-    async def owner(self, *, timeout: float | None = None) -> str | None:
-        """Return the owner. None: the conversation has no owner, or no messages yet."""
-        head = await self._head(timeout)
-        return None if head is None else decode_row(head.label, Label, self._what).owner
-
     async def context(
         self,
         max_tokens: int,
@@ -318,7 +314,8 @@ class AsyncConversation:
         timeout: float | None = None,
     ) -> list[Any]:
         """Return the contents of the last messages that fit into a model's context, in order. System messages
-        at the beginning of the conversation always come first.
+        at the beginning of the conversation always come first. A summary stands for the messages that it
+        covers.
 
         Providers refuse tool calls without results and results without tool calls, and some require that the
         user speaks first. The returned list is repaired accordingly; the stored messages don't change (see
@@ -348,7 +345,10 @@ class AsyncConversation:
                 if head is None:
                     return []
                 waiting = await self._waiting(revision, timeout)
-                return await choose(self._log, head, waiting, asked, max_tokens, count, timeout)
+                context = Context(
+                    self._log, head, waiting, asked, max_tokens, count, self._migrations, timeout
+                )
+                return await context.choose(await self._notes(head).summary(head.length, timeout))
             except (ConflictError, OutOfRangeError):
                 continue  # erased meanwhile
 
@@ -363,7 +363,7 @@ class AsyncConversation:
         """Return a new conversation that begins with messages of this one and then continues on its own.
 
         The messages are shared, not copied. Repeating a fork at the same message has no effect. The fork has
-        no title, and the same `keep`.
+        the same `keep` and the summary that fits, but no title or metadata.
 
         Args:
             name: the new conversation's name.
@@ -379,23 +379,26 @@ class AsyncConversation:
         if after is not None and not isinstance(after, str):
             check_whole(after, "after", 1)
         fork: AsyncConversation
+        summary: Summary | None
         await self._cards.clear(timeout)
 
         async def prepare() -> Change:
-            nonlocal fork
+            nonlocal fork, summary
             if isinstance(after, str):
                 position = (await self._find(after, timeout)).position
             else:
                 position = after or await self.length(timeout=timeout)
             new_owner = owner if owner is not None else await self.owner(timeout=timeout)
-            fork = AsyncConversation(self._store, name, new_owner, now=self._now)
+            fork = AsyncConversation(self._store, name, new_owner, now=self._now, migrations=self._migrations)
+            head = await self._log.head(timeout=timeout)
+            summary = None if head is None else await self._notes(head).summary(position, timeout)
             await fork._cards.clear(timeout)
             return await self._log.prepare_fork(fork._log, position, beside=listed, timeout=timeout)
 
         def listed(head: Head) -> Change:
-            return Change((), fork._begin()) + fork._cards.copy(self._cards.keep_ms).written(
-                head, self._now()
-            )
+            summaries = () if summary is None else (fork._notes(head).put_summary(summary),)
+            card = fork._cards.copy(self._cards.keep_ms).written(head, self._now())
+            return Change((), (*fork._begin(), *summaries)) + card
 
         await commit(self._store, prepare, timeout=timeout)
         return fork
@@ -426,45 +429,12 @@ class AsyncConversation:
         await self._store.erase(pack(("conversation erased",)), timeout=timeout)
         return sharing
 
-    async def _find(self, id: str, timeout: float | None) -> Entry:
-        entry = await self._log.find(id, timeout=timeout)
-        if entry is None:
-            raise OutOfRangeError(f"{self._what} has no message {id!r:.80}", field="id")
-        return entry
-
-    def _check_owner(self, head: Head) -> None:
-        owner = decode_row(head.label, Label, self._what).owner
-        if self._owner not in (None, owner):
-            whose = "nobody" if owner is None else f"{owner!r:.80}"
-            raise InvalidArgumentError(
-                f"{self._what} belongs to {whose}, not to {self._owner!r:.80}; choose another name, or open"
-                " it without an owner",
-                field="owner",
-            )
-
     def _begin(self) -> tuple[Any, ...]:
         """Return the operations that add a new conversation to the lists."""
         if self._owner is None:
             return ()
-        return (Put(self._cards.owned_key(self._owner), _label(self.name, self._owner, None)),)
-
-    def _key_of_pending(self, id: str) -> bytes:
-        return pack((PENDING, self._key, component(id, "message", "id")))
-
-    def _all_pending(self) -> tuple[bytes, bytes]:
-        return prefix_range((PENDING, self._key))
-
-
-def _label(name: str, owner: str | None, title: str | None) -> bytes:
-    """Encode a label. Raises InvalidArgumentError for a bad title."""
-    if title is None:
-        return msgspec.msgpack.encode(Label(name, owner))
-    component(title, "conversation", "title")
-    if len(title) > TITLE_LETTERS_MAX:
-        raise InvalidArgumentError(
-            f"the title has {len(title):,} letters; the limit is {TITLE_LETTERS_MAX:,}. Cut it", field="title"
-        )
-    return msgspec.msgpack.encode(Titled(name, owner, title))
+        label = msgspec.msgpack.encode(Label(self.name, self._owner))
+        return (Put(self._cards.owned_key(self._owner), label),)
 
 
 def _names(labels: list[bytes]) -> list[str]:

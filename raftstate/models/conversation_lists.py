@@ -5,14 +5,16 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from datetime import datetime
-from typing import cast
+from typing import Any, cast
 
 import msgspec
 
 from raftstate.errors import ConflictError
 from raftstate.models.arguments import check_whole, owner_component
-from raftstate.models.cards import CARDS, OWNED, PENDING, RECENT, Cards, Label, Titled
+from raftstate.models.cards import CARDS, OWNED, PENDING, RECENT, Cards, Label
 from raftstate.models.codec import decode_row
+from raftstate.models.conversation_details import details_of
+from raftstate.models.conversation_notes import clear_notes
 from raftstate.models.filters import Period, microseconds, moment_of
 from raftstate.models.keeping import clear_all
 from raftstate.models.log_rows import Head
@@ -32,13 +34,17 @@ class ConversationSummary(msgspec.Struct, frozen=True):
         name: its name.
         title: see `AsyncConversation.set_title`; None: it has none.
         updated_at: when it last got a message, or was forked from another, on the writer's clock.
-        last: its last message, whose position is the number of messages.
+        last: its last message as it was saved. Its position is the number of messages.
+        metadata: see `AsyncConversation.update_metadata`.
+        assigned: see `AsyncConversation.assign`.
     """
 
     name: str
     title: str | None
     updated_at: datetime
     last: Message
+    metadata: dict[Any, Any] = {}
+    assigned: str | None = None
 
 
 async def conversations(store: Store, owner: str | None, pending: bool) -> AsyncIterator[str]:
@@ -107,8 +113,8 @@ async def _summary(store: Store, owner: str, row: Row, timeout: float | None) ->
         [last] = await log.read(head, head.length, head.length, timeout)
     except ConflictError:
         return None  # it was erased just now
-    title = decode_row(head.label, Titled, f"conversation {name!r}").title
-    return ConversationSummary(name, title, moment_of(-cast(int, unpack(row.key)[2])), message_of(last))
+    details, at = details_of(head), moment_of(-cast(int, unpack(row.key)[2]))
+    return ConversationSummary(name, details.title, at, message_of(last), details.metadata, details.assigned)
 
 
 async def clear_conversations(store: Store, timeout: float | None) -> int:
@@ -129,5 +135,6 @@ async def clear_conversations(store: Store, timeout: float | None) -> int:
             await cards.mend(timeout)
         return False
 
+    await clear_notes(store, timeout)
     await clear_all(_names(store, (OWNED,), None, timeout), add)
     return await clear_all(names(store, CARDS, timeout=timeout), tend)

@@ -12,6 +12,7 @@ import builtins
 from collections.abc import Callable, Sequence
 from contextlib import aclosing
 from datetime import datetime
+from functools import partial
 from typing import TYPE_CHECKING, Any, Required, TypedDict, TypeVar
 
 import msgspec
@@ -23,13 +24,15 @@ from raftstate.models import codec
 from raftstate.models.arguments import check_whole
 from raftstate.models.change import Change, commit
 from raftstate.models.filters import Period
+from raftstate.models.following import AsyncFollower, Follower
 from raftstate.models.instants import real_datetime
 from raftstate.models.log import Append, Entry, Log
+from raftstate.models.log_following import follow_log
 from raftstate.models.log_rows import OPEN, Head
 from raftstate.models.rows import CheckpointRows
 from raftstate.models.shown import Shown
 from raftstate.models.tuples import pack, prefix_range
-from raftstate.sync_face import SyncFace, blocking
+from raftstate.sync_face import SyncFace, blocking, opening
 
 if TYPE_CHECKING:
     from raftstate.models.workflow_life import WorkflowLife
@@ -212,6 +215,17 @@ class AsyncEvents:
                 continue  # the events were deleted meanwhile
         return []
 
+    def follow(self, *, after: str | int | None = None) -> AsyncFollower:
+        """Return the events in order, and then each new one as it is stored.
+
+        The kinds of updates: "event" with an `Event`, and "deleted".
+
+        Args:
+            after: the id of the last update that you have, or an event's position; None: from the beginning.
+        """
+        has_expired = partial(self._life.has_expired, None)
+        return follow_log(self._rows.store, self._log, after, "event", self._event, has_expired)
+
     async def _count_before(
         self, head: Head, positions: range, moment: datetime, timeout: float | None
     ) -> int:
@@ -317,6 +331,7 @@ class Events(SyncFace[AsyncEvents]):
 
     append = blocking(AsyncEvents.append)
     list = blocking(AsyncEvents.list)
+    follow = opening(AsyncEvents.follow, Follower)
 
     def replay(
         self,

@@ -9,7 +9,6 @@ from datetime import UTC, datetime
 from functools import cached_property
 from typing import Any, NamedTuple
 
-import msgspec
 from msgspec.structs import replace
 
 from raftstate.calls.operations import Put
@@ -25,8 +24,11 @@ from raftstate.models import codec
 from raftstate.models.arguments import check_seconds
 from raftstate.models.change import Change
 from raftstate.models.failures import exception_of
+from raftstate.models.following import AsyncFollower
+from raftstate.models.job_following import follow
+from raftstate.models.job_log import LogLine, encode_line, line_of
 from raftstate.models.job_rows import ENDED, JobRecord, JobRows, Status, queued_us
-from raftstate.models.records import id_component, now_ms
+from raftstate.models.records import id_component
 from raftstate.models.scan import scan
 
 
@@ -39,16 +41,6 @@ class Rules(NamedTuple):
     timeout_s: float | None
     keep_s: float
     keep_dead_s: float
-
-
-class LogLine(msgspec.Struct, frozen=True):
-    """A line of a job's log. `attempt`: the try that wrote it, from 1."""
-
-    message: str
-    level: str
-    type: str
-    attempt: int
-    at: datetime
 
 
 class AsyncJob:
@@ -248,8 +240,18 @@ class AsyncJob:
         """Return what its workers have logged, in order."""
         start = self._rows.key_in(self.id, "log")
         rows = scan(self._rows.store, start, start + b"\xff", timeout=timeout)
-        lines = [codec.decode_row(row.value, tuple[str, str, str, int, int], "a log") async for row in rows]
-        return [LogLine(*line[:4], _time(line[4])) for line in lines]
+        return [line_of(row.value) async for row in rows]
+
+    def follow(self, *, after: str | None = None) -> AsyncFollower:
+        """Return what happens to the job, until it has ended.
+
+        The kinds of updates: "log" with a `LogLine`, "progress" with its value, "status" with a `JobStatus`,
+        and "deleted". Every line is told. Of progress and status, a slow reader gets only the newest.
+
+        Args:
+            after: the id of the last update that you have; None: from the beginning.
+        """
+        return follow(self._rows, self.id, after)
 
     async def last_progress(self, *, timeout: float | None = None) -> Any:
         """Return what a worker has last given to `progress`; None: nothing."""
@@ -261,7 +263,7 @@ class AsyncJob:
     async def log(self, message: str, *, level: str = "info", type: str = "") -> None:
         """Add a line to the job's log. `level` and `type` are yours to choose."""
         self._lines += 1
-        line = codec.encode([str(message), str(level), str(type), self.tries, now_ms()], "message")
+        line = encode_line(message, level, type, self.tries)
         await self._write(self._rows.key_in(self.id, "log", self.token, self._lines), line)
 
     async def progress(self, value: object) -> None:

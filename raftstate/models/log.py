@@ -118,7 +118,7 @@ class Log:
         self._check = check
         self._what = what
         self._unit = unit
-        self._head_key = pack((*place, "head"))
+        self.head_key = pack((*place, "head"))
         self._seen: Seen | None = None
         self._lock = asyncio.Lock()
         """Held during appends. Otherwise all but one of several concurrent appends would have to retry."""
@@ -211,7 +211,7 @@ class Log:
                     f"the last {self._unit} of {self._what} is now number {head.length}, not {after}; nothing"
                     " was stored"
                 )
-            change += Change((), (Put(self._head_key, msgspec.msgpack.encode(longer)),))
+            change += Change((), (Put(self.head_key, msgspec.msgpack.encode(longer)),))
             if seen.head is None:
                 change += Change((), (Put(*head.reads()),))
         return Append(change, head.length, seen.head is None, tuple(entries[id] for id in ids), longer)
@@ -238,21 +238,22 @@ class Log:
         return Change((unmoved,), (self._put(entry._replace(data=data)),))
 
     def prepare_relabel(self, seen: Seen, label: bytes) -> Change:
-        """Return the change that gives an existing log another label."""
+        """Return the change that writes the head of an existing log again, with this label."""
         assert seen.head is not None
         self._check(seen.head)
+        self._seen = None
         head = msgspec.structs.replace(seen.head, label=label)
-        puts = Put(self._head_key, msgspec.msgpack.encode(head)), Put(*head.reads())
-        return Change((self.unmoved(seen),), puts)
+        reads = () if label == seen.head.label else (Put(*head.reads()),)
+        return Change((self.unmoved(seen),), (Put(self.head_key, msgspec.msgpack.encode(head)), *reads))
 
-    async def head(self, *, timeout: float | None = None) -> Head | None:
-        """Return the log's head; None: the log does not exist."""
-        return (await self._look(timeout)).head
+    async def head(self, *, revision: int | None = None, timeout: float | None = None) -> Head | None:
+        """Return the log's head, at a revision of the store or now; None: the log does not exist."""
+        return self._checked(await self.stored(timeout, revision)).head
 
     async def head_now(self, *, timeout: float | None = None) -> tuple[Head | None, int]:
         """Return the log's head, and the store's revision at which it was read."""
         rows = await self._store.range(
-            self._head_key, self._head_key + b"\x00", limit=1, skip_count=True, timeout=timeout
+            self.head_key, self.head_key + b"\x00", limit=1, skip_count=True, timeout=timeout
         )
         head = None
         for row in rows.kvs:
@@ -340,7 +341,7 @@ class Log:
         key, reads = head.reads()
         return beside(made) + Change(
             (where(key).value == reads, fork.unmoved(seen)),
-            (Put(fork._head_key, msgspec.msgpack.encode(made)), Put(*made.reads())),
+            (Put(fork.head_key, msgspec.msgpack.encode(made)), Put(*made.reads())),
         )
 
     async def forks(self, *, timeout: float | None = None) -> list[bytes]:
@@ -370,7 +371,7 @@ class Log:
         left = msgspec.structs.replace(head, label=parent.label, length=OPEN)
         place = pack((*(of or self)._place, "left", head.branch, head.first))
         note = Put(place, msgspec.msgpack.encode(left))
-        deletes = (Delete(self._head_key), Delete(key))
+        deletes = (Delete(self.head_key), Delete(key))
         return Change((where(key).value == reads,), (*deletes, note))
 
     async def prune(self, before: int, *, timeout: float | None = None) -> None:
@@ -386,7 +387,7 @@ class Log:
             left = msgspec.structs.replace(seen.head, length=first - 1)
             head = msgspec.structs.replace(seen.head, first=first)
             note = pack((*self._place, "left", left.branch, left.first)), msgspec.msgpack.encode(left)
-            rows = (self._head_key, msgspec.msgpack.encode(head)), head.reads(), note
+            rows = (self.head_key, msgspec.msgpack.encode(head)), head.reads(), note
             return Change((self.unmoved(seen),), tuple(Put(*row) for row in rows))
 
         await commit(self._store, prepare, timeout=timeout)
@@ -420,16 +421,16 @@ class Log:
             self._check(seen.head)
         return seen
 
-    async def stored(self, timeout: float | None) -> Seen:
+    async def stored(self, timeout: float | None, revision: int | None = None) -> Seen:
         """Return the head with its revision, unchecked."""
-        row = await self._store.get(self._head_key, timeout=timeout)
+        row = await self._store.get(self.head_key, revision=revision, timeout=timeout)
         if row is None:
             return Seen(None, 0)
         return Seen(self._decode(row, Head, "the head"), row.mod_revision)
 
     def unmoved(self, seen: Seen) -> Any:
         """Return a compare that holds while the head is as it was read."""
-        return where(self._head_key).mod_revision == seen.revision
+        return where(self.head_key).mod_revision == seen.revision
 
     async def read(self, head: Head, first: int, last: int, timeout: float | None) -> list[Entry]:
         """Return all entries at these positions. Raises ConflictError if the log no longer reads them."""

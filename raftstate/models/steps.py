@@ -22,6 +22,7 @@ from raftstate.models.instants import is_datetime, real_datetime
 from raftstate.models.large_rows import SMALL_BYTES_MAX, Planned, RowWriter, bytes_in_pieces, whole_payload
 from raftstate.models.rows import CheckpointRows
 from raftstate.models.scan import scan
+from raftstate.models.store import Row
 from raftstate.models.tuples import pack, prefix_range
 
 NAME_BYTES_MAX = 100
@@ -179,11 +180,14 @@ def _named(record: StepRecord) -> str:
 
 async def list_steps(rows: CheckpointRows, timeout: float | None) -> list[Step]:
     """Return a workflow's steps with a stored result, in the order of completion."""
-    found = []
-    async for row in scan(rows.store, *prefix_range((*rows.prefix, "step")), timeout=timeout):
-        record = _decode(row.value)
-        found.append(Step(record.name, row.mod_revision, record.done_at, record.size, record.error))
-    return sorted(found, key=lambda step: step.revision)
+    stored = scan(rows.store, *prefix_range((*rows.prefix, "step")), timeout=timeout)
+    return sorted([step_of(row) async for row in stored], key=lambda step: step.revision)
+
+
+def step_of(row: Row) -> Step:
+    """Return the step in a row. Raises DataLossError."""
+    record = _decode(row.value)
+    return Step(record.name, row.mod_revision, record.done_at, record.size, record.error)
 
 
 async def last_done_at(rows: CheckpointRows) -> datetime | None:

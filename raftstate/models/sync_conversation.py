@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from raftstate.models.answers import Answer
 from raftstate.models.conversation import AsyncConversation
-from raftstate.sync_face import Run, SyncFace, blocking
+from raftstate.models.following import Follower
+from raftstate.sync_face import Run, SyncFace, blocking, opening
 
 
 class Conversation(SyncFace[AsyncConversation]):
@@ -20,6 +22,16 @@ class Conversation(SyncFace[AsyncConversation]):
     acknowledge = blocking(AsyncConversation.acknowledge)
     edit = blocking(AsyncConversation.edit)
     set_title = blocking(AsyncConversation.set_title)
+    metadata = blocking(AsyncConversation.metadata)
+    update_metadata = blocking(AsyncConversation.update_metadata)
+    assigned = blocking(AsyncConversation.assigned)
+    assign = blocking(AsyncConversation.assign)
+    answer = opening(AsyncConversation.answer, Answer)
+    unfinished = blocking(AsyncConversation.unfinished)
+    follow = opening(AsyncConversation.follow, Follower)
+    summarize = blocking(AsyncConversation.summarize)
+    summary = blocking(AsyncConversation.summary)
+    migrate = blocking(AsyncConversation.migrate)
     title = blocking(AsyncConversation.title)
     messages = blocking(AsyncConversation.messages)
     latest = blocking(AsyncConversation.latest)

@@ -14,12 +14,13 @@ from typing import Any, ParamSpec, TypeVar
 
 from raftstate.errors import InvalidArgumentError, JobFailedError
 from raftstate.models.arguments import check_whole
+from raftstate.models.following import Follower
 from raftstate.models.job import AsyncJob
 from raftstate.models.job_rows import Status
 from raftstate.models.queue import GRACE_S, TTL_S, AsyncQueue
 from raftstate.models.sigterm import SyncBlock
 from raftstate.models.worker import AsyncWorker
-from raftstate.sync_face import Run, SyncFace, SyncIterator, blocking
+from raftstate.sync_face import Run, SyncFace, SyncIterator, blocking, opening
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -63,6 +64,7 @@ class Job(SyncFace[AsyncJob]):
     retry = blocking(AsyncJob.retry)
     delete = blocking(AsyncJob.delete)
     logs = blocking(AsyncJob.logs)
+    follow = opening(AsyncJob.follow, Follower)
     last_progress = blocking(AsyncJob.last_progress)
     log = blocking(AsyncJob.log)
     progress = blocking(AsyncJob.progress)

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple, ParamSpec, TypeVar
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.autosave import Autosave
 from raftstate.models.events import Events
+from raftstate.models.following import Follower
 from raftstate.models.run import AsyncWorkflowRun
 from raftstate.models.sigterm import SyncBlock
 from raftstate.models.workflow import CLAIM_S, AsyncWorkflow
@@ -42,6 +43,7 @@ class Workflow(SyncFace[AsyncWorkflow]):
     restore = blocking(AsyncWorkflow.restore)
     list = blocking(AsyncWorkflow.list)
     steps = blocking(AsyncWorkflow.steps)
+    follow = opening(AsyncWorkflow.follow, Follower)
     owner = blocking(AsyncWorkflow.owner)
     prune = blocking(AsyncWorkflow.prune)
     verify = blocking(AsyncWorkflow.verify)

@@ -32,6 +32,7 @@ from raftstate.models.deletion import delete_workflow
 from raftstate.models.differences import Difference, Undecided, differences, merge
 from raftstate.models.events import AsyncEvents, NewEvent
 from raftstate.models.filters import Period, wanted_metadata
+from raftstate.models.following import AsyncFollower
 from raftstate.models.migrations import Migrations, state_in
 from raftstate.models.pruning import Retention, prune
 from raftstate.models.reports import Listener, Reporter
@@ -40,6 +41,7 @@ from raftstate.models.saving import Saver, encode_state
 from raftstate.models.steps import Step, copy_steps, list_steps
 from raftstate.models.store import Store
 from raftstate.models.tuples import pack
+from raftstate.models.workflow_following import follow
 from raftstate.models.workflow_life import WorkflowLife
 from raftstate.models.workflow_lists import checkpoints, find
 
@@ -307,6 +309,16 @@ class AsyncWorkflow:
     async def steps(self, *, timeout: float | None = None) -> builtins.list[Step]:
         """Return the steps with a stored result, in the order of completion."""
         return [] if await self._life.has_expired(timeout) else await list_steps(self._rows, timeout)
+
+    def follow(self, *, after: str | int | None = None) -> AsyncFollower:
+        """Return the workflow's steps and checkpoints in order, and then each new one as it is stored.
+
+        The kinds of updates: "step" with a `Step`, "checkpoint" with a `Checkpoint`, and "deleted".
+
+        Args:
+            after: the id of the last update that you have, or a revision; None: from the beginning.
+        """
+        return follow(self._rows, self._life, after)
 
     async def owner(self, *, timeout: float | None = None) -> str | None:
         """Return who has claimed the workflow, as readable text: process and machine. None: nobody."""

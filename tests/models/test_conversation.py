@@ -142,8 +142,8 @@ async def test_append_never_returns_the_message_that_replaced_an_erased_one(
     await other.append("old", id="m1")
     get = store.get
 
-    async def late(key: bytes, *, timeout: float | None = None) -> object:
-        row = await get(key, timeout=timeout)
+    async def late(key: bytes, **options: object) -> object:
+        row = await get(key, **options)
         monkeypatch.undo()
         await other.erase()
         await other.append("new", id="m2")

@@ -1,0 +1,273 @@
+"""Answers that grow; see `AsyncConversation.answer`. `conversation_notes` has their rows."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import secrets
+import socket
+from collections.abc import Callable
+from contextlib import AsyncExitStack, suppress
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, Self
+
+import msgspec
+
+from raftstate.calls.operations import Delete, Put
+from raftstate.errors import (
+    ConflictError,
+    FailedPreconditionError,
+    IndefiniteError,
+    InvalidArgumentError,
+    LeaseNotFoundError,
+    RaftstateError,
+)
+from raftstate.models.change import Change, commit, unmoved
+from raftstate.models.conversation_notes import Begun, Notes, Unfinished
+from raftstate.models.following import PASSING
+from raftstate.models.log import ENTRY_BYTES_MAX
+from raftstate.models.log_rows import Head
+from raftstate.models.messages import Message
+from raftstate.models.store import Lease
+from raftstate.models.streams import Streamed
+from raftstate.sync_face import SyncFace, blocking
+
+if TYPE_CHECKING:
+    from raftstate.models.conversation import AsyncConversation
+
+CLAIM_S = 10.0
+"""How long a question stays claimed after its writer has died."""
+PAUSE_S = 0.25
+"""The time between two commits of an answer that grows."""
+_PART_LETTERS_MAX = 250_000
+"""A part must fit into a transaction of an etcd."""
+
+log = logging.getLogger(__name__)
+
+
+def check_free(what: str, question: str, begun: Unfinished | None, attempt: int = 0) -> None:
+    """Raise ConflictError unless a writer may answer a question. `attempt`: 0 if it has no claim."""
+    if begun is not None and begun.claim is not None:
+        if begun.attempt != attempt:
+            writer = begun.claim.value.decode(errors="replace")
+            raise ConflictError(f"{writer} is answering message {question!r:.80} of {what}")
+    elif attempt:
+        raise ConflictError(
+            f"this writer has lost message {question!r:.80} of {what}: the message no longer waits, or the"
+            " writer was out of touch for too long"
+        )
+
+
+class AsyncAnswer:
+    """An answer that others see grow, within `async with`. `AsyncConversation.answer` makes it."""
+
+    def __init__(
+        self, chat: AsyncConversation, question: str, by: str | None, ttl_s: float, timeout: float | None
+    ) -> None:
+        self._chat = chat
+        self._question = question
+        self._by = by
+        self._ttl_s = ttl_s
+        self._timeout = timeout
+        self._attempt = secrets.randbits(32) + 1
+        self._streamed = Streamed()
+        self._stored: list[str] = []
+        self._waiting: list[str] = []
+        self._size_bytes = 0
+        self._offset = 0
+        """How many letters are stored."""
+        self._has_more = asyncio.Event()
+        self._flushing: asyncio.Task[None] | None = None
+        self._leaving = AsyncExitStack()
+        self._is_open = False
+        self.message: Message | None = None
+        """The stored message, once the answer is finished."""
+
+    @property
+    def text(self) -> str:
+        """All that was written so far."""
+        return "".join(self._stored + self._waiting)
+
+    async def __aenter__(self) -> Self:
+        if self._flushing is not None:
+            raise FailedPreconditionError("this answer was used before; call answer() again")
+        # Workers that race for each question should not each grant and revoke a lease.
+        await self._free(await self._chat._head(self._timeout))
+        lease = await self._chat._store.lease(self._ttl_s).__aenter__()
+        self._leaving.push_async_callback(_give_back, lease)
+        try:
+            await commit(self._chat._store, lambda: self._begin(lease), timeout=self._timeout)
+        except BaseException:
+            await self._leaving.aclose()
+            raise
+        self._flushing, self._is_open = asyncio.create_task(self._keep_flushing()), True
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        async with self._leaving:
+            try:
+                if error is None and self.message is None:
+                    await self.finish()
+            finally:
+                if self.message is None:
+                    await self._cut_off()
+
+    async def write(self, part: object) -> None:
+        """Add text. Others see it within a quarter of a second; this call does not wait for that.
+
+        Args:
+            part: a str, or a chunk of a stream of OpenAI, Anthropic, LangChain or LangGraph. Tool calls in
+                chunks are put together for the message.
+
+        Raises:
+            ConflictError: the question no longer waits, or this writer has lost it.
+            InvalidArgumentError: the part is of another kind, or the answer is too long for a message.
+        """
+        self._check_open()
+        assert self._flushing is not None
+        if self._flushing.done():
+            self._flushing.result()
+        text = self._streamed.add(part)
+        try:
+            self._size_bytes += len(text.encode())
+        except UnicodeEncodeError:
+            raise InvalidArgumentError(
+                f"a part must be text that UTF-8 can hold, got {text!r:.80}", field="part"
+            ) from None
+        if self._size_bytes > ENTRY_BYTES_MAX:
+            raise InvalidArgumentError(f"a message has at most {ENTRY_BYTES_MAX:,} bytes", field="part")
+        if text:
+            self._waiting.append(text)
+            self._has_more.set()
+        await asyncio.sleep(0)  # a stream that never waits must not keep the parts from being stored
+
+    async def finish(self, content: object = None) -> Message:
+        """Store the message now. The end of the block calls this if you don't.
+
+        Args:
+            content: the message; None: `{"role": "assistant", "content": text}`, with the tool calls.
+
+        Raises:
+            ConflictError: the question no longer waits, or this writer has lost it. Nothing was stored.
+        """
+        self._check_open()
+        await self._stop()
+        whole = self._streamed.content(self.text) if content is None else content
+        self.message = await self._chat._append(
+            whole, answers=[self._question], by=self._by, attempt=self._attempt, timeout=self._timeout
+        )
+        return self.message
+
+    def _check_open(self) -> None:
+        if not self._is_open:
+            raise FailedPreconditionError("an answer takes text only within its `with` block, until `finish`")
+
+    async def _free(self, head: Head | None) -> Change:
+        """Return the compare that holds while the question waits. Raises ConflictError unless it is free."""
+        waits = await self._chat._waits(self._question, self._timeout)
+        if head is None:
+            raise ConflictError(f"{self._chat._what} has no messages")
+        begun = await self._chat._notes(head).unfinished(None, self._timeout)
+        check_free(self._chat._what, self._question, begun.get(self._question))
+        return waits
+
+    async def _begin(self, lease: Lease) -> Change:
+        seen, change = await self._chat._begin_write(self._timeout)
+        notes, question = self._chat._notes(seen.head), self._question
+        writer = self._by or f"process {os.getpid()} on {socket.gethostname()}"
+        rows = (
+            Put(notes.key("answer", question), msgspec.msgpack.encode(Begun(question, self._attempt))),
+            Put(notes.key("claim", question), writer.encode(), lease=lease.id),
+            notes.drop_text(question),
+        )
+        return change + await self._free(seen.head) + self._chat._relabel(seen) + Change((), rows)
+
+    async def _keep_flushing(self) -> None:
+        while True:
+            await asyncio.sleep(PAUSE_S)
+            await self._has_more.wait()
+            try:
+                await self._flush()
+            except (*PASSING, IndefiniteError) as error:
+                log.warning("a part of an answer waits for the store: %s", error)
+
+    async def _flush(self, *, is_last: bool = False) -> None:
+        """Store the text that waits. `is_last`: also give up the claim."""
+        waiting, question = "".join(self._waiting), self._question
+        self._waiting = [waiting[:_PART_LETTERS_MAX], waiting[_PART_LETTERS_MAX:]]
+        text = self._waiting[0]
+
+        def operations(notes: Notes) -> list[Any]:
+            puts = [notes.put_text(question, self._offset, text)] if text else []
+            return puts + ([Delete(notes.key("claim", question))] if is_last else [])
+
+        await commit(self._chat._store, lambda: self._held(operations), timeout=self._timeout)
+        self._stored.append(self._waiting.pop(0))
+        self._offset += len(text)
+        if not any(self._waiting):
+            self._has_more.clear()
+
+    async def _held(self, operations: Callable[[Notes], list[Any]]) -> Change:
+        """Return a change that is refused unless this writer has the claim."""
+        seen = await self._chat._log.stored(self._timeout)
+        found = (
+            {} if seen.head is None else await self._chat._notes(seen.head).unfinished(None, self._timeout)
+        )
+        check_free(self._chat._what, self._question, found.get(self._question), self._attempt)
+        notes = self._chat._notes(seen.head)
+        held = unmoved(notes.key("claim", self._question), found[self._question].claim)
+        return self._chat._relabel(seen) + Change((held,), tuple(operations(notes)))
+
+    async def _stop(self) -> None:
+        """Stop storing parts. If that has failed, the next write finds out why."""
+        self._is_open = False
+        assert self._flushing is not None
+        self._flushing.cancel()
+        await asyncio.gather(self._flushing, return_exceptions=True)
+
+    async def _cut_off(self) -> None:
+        await self._stop()
+        try:
+            await self._flush(is_last=True)
+        except ConflictError:
+            pass  # it is not this writer's any more
+        except RaftstateError as error:
+            log.warning("the last part of an answer that was cut off is not stored: %s", error)
+
+
+async def _give_back(lease: Lease) -> None:
+    # A lease that can't be revoked ends by itself.
+    with suppress(LeaseNotFoundError, IndefiniteError, *PASSING):
+        await lease.__aexit__(None, None, None)
+
+
+class Answer(SyncFace[AsyncAnswer]):
+    """An answer that others see grow, within `with`; see `AsyncAnswer`. `Conversation.answer` makes it."""
+
+    write = blocking(AsyncAnswer.write)
+    finish = blocking(AsyncAnswer.finish)
+
+    @property
+    def text(self) -> str:
+        """All that was written so far."""
+        return self._run(self._text())
+
+    async def _text(self) -> str:
+        return self._async.text  # on the loop, where parts move from one list to the other
+
+    @property
+    def message(self) -> Message | None:
+        """The stored message, once the answer is finished."""
+        return self._async.message
+
+    def __enter__(self) -> Self:
+        self._run(self._async.__aenter__())
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self._run(self._async.__aexit__(kind, error, trace))

@@ -1,0 +1,53 @@
+"""Follows a workflow's steps and checkpoints; see `AsyncWorkflow.follow` and `following`.
+
+A position is the revision that created the last row, and how many rows of that revision were told.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from itertools import groupby
+
+from raftstate.models.following import AsyncFollower, Found, News, numbers_in, position_of
+from raftstate.models.log_following import DELETED, PAGE
+from raftstate.models.rows import CheckpointRows
+from raftstate.models.scan import scan
+from raftstate.models.steps import step_of
+from raftstate.models.store import Row
+from raftstate.models.tuples import pack, prefix_range, unpack
+from raftstate.models.workflow_life import WorkflowLife
+
+
+def follow(rows: CheckpointRows, life: WorkflowLife, after: str | int | None) -> AsyncFollower:
+    """Return a follower of a workflow."""
+
+    async def listed(kind: str, revision: int) -> list[Row]:
+        span = prefix_range((*rows.prefix, kind))
+        return [row async for row in scan(rows.store, *span, keys_only=True, revision=revision)]
+
+    async def found(id: str, key: bytes, revision: int) -> Found:
+        row = await rows.store.get(key, revision=revision)
+        assert row is not None
+        if unpack(key)[2] == "step":
+            return Found(id, "step", partial(step_of, row))
+        return Found(id, "checkpoint", lambda: rows.read(row)[0])
+
+    async def look(at: str, revision: int) -> News:
+        created, count = numbers_in(at, 2)
+        kinds = () if await life.has_expired(None) else ("step", "checkpoint")
+        stored = [row for kind in kinds for row in await listed(kind, revision)]
+        if created and not stored:
+            return DELETED
+        stored.sort(key=lambda row: row.create_revision)
+        new = [
+            (f"{made}-{number}", row.key)
+            for made, same in groupby(stored, lambda row: row.create_revision)
+            for number, row in enumerate(same, 1)
+            if made > created or (made == created and 0 < count < number)
+        ]
+        page = await asyncio.gather(*(found(id, key, revision) for id, key in new[:PAGE]))
+        return News(page, more=len(new) > PAGE)
+
+    position = position_of(after, partial(numbers_in, count=2))
+    return AsyncFollower(rows.store, [pack(rows.prefix)], look, position)
