@@ -15,7 +15,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import suppress
 from functools import update_wrapper
 from types import FunctionType, TracebackType
-from typing import Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar, cast
+from typing import Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar, cast, get_type_hints
 
 from raftstate.errors import ClosedError
 
@@ -62,6 +62,20 @@ def blocking(
         return self._run(work)
 
     return _named_like(method, call)
+
+
+def converting(
+    method: Callable[Concatenate[A, P], Coroutine[Any, Any, T]], face: Callable[[T], F]
+) -> Callable[Concatenate[SyncFace[A], P], F]:
+    """Return a method like `blocking`, which returns the `face` of the result."""
+    name = method.__name__
+
+    def call(self: SyncFace[A], /, *args: P.args, **kwargs: P.kwargs) -> F:
+        return face(self._run(getattr(self._async, name)(*args, **kwargs)))
+
+    named = _named_like(method, call)
+    named.__annotations__["return"] = face if isinstance(face, type) else get_type_hints(face)["return"]
+    return named
 
 
 def direct(method: Callable[Concatenate[A, P], T]) -> Callable[Concatenate[SyncFace[A], P], T]:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast
 
 from raftstate.client.open_agents import AgentCalls, SyncAgentCalls
 from raftstate.client.open_files import FileCalls, SyncFileCalls
+from raftstate.client.open_memory import MemoryCalls, SyncMemoryCalls
 from raftstate.sync_face import Run, SyncIterator, blocking, opening
 
 if TYPE_CHECKING:
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
     from raftstate.models.web_session import AsyncWebSession, WebSession
 
 
-class ModelCalls(AgentCalls, FileCalls):
+class ModelCalls(AgentCalls, FileCalls, MemoryCalls):
     """A client's access to the state models, which are imported on first use."""
 
     def workflows(
@@ -291,7 +292,7 @@ def _queue(inner: AsyncQueue, run: Run) -> Queue:
 M_co = TypeVar("M_co", bound=ModelCalls, covariant=True)
 
 
-class SyncModelCalls(SyncAgentCalls[M_co], SyncFileCalls[M_co]):
+class SyncModelCalls(SyncAgentCalls[M_co], SyncFileCalls[M_co], SyncMemoryCalls[M_co]):
     """The same for threads."""
 
     workflows = opening(ModelCalls.workflows, SyncIterator[str])

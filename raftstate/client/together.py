@@ -103,6 +103,11 @@ class AsyncTogether(ModelCalls):
         """Whether writes still become a part of the one commit."""
         return self._is_open
 
+    @property
+    def outside(self) -> AsyncClient:
+        """The client. What is read through it is no part of the attempt."""
+        return self._client
+
     # ---- for the function
 
     async def get(

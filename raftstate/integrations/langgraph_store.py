@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import Future
 from datetime import UTC, datetime
-from heapq import heappop, heappush
+from heapq import nlargest
 from itertools import takewhile
 from typing import Any, Self, cast
 
@@ -33,16 +33,17 @@ from raftstate.client import Client
 from raftstate.errors import DataLossError, InvalidArgumentError
 from raftstate.integrations.clients import WithClient
 from raftstate.integrations.expiry import Sweeper, sweep
-from raftstate.integrations.langgraph_search import matches_all, packed, paths, similarity, unpacked
 from raftstate.integrations.patience import patient
 from raftstate.integrations.portions import parts
 from raftstate.models import codec
 from raftstate.models.change import unmoved
 from raftstate.models.scan import scan
+from raftstate.models.search import NUMBER_BYTES, matches_all, nearest, packed
 from raftstate.models.store import Row
 from raftstate.models.tuples import pack, prefix_range, unpack
 
 _KIND = "langgraph-item"
+_RANKED_TOGETHER = 500
 
 
 class _Value(msgspec.Struct, array_like=True, frozen=True, tag=1):
@@ -173,7 +174,7 @@ class RaftStore(WithClient, BaseStore):
     def _texts(self, put: Any) -> list[str]:
         if self._embedder is None or put.value is None or put.index is False:
             return []
-        fields = self._fields if put.index is None else paths(put.index)
+        fields = self._fields if put.index is None else _paths(put.index)
         return [text for path in fields for text in get_text_at_path(put.value, path)]
 
     async def _run_all(
@@ -206,18 +207,16 @@ class RaftStore(WithClient, BaseStore):
 
         Items without an embedding come last.
         """
-        query_embedding = None if query is None else unpacked(query)
         count = operation.offset + operation.limit
-        best: list[tuple[float, datetime, bytes, Row, _Value]] = []
+        best: list[_Ranked] = []
+        items: list[tuple[Row, _Value]] = []
         async for row in scan(self._store, *prefix_range((_KIND, *operation.namespace_prefix))):
             value = _value(row)
-            if self._is_expired(value) or not _matches(value, operation.filter):
-                continue
-            score = None if query_embedding is None else similarity(query_embedding, _embeddings(value))
-            heappush(best, (_NO_SCORE if score is None else score, value.updated_at, row.key, row, value))
-            if len(best) > count:
-                heappop(best)
-        found = sorted(best, reverse=True)[operation.offset :]
+            if not self._is_expired(value) and _matches(value, operation.filter):
+                items.append((row, value))
+            if len(items) == _RANKED_TOGETHER:
+                best, items = nlargest(count, best + _ranked(items, query, count)), []
+        found = nlargest(count, best + _ranked(items, query, count))[operation.offset :]
         if operation.refresh_ttl:
             await asyncio.gather(*(self._refresh(row, value) for *_, row, value in found))
         return [
@@ -282,11 +281,47 @@ class RaftStore(WithClient, BaseStore):
 
 _NO_SCORE = -2.0
 """The score of items without an embedding: less than any cosine."""
+_Ranked = tuple[float, datetime, bytes, Row, _Value]
+
+
+def _ranked(items: list[tuple[Row, _Value]], query: bytes | None, count: int) -> list[_Ranked]:
+    """Return items in the form in which they are sorted. An item's score is that of its most similar text.
+    Items that can't be among the best `count` may get none.
+    """
+    scores = [_NO_SCORE] * len(items)
+    if query is not None and items:
+        of_items = [list(_embeddings(value)) for _, value in items]
+        embeddings = [each for its in of_items for each in its]
+        numbers = [number for number, its in enumerate(of_items) for _ in its]
+        for other in set(map(len, embeddings)) - {len(query)}:
+            raise InvalidArgumentError(
+                f"the query's embedding has {len(query) // NUMBER_BYTES} numbers, and an item's has"
+                f" {other // NUMBER_BYTES}: they come from different models. Put the items again, and they"
+                " get embeddings of the new one",
+                field="query",
+            )
+        for position, score in nearest(query, embeddings, count * max(map(len, of_items))).items():
+            scores[numbers[position]] = max(scores[numbers[position]], score)
+    return [
+        (score, value.updated_at, row.key, row, value)
+        for score, (row, value) in zip(scores, items, strict=True)
+    ]
+
+
+def _paths(fields: Any) -> list[str]:
+    """Return the paths of the texts to search. A single one may be a str, as in LangGraph's own stores."""
+    found = [fields] if isinstance(fields, str) else fields
+    if not isinstance(found, list | tuple) or not all(isinstance(path, str) for path in found):
+        raise InvalidArgumentError(
+            f'the fields to search must be a list of paths such as ["text"], got {fields!r:.80}',
+            field="index",
+        )
+    return list(found)
 
 
 def _fields_to_search(index: Mapping[str, Any]) -> list[str]:
     """Return the paths of the texts to search; "$" is the whole item."""
-    given = [paths(index[name]) for name in ("fields", "text_fields") if index.get(name)]
+    given = [_paths(index[name]) for name in ("fields", "text_fields") if index.get(name)]
     if len(given) == 2 and given[0] != given[1]:
         raise InvalidArgumentError(
             f"index has two names for the fields to search, with different values: fields {given[0]} and"

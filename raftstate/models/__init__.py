@@ -21,15 +21,18 @@ from raftstate.models.following import AsyncFollower, Follower, Update
 from raftstate.models.job import AsyncJob
 from raftstate.models.job_following import JobStatus
 from raftstate.models.job_log import LogLine
+from raftstate.models.memory import AsyncMemory
 from raftstate.models.messages import Edit, Message
 from raftstate.models.names import names
 from raftstate.models.queue import AsyncQueue, QueueStats
+from raftstate.models.remembered import AsyncRemembered, MemoryVersion
 from raftstate.models.reports import Report
 from raftstate.models.rows import Damaged
 from raftstate.models.run import AsyncWorkflowRun
 from raftstate.models.steps import Step
 from raftstate.models.sync_agent import Agent
 from raftstate.models.sync_conversation import Conversation
+from raftstate.models.sync_memory import Memory, Remembered
 from raftstate.models.sync_queue import Job, Queue, Worker
 from raftstate.models.sync_workflow import Workflow, WorkflowRun
 from raftstate.models.web_session import AsyncWebSession, WebSession
@@ -49,7 +52,9 @@ __all__ = [
     "AsyncFileWriter",
     "AsyncFollower",
     "AsyncJob",
+    "AsyncMemory",
     "AsyncQueue",
+    "AsyncRemembered",
     "AsyncWebSession",
     "AsyncWorker",
     "AsyncWorkflow",
@@ -68,12 +73,15 @@ __all__ = [
     "Job",
     "JobStatus",
     "LogLine",
+    "Memory",
+    "MemoryVersion",
     "Merged",
     "Message",
     "NewEvent",
     "Part",
     "Queue",
     "QueueStats",
+    "Remembered",
     "Report",
     "Restored",
     "StateStats",

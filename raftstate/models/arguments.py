@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.instants import is_datetime
-from raftstate.models.tuples import Element
+from raftstate.models.tuples import Element, pack
 
 NAME_BYTES_MAX = 256
 """In keys, a longer name is replaced by its hash. The row holds the full name."""
@@ -37,6 +37,11 @@ def name_component(
 def owner_component(owner: str, what: str) -> Element:
     """Return an owner as it appears in keys. All models use this one function."""
     return name_component(owner, what, OWNER_BYTES_MAX, field="owner")
+
+
+def text_component(text: str, owner: str) -> Element:
+    """Return what stands for a text of an owner in keys. All models use this one function."""
+    return hashlib.blake2b(pack((owner, text)), digest_size=20).digest()
 
 
 def check_whole(number: int, field: str, least: int) -> None:

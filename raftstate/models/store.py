@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from types import TracebackType
-from typing import Any, Literal, Protocol, Self
+from typing import Any, Literal, Protocol, Self, cast
 
 from raftstate.calls.types import KeyValue, PutResult, RangeResult
 
@@ -180,3 +180,8 @@ def is_together(store: Store) -> bool:
     writes must fit into one commit.
     """
     return getattr(store, "is_one_commit", False)
+
+
+def outside_together(store: Store) -> Store | None:
+    """Return the store around a function of `together`; None: this is not the store of such a function."""
+    return cast(Any, store).outside if is_together(store) else None

@@ -9,6 +9,7 @@ from raftstate.models.cache_rows import clear_cache
 from raftstate.models.conversation_lists import clear_conversations
 from raftstate.models.files import clear_files
 from raftstate.models.graph_life import clear_threads
+from raftstate.models.memory_writes import clear_memories
 from raftstate.models.queue import clear_queues
 from raftstate.models.session_rows import clear_sessions
 from raftstate.models.store import Store
@@ -27,6 +28,7 @@ _KINDS: dict[str, Clear] = {
     "jobs": clear_queues,
     "files": clear_files,
     "cache": clear_cache,
+    "memories": clear_memories,
 }
 
 

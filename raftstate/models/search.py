@@ -1,20 +1,30 @@
-"""Filters and ranks the items of a search.
+"""The search under memories and under LangGraph's store: filters, and the nearest embeddings.
 
 Embeddings are scaled to the length 1 and stored as 32-bit floats. So the cosine similarity of two embeddings
 is the sum of their products.
+
+numpy, where it is installed, only picks the candidates. A plain loop always computes their similarities, so
+the results are the same with and without it.
 """
 
 from __future__ import annotations
 
+import importlib
 import operator
 from array import array
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import cache
 from math import hypot
 from typing import Any
 
 from raftstate.errors import InvalidArgumentError
 
+NUMBER_BYTES = 4
+_ROUNDING = 2.0**-22
+"""numpy's sum of n products of 32-bit floats is off by less than half of n times this."""
+_JOINED = 256
+"""How many embeddings numpy gets at once. So many fit into the processor's cache."""
 _COMPARISONS: dict[str, Callable[[Any, Any], bool]] = {
     "$eq": operator.eq,
     "$ne": operator.ne,
@@ -23,17 +33,6 @@ _COMPARISONS: dict[str, Callable[[Any, Any], bool]] = {
     "$lt": operator.lt,
     "$lte": operator.le,
 }
-
-
-def paths(fields: Any) -> list[str]:
-    """Return the paths of the texts to search. A single one may be a str, as in LangGraph's own stores."""
-    found = [fields] if isinstance(fields, str) else fields
-    if not isinstance(found, list | tuple) or not all(isinstance(path, str) for path in found):
-        raise InvalidArgumentError(
-            f'the fields to search must be a list of paths such as ["text"], got {fields!r:.80}',
-            field="index",
-        )
-    return list(found)
 
 
 def matches_all(item: Mapping[str, Any], filter: Mapping[str, Any]) -> bool:
@@ -86,25 +85,40 @@ def packed(embedding: Sequence[float]) -> bytes:
     return array("f", [number / length for number in embedding]).tobytes()
 
 
-def unpacked(embedding: bytes) -> list[float]:
-    """Return the numbers of a packed embedding."""
-    return array("f", embedding).tolist()
+def nearest(query: bytes, embeddings: Sequence[bytes], count: int) -> dict[int, float]:
+    """Return the similarities of a query with embeddings, by their positions in the list.
 
-
-def similarity(query: list[float], embeddings: Iterable[bytes]) -> float | None:
-    """Return the highest similarity of a query's unpacked embedding with an item's packed ones.
-
-    None: the item has no embeddings.
+    The result has the `count` most similar ones and all that tie with them. It may have others, too. All
+    embeddings are packed, and as long as the query's.
     """
-    return max((_cosine(query, each) for each in embeddings), default=None)
+    numbers = array("f", query).tolist()
+    return {
+        position: sum(map(operator.mul, numbers, array("f", embeddings[position])))
+        for position in _candidates(query, embeddings, count)
+    }
 
 
-def _cosine(query: list[float], embedding: bytes) -> float:
-    other = array("f", embedding)
-    if len(other) != len(query):
-        raise InvalidArgumentError(
-            f"the query's embedding has {len(query)} numbers, and an item's has {len(other)}: they come from"
-            " different models. Put the items again, and they get embeddings of the new one",
-            field="query",
-        )
-    return float(sum(map(operator.mul, query, other)))
+def _candidates(query: bytes, embeddings: Sequence[bytes], count: int) -> Sequence[int]:
+    if not 0 < count < len(embeddings) or not query or (numpy := _numpy()) is None:
+        return range(len(embeddings))
+    wanted = numpy.frombuffer(query, "f")
+    blocks = (b"".join(embeddings[first : first + _JOINED]) for first in range(0, len(embeddings), _JOINED))
+    # Unlike `@`, einsum starts no threads, which would compete with the program's own.
+    rough = numpy.concatenate(
+        [
+            numpy.einsum("ij,j", numpy.frombuffer(each, "f").reshape(-1, len(wanted)), wanted)
+            for each in blocks
+        ]
+    )
+    least = -numpy.partition(-rough, count - 1)[count - 1] - _ROUNDING * len(wanted)
+    positions: list[int] = numpy.flatnonzero(~(rough < least)).tolist()
+    return positions
+
+
+@cache
+def _numpy() -> Any:
+    """Return numpy; None: it is not installed."""
+    try:
+        return importlib.import_module("numpy")
+    except ImportError:
+        return None

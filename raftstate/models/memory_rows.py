@@ -1,0 +1,153 @@
+"""The rows of an owner's memories. All keys begin with ("memory", owner), so one right covers them.
+
+    "about"                        the head: the number of memories, and the last commit
+    "change", serial               the ids that a commit has changed; the last 1,000 commits are kept
+    "record", id                   a memory
+    "vector", id                   its embedding
+    "past", id, version            an earlier version of it
+    "same", hash                   the id of the memory that states this fact
+    "newest", -time, id            lists all memories
+    "kind", kind, -time, id        lists those of a kind
+    "until", deadline, id          lists those that expire
+    "learned", conversation        the last message that `learn_from` has read
+
+Each commit compares the head and moves it (`memory_writes`). So an owner's commits form a chain, and a
+process that keeps an index learns from one read whether it is up to date (`memory_index`).
+"""
+
+from __future__ import annotations
+
+import unicodedata
+from collections.abc import AsyncIterator
+
+import msgspec
+
+from raftstate.models.arguments import owner_component, text_component
+from raftstate.models.codec import decode_row
+from raftstate.models.filters import Period, microseconds
+from raftstate.models.names import asked, names
+from raftstate.models.records import ListRow, Record, Records, id_component
+from raftstate.models.store import Row, Store
+
+KIND = "memory"
+CHANGES_KEPT = 1_000
+
+
+class MemoryRecord(Record, frozen=True, omit_defaults=True, gc=False):
+    """A memory without its embedding and its earlier versions. Times are microseconds since 1970."""
+
+    text: str = ""
+    kind: str = ""
+    because: str | None = None
+    result: str | None = None
+    score: float | None = None
+    metadata: bytes = b""
+    """Encoded by `codec`; empty: none."""
+    times: int = 1
+    version: int = 1
+    created_us: int = 0
+    version_us: int = 0
+    updated_us: int = 0
+    """No two memories of an owner have the same."""
+    keep_ms: int = 0
+
+    @property
+    def searched(self) -> str:
+        """The text in which a search looks for words."""
+        if self.because is None and self.result is None:
+            return self.text
+        return f"{self.text}\n{self.because or ''}\n{self.result or ''}"
+
+
+class Head(msgspec.Struct, array_like=True, frozen=True, tag=1):
+    """An owner's memories as a whole.
+
+    Attributes:
+        owner: the full name.
+        birth: random. It tells these memories from those of an owner of the same name in another store.
+        count: the number of memories, with those that have expired and are not yet deleted.
+        serial: the number of the last commit.
+        mark: random, and new in each commit. After a restore from a backup, serials are used again.
+        time_us: the latest time that a memory has got.
+    """
+
+    owner: str
+    birth: bytes
+    count: int = 0
+    serial: int = 0
+    mark: bytes = b""
+    time_us: int = 0
+
+
+class Changed(msgspec.Struct, array_like=True, frozen=True, tag=1):
+    """One commit: the mark of the commit before it, its own, and the memories that it wrote or deleted."""
+
+    follows: bytes
+    mark: bytes
+    ids: list[str]
+
+
+def _lists(record: MemoryRecord) -> list[ListRow]:
+    rows: list[ListRow] = [
+        ("newest", -record.updated_us),
+        ("kind", id_component(record.kind, KIND, "kind"), -record.updated_us),
+    ]
+    return [*rows, ("until", record.until_ms)] if record.until_ms else rows
+
+
+class MemoryRows(Records[MemoryRecord]):
+    """The memories of one owner. `timeout` is for each request."""
+
+    def __init__(self, store: Store, owner: str, timeout: float | None) -> None:
+        super().__init__(store, (KIND, owner_component(owner, KIND)), MemoryRecord, _lists, what=KIND)
+        self.store = store
+        self.owner = owner
+        self.timeout = timeout
+        self.head_key = self.key("about")
+
+    async def read(self, key: bytes) -> Row | None:
+        """Return a row; None: there is none."""
+        return await self.store.get(key, timeout=self.timeout)
+
+    async def head(self) -> Head | None:
+        """Return the head; None: the owner has no memories."""
+        return head_of(await self.read(self.head_key))
+
+    def same_key(self, record: MemoryRecord) -> bytes:
+        """Return a key that is the same for all memories that state the same fact."""
+        fact = msgspec.json.encode([record.kind, _plain(record.text), _plain(record.because or "")])
+        return self.key("same", text_component(fact.decode(), self.owner))
+
+    async def newest(self, limit: int, kind: str | None, period: Period) -> list[MemoryRecord]:
+        """Return the memories that were written last, the newest first."""
+        place: ListRow = ("newest",) if kind is None else ("kind", id_component(kind, KIND, "kind"))
+        start, end = self.span(*place)
+        if period.until is not None:
+            start = self.key(*place, 1 - microseconds(period.until))
+        if period.since is not None:
+            end = self.key(*place, 1 - microseconds(period.since))
+        found: list[MemoryRecord] = []
+        while start < end and len(found) < limit:
+            count = min(limit, 1_000)
+            page = await self.store.range(start, end, limit=count, skip_count=True, timeout=self.timeout)
+            found += [each for each in await self.of(page.kvs, timeout=self.timeout) if not each.has_expired]
+            start = page.kvs[-1].key + b"\x00" if page.more else end
+        return found[:limit]
+
+
+def head_of(row: Row | None) -> Head | None:
+    """Return the head in a row. Raises DataLossError."""
+    return None if row is None else decode_row(row.value, Head, "the head of an owner's memories")
+
+
+def _plain(text: str) -> str:
+    """Return a text without what makes no other fact of it: case, spacing, and a full stop at the end."""
+    return " ".join(unicodedata.normalize("NFC", text.casefold()).split()).rstrip(".\u3002")
+
+
+async def owners(store: Store, timeout: float | None) -> AsyncIterator[str]:
+    """Yield the owners that have memories."""
+    named = names(store, KIND, timeout=timeout)
+    async for owner, head in asked(named, lambda owner: MemoryRows(store, owner, timeout).head()):
+        if head is not None and head.count:
+            yield owner

@@ -1,0 +1,114 @@
+"""Splits texts of any language into words, and ranks texts by the words of a query (Okapi BM25).
+
+Case and accents don't count. Chinese, Japanese, Thai and their like have no spaces between words, and Korean
+attaches its particles. There, each pair of neighbouring letters counts as a word.
+"""
+
+from __future__ import annotations
+
+import re
+import unicodedata
+from collections.abc import Iterable
+from math import log
+
+_SYLLABLES = "\u3005\u3400-\u4dbf\u4e00-\u9fff\uac00-\ud7a3\U00020000-\U0003ffff"
+"""Han and Hangul. One of these can be a word."""
+_UNSPACED = f"{_SYLLABLES}\u0e00-\u0eff\u1000-\u1049\u1780-\u17d3\u3041-\u30fa\u30fc"
+"""Also Thai, Lao, Burmese, Khmer and Kana."""
+_INDIC = "\u0900-\u0963\u0966-\u0dff"
+"""Their vowel signs belong to the word, but Python does not take them for letters."""
+_WORD = re.compile(rf"([{_UNSPACED}]+)|((?:[^\W_{_UNSPACED}]|[{_INDIC}])+)")
+_ASCII_WORD = re.compile("[a-z0-9]+")
+_SYLLABLE = re.compile(f"[{_SYLLABLES}]")
+_ACCENTS = re.compile("[\u00ad\u0300-\u036f\u0591-\u05bd\u05c1\u05c2\u0640\u064b-\u065f\u0670]")
+"""Also the soft hyphen, and the vowel marks of Hebrew and Arabic."""
+_PLAIN_LETTERS = str.maketrans({"ø": "o", "ł": "l", "đ": "d", "\u0131": "i", "æ": "ae", "œ": "oe"})
+_ENDING = re.compile("(?<=...)(?:ing|ed|es|e|(?<!s)s)$")
+_STEM_LETTERS = 5
+_SIMILAR_WEIGHT = 0.5
+_SATURATION, _LENGTH_WEIGHT = 1.2, 0.75
+"""BM25's k1 and b, at their usual values."""
+
+
+def words_of(text: str) -> list[str]:
+    """Return the words of a text, as a search compares them."""
+    if text.isascii():
+        return _ASCII_WORD.findall(text.lower())
+    bare = _ACCENTS.sub("", unicodedata.normalize("NFKD", text).casefold()).translate(_PLAIN_LETTERS)
+    words: list[str] = []
+    for run, word in _WORD.findall(unicodedata.normalize("NFC", bare)):
+        if len(run) > 1:
+            words += [run[at : at + 2] for at in range(len(run) - 1)] + _SYLLABLE.findall(run)
+        else:
+            words.append(run or word)
+    return words
+
+
+def stem_of(word: str) -> str:
+    """Return what the forms of a word have in common: its first letters, without an English ending."""
+    return _ENDING.sub("", word)[:_STEM_LETTERS] if word.isalpha() else word
+
+
+class WordIndex:
+    """Knows which texts have a word. `texts`: pairs of an id and a text."""
+
+    def __init__(self, texts: Iterable[tuple[str, str]]) -> None:
+        self._counts: dict[str, dict[str, int]] = {}
+        """For each word, how often each text has it."""
+        self._forms: dict[str, set[str]] = {}
+        """The words of each stem."""
+        self._lengths: dict[str, int] = {}
+        self._length = 0
+        for id, text in texts:
+            self.add(id, text)
+
+    @property
+    def size_bytes(self) -> int:
+        """Roughly how much memory it takes."""
+        return 40 * (self._length + len(self._lengths)) + 600 * len(self._counts)
+
+    def add(self, id: str, text: str) -> None:
+        """Add a text under a new id."""
+        words = words_of(text)
+        self._lengths[id] = len(words)
+        self._length += len(words)
+        for word in words:
+            counts = self._counts.get(word)
+            if counts is None:
+                self._counts[word] = {id: 1}
+                self._forms.setdefault(stem_of(word), set()).add(word)
+            else:
+                counts[id] = counts.get(id, 0) + 1
+
+    def remove(self, id: str, text: str) -> None:
+        """Remove a text that was added."""
+        self._length -= self._lengths.pop(id)
+        for word in set(words_of(text)):
+            del self._counts[word][id]
+            if not self._counts[word]:
+                del self._counts[word]
+                stem = stem_of(word)
+                self._forms[stem].remove(word)
+                if not self._forms[stem]:
+                    del self._forms[stem]
+
+    def scores(self, query: str) -> dict[str, float]:
+        """Return a score above 0 for each text that has a word of the query. Rare words count most. Another
+        form of a word counts half.
+        """
+        scores: dict[str, float] = {}
+        lengths, least = self._lengths, _SATURATION * (1 - _LENGTH_WEIGHT)
+        per_word = _SATURATION * _LENGTH_WEIGHT * len(lengths) / (self._length or 1)
+        for word in dict.fromkeys(words_of(query)):
+            counts = self._counts_of_forms(word)
+            weight = (_SATURATION + 1) * log(1 + (len(lengths) - len(counts) + 0.5) / (len(counts) + 0.5))
+            for id, count in counts.items():
+                scores[id] = scores.get(id, 0) + weight * count / (count + least + per_word * lengths[id])
+        return scores
+
+    def _counts_of_forms(self, word: str) -> dict[str, float]:
+        counts: dict[str, float] = dict(self._counts.get(word, {}))
+        for form in self._forms.get(stem_of(word), set()) - {word}:
+            for id, count in self._counts[form].items():
+                counts[id] = counts.get(id, 0) + _SIMILAR_WEIGHT * count
+        return counts
