@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast
 
 from raftstate.client.open_agents import AgentCalls, SyncAgentCalls
 from raftstate.client.open_files import FileCalls, SyncFileCalls
+from raftstate.client.open_memory import MemoryCalls, SyncMemoryCalls
 from raftstate.sync_face import Run, SyncIterator, blocking, opening
 
 if TYPE_CHECKING:
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
     from raftstate.models.web_session import AsyncWebSession, WebSession
 
 
-class ModelCalls(AgentCalls, FileCalls):
+class ModelCalls(AgentCalls, FileCalls, MemoryCalls):
     """A client's access to the state models, which are imported on first use."""
 
     def workflows(
@@ -182,7 +183,9 @@ class ModelCalls(AgentCalls, FileCalls):
         *,
         owner: str | None = None,
         title: str | None = None,
+        metadata: Mapping[Any, Any] | None = None,
         keep: float | timedelta | None = None,
+        migrations: Migrations | None = None,
     ) -> AsyncConversation:
         """Return a conversation: an ordered list of messages, each stored once. Nothing is sent yet.
 
@@ -192,6 +195,8 @@ class ModelCalls(AgentCalls, FileCalls):
                 raise `InvalidArgumentError`. This guards against mistakes, but not against programs that name
                 no owner. None: accept any owner; a new conversation gets none.
             title: the title of a new conversation, which the first message stores. `set_title` changes it.
+            metadata: the same for its metadata: a dict of up to 4 KiB. `update_metadata` changes it.
+            migrations: functions that bring the contents of old messages up to date, as for `workflow`.
             keep: how long the conversation lives after its last message, edit or new title, in seconds or as
                 a timedelta. The next of these stores it for all programs. `math.inf`: for ever. None: as it
                 is stored, or else for ever.
@@ -204,7 +209,9 @@ class ModelCalls(AgentCalls, FileCalls):
         """
         from raftstate.models import AsyncConversation
 
-        return AsyncConversation(cast("Store", self), name, owner, title=title, keep=keep)
+        return AsyncConversation(
+            cast("Store", self), name, owner, title=title, metadata=metadata, keep=keep, migrations=migrations
+        )
 
     def queues(self) -> AsyncIterator[str]:
         """Return the names of all queues that have jobs or workers, as an async iterator."""
@@ -285,7 +292,7 @@ def _queue(inner: AsyncQueue, run: Run) -> Queue:
 M_co = TypeVar("M_co", bound=ModelCalls, covariant=True)
 
 
-class SyncModelCalls(SyncAgentCalls[M_co], SyncFileCalls[M_co]):
+class SyncModelCalls(SyncAgentCalls[M_co], SyncFileCalls[M_co], SyncMemoryCalls[M_co]):
     """The same for threads."""
 
     workflows = opening(ModelCalls.workflows, SyncIterator[str])
