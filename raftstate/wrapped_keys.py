@@ -6,3 +6,5 @@ current values. This module imports none of our modules.
 
 PREFIX = b"\x07keys\x00"
 """The prefix of all rows that hold wrapped keys."""
+REQUIRED = PREFIX + b"required"
+"""While this row exists, the store refuses puts that need no key. So nobody writes clear text."""

@@ -170,6 +170,7 @@ ALLOWED: dict[str, set[str]] = {
     "wrapped_keys": set(),
     "backup": {
         "backup",
+        "wrapped_keys",
         "backup_note",
         "calls",
         "client",

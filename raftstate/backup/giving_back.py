@@ -6,11 +6,13 @@ import asyncio
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
+from raftstate import wrapped_keys
 from raftstate.backup.catalog import Catalog
 from raftstate.backup.layout import Record
 from raftstate.backup.reading import Selection, read_parts
 from raftstate.backup_note import PREFIX
 from raftstate.client import AsyncClient, Put, where
+from raftstate.errors import UnimplementedError
 
 _BATCH_KEYS = 500
 _BATCH_BYTES = 8 << 20
@@ -18,11 +20,15 @@ _BATCH_BYTES = 8 << 20
 
 @dataclass(slots=True)
 class GivenBack:
-    """Counts of keys: `written`, skipped because they are `present` in the cluster or were `leased`."""
+    """Counts of keys: `written`, skipped because they are `present` in the cluster or were `leased`.
+
+    `encryption_keys_left_out`: the rows of the key file that the cluster lacks, and did not get.
+    """
 
     written: int = 0
     present: int = 0
     leased: int = 0
+    encryption_keys_left_out: int = 0
 
 
 async def give_back(
@@ -31,7 +37,7 @@ async def give_back(
     """Write the keys with a prefix to the cluster, with the values that they had at a revision.
 
     Keys with a lease are skipped: their owners are gone, or have put them again. Keys in which the cluster
-    stores notes about its own backups are skipped, too.
+    stores notes about its own backups are skipped, too. For encryption keys, see `_give_keys`.
 
     Args:
         client: a client of the cluster.
@@ -54,6 +60,9 @@ async def give_back(
             if record.mod_revision > selection.chain.base_revision and record.key.startswith(prefix)
         }
     done = GivenBack()
+    await _give_keys(client, selection, prefix, done)
+    # An encrypted store refuses puts that need no key. These values are as encrypted as they were.
+    needs = None if await client.get(wrapped_keys.REQUIRED) is None else wrapped_keys.REQUIRED
     for part in read_parts(catalog, selection):
         wanted = [
             record
@@ -62,8 +71,36 @@ async def give_back(
             and latest.get(record.key, record.mod_revision) == record.mod_revision
         ]
         for records in _batches(record for record in wanted if record.version):
-            await _write(client, records, done, overwrite=overwrite)
+            await _write(client, records, done, overwrite=overwrite, needs=needs)
     return done
+
+
+async def _give_keys(client: AsyncClient, selection: Selection, prefix: bytes, done: GivenBack) -> None:
+    """Copy the key file's rows, if the prefix covers them, into another cluster that has no other keys.
+
+    Anywhere else, they could bring back a key that was forgotten since, or mix the keys of two stores.
+    """
+    if selection.keys is None:
+        return
+    saved = {record.key: record.value for record in selection.keys.records}
+    present = {pair.key: pair.value async for pair in client.scan(prefix=wrapped_keys.PREFIX)}
+    lacking = [record for record in selection.keys.records if record.key not in present]
+    if (
+        not wrapped_keys.PREFIX.startswith(prefix)
+        or not present.items() <= saved.items()
+        or await _is_cluster(client, selection.keys.cluster_id)
+    ):
+        done.encryption_keys_left_out = len(lacking)
+        return
+    for records in _batches(lacking):
+        await _write(client, records, done, overwrite=False, needs=None)
+
+
+async def _is_cluster(client: AsyncClient, cluster_id: int) -> bool:
+    try:
+        return any(node.cluster_id == cluster_id for node in await client.status())
+    except UnimplementedError:
+        return False  # an etcd
 
 
 def _batches(records: Iterable[Record]) -> Iterator[list[Record]]:
@@ -79,15 +116,20 @@ def _batches(records: Iterable[Record]) -> Iterator[list[Record]]:
         yield batch
 
 
-async def _write(client: AsyncClient, records: Sequence[Record], done: GivenBack, *, overwrite: bool) -> None:
+async def _write(
+    client: AsyncClient, records: Sequence[Record], done: GivenBack, *, overwrite: bool, needs: bytes | None
+) -> None:
     done.leased += sum(record.lease != 0 for record in records)
     free = [each for each in records if not each.lease and not each.key.startswith(PREFIX)]
     if overwrite:
-        await client.put_many((record.key, record.value) for record in free)
+        await asyncio.gather(*(client.put(record.key, record.value, needs=needs) for record in free))
         done.written += len(free)
         return
     txns = [
-        client.txn().when(where(record.key).missing()).then(Put(record.key, record.value)).commit()
+        client.txn()
+        .when(where(record.key).missing())
+        .then(Put(record.key, record.value, needs=needs))
+        .commit()
         for record in free
     ]
     written = sum(result.succeeded for result in await asyncio.gather(*txns))

@@ -6,6 +6,7 @@
         changes-<last>-W        all changes after the previous part up to revision `last`, in their order
         chain-W.json            lists the parts with their sizes and checksums; written after the parts
         begun-W.json            the same list for an unfinished copy, which can't be restored yet
+    keys/                       the wrapped encryption keys, if the store has any: see `key_file`
 
 W is the fencing token of the lock that the writer held. A paused process may lose the lock during a write,
 and finish the write after another process has taken the lock. The token keeps their files apart. If a folder
@@ -30,8 +31,12 @@ import msgspec
 from raftstate.compression import zstd
 from raftstate.errors import DataLossError, FailedPreconditionError
 
-FORMAT_VERSION = 1
+FORMAT_VERSION = 2
 """The newest format that this version of raftstate knows."""
+FORMAT_WITH_KEYS = 2
+"""The format of a chain that needs the key file. Earlier releases would restore its data without the keys."""
+_FIRST_FORMAT = 1
+"""All other files keep this format, so that earlier releases can use them."""
 
 PLACE_FILE = "backup.json"
 _PACK_LEVEL = 3
@@ -48,7 +53,7 @@ class PlaceNote(msgspec.Struct, frozen=True, kw_only=True):
     cluster whose backups the place holds.
     """
 
-    format_version: int = FORMAT_VERSION
+    format_version: int = _FIRST_FORMAT
     id: str
     cluster_id: int
 
@@ -120,9 +125,10 @@ class Chain(msgspec.Struct, frozen=True, kw_only=True):
         base: the parts of the full copy.
         changes: the parts with changes.
         points: the restore points: the last revision of each backup, and when the backup ended.
+        keys_revision: the key file must be of this revision or a later one; 0: the chain needs none.
     """
 
-    format_version: int = FORMAT_VERSION
+    format_version: int = _FIRST_FORMAT
     cluster_id: int
     writer: int
     base_revision: int
@@ -130,6 +136,7 @@ class Chain(msgspec.Struct, frozen=True, kw_only=True):
     base: tuple[PartNote, ...] = ()
     changes: tuple[PartNote, ...] = ()
     points: tuple[Moment, ...] = ()
+    keys_revision: int = 0
 
     @property
     def folder(self) -> str:

@@ -7,6 +7,7 @@ from contextlib import suppress
 
 from raftstate.backup.layout import Record
 from raftstate.client import AsyncWatch, KeyValue, WatchEvent
+from raftstate.wrapped_keys import PREFIX
 
 _RECORD_BYTES = 250
 """The memory that a record takes besides its key and value."""
@@ -25,6 +26,8 @@ class PendingChanges:
         self._records: list[Record] = []
         self.bytes = 0
         """How much memory the changes take."""
+        self.keys_revision = 0
+        """The revision of the last change to a wrapped key. These changes are not kept."""
 
     async def wait(self, watch: AsyncWatch, until: float) -> None:
         """Add the next changes from the watch. Wait for them until a time of the event loop's clock.
@@ -40,13 +43,17 @@ class PendingChanges:
 
         Without the question, that only shows when changes of the next revision arrive.
         """
-        if self._records and self._records[-1].mod_revision > self.revision:
+        if max(self.keys_revision, self._records[-1].mod_revision if self._records else 0) > self.revision:
             watch.ask_for_progress()
             await self.wait(watch, asyncio.get_running_loop().time() + SETTLE_S)
 
     def _add(self, events: list[WatchEvent], revision: int) -> None:
-        self._records += map(_change, events)
-        self.bytes += sum(memory_bytes(len(event.key) + len(event.value), 1) for event in events)
+        for event in events:
+            if event.key.startswith(PREFIX):
+                self.keys_revision = event.revision
+            else:
+                self._records.append(_change(event))
+                self.bytes += memory_bytes(len(event.key) + len(event.value), 1)
         self.revision = revision
 
     def take(self) -> list[Record]:

@@ -6,6 +6,7 @@ An interrupted write never leaves a partial file under the file's name.
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import os
 import re
@@ -13,11 +14,14 @@ import secrets
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Protocol
+from typing import Any, Protocol, TypeVar
 
 from raftstate.errors import ConfigError, FailedPreconditionError, StorageError
 from raftstate.permissions import make_folder, opener, require_access
 from raftstate.syncing import sync_file, sync_folder
+from raftstate.threads import aside
+
+T = TypeVar("T")
 
 _TEMPORARY = ".new"
 """The suffix of a file that is still being written. It is renamed when it is complete."""
@@ -88,6 +92,19 @@ def open_place(place: str, *, machine_identity: bool = False) -> Files:
 def place_name(place: str) -> str:
     """Return the `Files.name` of a place, also of one that can't be opened."""
     return place if _URL.match(place) else str(Path(place).absolute())
+
+
+async def run_to_end(function: Callable[..., T], *args: Any) -> T:
+    """Call a function that writes to the place, in another thread, and wait for it even when cancelled.
+
+    A cancelled backup releases its lock. No write may still be running then.
+    """
+    writing = aside(function, *args)
+    try:
+        return await asyncio.shield(writing)
+    except asyncio.CancelledError:
+        await asyncio.wait([writing])
+        raise
 
 
 class Folder:

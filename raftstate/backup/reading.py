@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from operator import attrgetter
 
 from raftstate.backup.catalog import PLACE_LOST, Catalog
+from raftstate.backup.key_file import KeyFile, check_key_file, read_key_file
 from raftstate.backup.layout import Chain, Moment, Part, PartNote, Record
 from raftstate.errors import DataLossError, OutOfRangeError
+from raftstate.wrapped_keys import PREFIX
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,11 +20,13 @@ class Selection:
     """A chain, and the revision up to which a restore reads it.
 
     `time_ms`: a time at which that revision existed. None: the user asked for a revision, not a time.
+    `keys`: the place's key file, which has the current keys whatever the revision is. None: it has none.
     """
 
     chain: Chain
     revision: int
     time_ms: int | None = None
+    keys: KeyFile | None = None
 
     @property
     def parts(self) -> tuple[PartNote, ...]:
@@ -30,22 +34,27 @@ class Selection:
         return tuple(part for part in self.chain.parts if part.first <= self.revision)
 
 
-def select(catalog: Catalog, revision: int | None = None, time_ms: int | None = None) -> Selection:
+def select(
+    catalog: Catalog, revision: int | None = None, time_ms: int | None = None, *, with_keys: bool = True
+) -> Selection:
     """Find the chain from which to restore a revision, or the last revision before a time.
 
-    Without both, select the end of the newest chain.
+    Without both, select the end of the newest chain. `with_keys`: read the key file, too.
 
     Raises:
         OutOfRangeError: no chain has it. The message says what can be restored.
         FailedPreconditionError: there is no backup, or a newer raftstate wrote it.
-        DataLossError: a file that is needed to decide is damaged.
+        DataLossError: a file that is needed to decide is damaged, or both copies of the key file are.
     """
     chains = _finished_chains(catalog)
     if time_ms is not None:
-        return _select_time(catalog, chains, time_ms)
-    if revision is None:
-        return Selection(chains[-1], chains[-1].last)
-    return _select_revision(catalog, chains, revision)
+        found = _select_time(catalog, chains, time_ms)
+    elif revision is None:
+        found = Selection(chains[-1], chains[-1].last)
+    else:
+        found = _select_revision(catalog, chains, revision)
+    # After the chains, so that a backup that runs meanwhile can only make the keys newer than the data.
+    return replace(found, keys=read_key_file(catalog.files, found.chain)) if with_keys else found
 
 
 def _finished_chains(catalog: Catalog) -> list[Chain]:
@@ -151,11 +160,13 @@ def read_parts(
             _check_changes(chain, note, part.records, done)
             done = note.last
         read(note.bytes)
-        if note.last <= selection.revision:
-            yield part
-        else:
-            records = [record for record in part.records if record.mod_revision <= selection.revision]
-            yield Part(records, part.leases, part.times)
+        records = part.records
+        if note.last > selection.revision:
+            records = [record for record in records if record.mod_revision <= selection.revision]
+        if selection.keys is not None and not chain.keys_revision:
+            # An earlier release has copied keys like other rows. They may be forgotten by now.
+            records = [record for record in records if not record.key.startswith(PREFIX)]
+        yield Part(records, part.leases, part.times)
 
 
 def _check_base(chain: Chain, note: PartNote, records: Sequence[Record], previous: bytes) -> bytes:
@@ -208,4 +219,5 @@ def verify(catalog: Catalog) -> tuple[list[Chain], list[str]]:
                     f"{error.message}. Of revisions {chain.base_revision:,} to {chain.last:,} these can be"
                     f" restored: {left}"
                 )
+        problems += check_key_file(catalog.files, chains)
     return chains, problems

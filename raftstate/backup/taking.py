@@ -16,11 +16,13 @@ from collections.abc import AsyncIterator, Callable, Collection, Iterable
 from contextlib import asynccontextmanager, suppress
 from copy import copy
 from math import inf
-from typing import Any, NamedTuple, TypeVar
+from typing import NamedTuple
 
 import msgspec
 
+from raftstate import wrapped_keys
 from raftstate.backup.catalog import Catalog
+from raftstate.backup.keeping_keys import KeyKeeper
 from raftstate.backup.layout import (
     Chain,
     Moment,
@@ -33,7 +35,7 @@ from raftstate.backup.layout import (
 )
 from raftstate.backup.noting import note_success
 from raftstate.backup.pending import SETTLE_S, PendingChanges, memory_bytes, to_record
-from raftstate.backup.places import Files, NoRoomError
+from raftstate.backup.places import Files, NoRoomError, run_to_end
 from raftstate.backup.times import Times, latest
 from raftstate.backup_note import PREFIX
 from raftstate.client import AsyncClient, AsyncLock
@@ -48,8 +50,6 @@ from raftstate.errors import (
     RaftstateError,
 )
 from raftstate.threads import aside
-
-T = TypeVar("T")
 
 PART_BYTES = 16 << 20
 """A part is complete when its records take this much memory. So several parts fit into memory, and little is
@@ -113,6 +113,7 @@ class Backup:
         self._cluster_id = cluster_id
         self._tell = tell
         self._progress = progress
+        self._keys = KeyKeeper(client, catalog.files, cluster_id, lock.token, self._confirm_lock)
         self._ttls: dict[int, int] = {}
         """The times to live of leases, in ms, by their ids."""
         self._is_provisional = False
@@ -193,15 +194,22 @@ class Backup:
     async def prune(self, keep: int) -> list[Chain]:
         """See `Catalog.prune`."""
         self._lock.check()
-        return await _run_to_end(self._catalog.prune, keep, self._tell)
+        return await run_to_end(self._catalog.prune, keep, self._tell)
 
     async def _update_newest(self, target: int) -> Chain | None:
-        """Add all changes up to a revision to the newest chain, and return it.
+        """Replace the key file. Then add all changes up to a revision to the newest chain, and return it.
 
         None: there is no chain that can be extended, so everything must be copied.
         """
         chain = await self._take_over(target)
+        await self._keys.store()
         if chain is None:
+            return None
+        if self._keys.are_in_parts_of(chain):
+            self._tell(
+                "an earlier release has copied encryption keys into these backups, where `forget` can't reach"
+                " them; everything is copied again. Remove the old backups with --keep 1"
+            )
             return None
         try:
             return await self._store_up_to(chain, target)
@@ -255,25 +263,25 @@ class Backup:
     async def _add_restore_point(self, chain: Chain) -> Chain:
         """Add a restore point to the chain, and tell the cluster the time of its last backup."""
         point = Moment(chain.last, _now_ms())
-        chain = msgspec.structs.replace(chain, points=(*chain.points, point))
+        chain = self._keys.stamp(msgspec.structs.replace(chain, points=(*chain.points, point)))
         await self._save(chain)
         await note_success(self._client, point, self._catalog.files.name, self._cluster_id)
         return chain
 
     async def _save(self, chain: Chain) -> None:
         await self._confirm_lock()
-        await _run_to_end(self._catalog.save_begun if self._is_provisional else self._catalog.save, chain)
+        await run_to_end(self._catalog.save_begun if self._is_provisional else self._catalog.save, chain)
 
     async def _save_begun(self, chain: Chain) -> None:
         self._lock.check()
-        await _run_to_end(self._catalog.save_begun, chain)
+        await run_to_end(self._catalog.save_begun, chain)
 
     async def _remove(self, paths: Collection[str]) -> None:
         # If the lock is held now, it was also held when the last list was saved. So the next holder reads
         # that list, which has none of these files. They may even be removed after the lock is lost.
         if paths:
             await self._confirm_lock()
-            await _run_to_end(self._catalog.remove, paths)
+            await run_to_end(self._catalog.remove, paths)
 
     async def _make_room(self) -> bool:
         """Remove files that no list names. Return whether there were any.
@@ -338,7 +346,9 @@ class Backup:
     async def _take_base(self, revision: int, time_ms: int) -> Chain:
         """Continue an unfinished copy, or else copy all pairs as of a revision that existed at a time."""
         begun = await aside(self._catalog.begun)
-        if begun is not None:
+        if begun is not None and self._keys.are_in_parts_of(begun):
+            await self._remove(await aside(self._catalog.files.list, begun.folder))
+        elif begun is not None:
             try:
                 # Read its changes again, because a part of them may be damaged. If the cluster still has the
                 # base's revision, it also has all changes after it.
@@ -360,7 +370,7 @@ class Backup:
 
     async def _continue_base(self, chain: Chain) -> Chain:
         """Copy the pairs that are not in the chain's base yet."""
-        page = _PAGE_PAIRS_FIRST
+        chain, page = self._keys.stamp(chain), _PAGE_PAIRS_FIRST
         while True:
             start = bytes.fromhex(chain.base[-1].last_key) + b"\0" if chain.base else b""
             records = await self._read_pairs(start, chain.base_revision, page)
@@ -390,6 +400,8 @@ class Backup:
         size = 0
         scan = self._client.scan(start or None, revision=revision, page_size=page, consistency="session")
         async for pair in scan:
+            if pair.key.startswith(wrapped_keys.PREFIX):
+                continue
             records.append(to_record(pair))
             size += memory_bytes(len(pair.key) + len(pair.value), 1)
             if size >= PART_BYTES:
@@ -424,6 +436,7 @@ class Backup:
         last = pending.revision
         if last <= chain.last:
             return chain
+        await self._keys.include(pending.keys_revision)
         first = chain.last + 1
         records = pending.take()
         ttls = await self._ttls_of(records)
@@ -442,7 +455,7 @@ class Backup:
             size += earlier_size
         part = Part(records, ttls, moments)
         note = await self._store(chain, changes_name(last, chain.writer), part, first, last, time_ms)
-        stored = msgspec.structs.replace(chain, changes=(*kept, note))
+        stored = self._keys.stamp(msgspec.structs.replace(chain, changes=(*kept, note)))
         await self._save(stored)
         await self._remove([chain.path(part) for part in chain.changes[len(kept) :]])
         return stored
@@ -471,7 +484,7 @@ class Backup:
                 last_key=records[-1].key.hex() if records else "",
             )
 
-        return await _run_to_end(write)
+        return await run_to_end(write)
 
     async def _ttls_of(self, records: Iterable[Record]) -> dict[int, int]:
         """Return the times to live, in ms, of the leases that records name. Leases that ended before this
@@ -531,19 +544,6 @@ async def begin_backup(
             await lock.release()
         raise
     await lock.release()
-
-
-async def _run_to_end(function: Callable[..., T], *args: Any) -> T:
-    """Call a function that writes to the place, in another thread, and wait for it even when cancelled.
-
-    A cancelled backup releases its lock. No write may still be running then.
-    """
-    writing = aside(function, *args)
-    try:
-        return await asyncio.shield(writing)
-    except asyncio.CancelledError:
-        await asyncio.wait([writing])
-        raise
 
 
 def _needs_new_base(chain: Chain) -> bool:

@@ -43,6 +43,7 @@ def restore(
     into: Annotated[str | None, typer.Option(metavar="URL")] = None,
     prefix: str | None = None,
     overwrite: bool = False,
+    without_keys: bool = False,
     machine_identity: MachineIdentityOption = False,
     timeout: TimeoutOption = TIMEOUT_S_DEFAULT,
     json: JsonOption = False,
@@ -64,6 +65,7 @@ def restore(
         into: Copy keys into the running cluster at this URL, instead of making a new one.
         prefix: With --into: copy the keys with this prefix; "" matches every key.
         overwrite: With --into: also replace keys that exist there.
+        without_keys: Leave out the key file, if both copies are lost. Encrypted values then stay unreadable.
     """
     if revision is not None and time is not None:
         raise InvalidArgumentError("give --revision or --time, not both")
@@ -89,7 +91,7 @@ def restore(
                 " that it reads; don't run `raftstate backup` with --keep until it is done",
                 err=True,
             )
-        selection = select(catalog, revision, time_ms)
+        selection = select(catalog, revision, time_ms, with_keys=not without_keys)
         if time_ms is not None and selection.time_ms is not None:
             typer.echo(
                 f"raftstate: the last revision in the backup before {time_text(time_ms)} is"
@@ -136,6 +138,11 @@ def _give_back(
         typer.echo(f"left out {done.present:,} keys that already exist; --overwrite replaces them")
     if done.leased:
         typer.echo(f"left out {done.leased:,} keys that had a lease: their owners have to put them again")
+    if done.encryption_keys_left_out:
+        typer.echo(
+            f"left out {done.encryption_keys_left_out:,} encryption keys, so values under them can't be read"
+            ' there. They are copied only with --prefix "", into another cluster that has none of its own'
+        )
 
 
 def _time_ms(text: str) -> int:

@@ -58,8 +58,8 @@ def no_lease(address: str, lease_id: int) -> RpcFailure:
     return _failure(address, common_pb2.ERROR_CODE_LEASE_NOT_FOUND, text)
 
 
-def _failure(address: str, code: common_pb2.ErrorCode, text: str) -> RpcFailure:
-    return RpcFailure(address, grpc.StatusCode.UNKNOWN, text, refused(code, text))
+def _failure(address: str, code: common_pb2.ErrorCode, text: str, field: str = "") -> RpcFailure:
+    return RpcFailure(address, grpc.StatusCode.UNKNOWN, text, refused(code, text, field))
 
 
 # ---- keys and values
@@ -108,7 +108,7 @@ async def _once(
         raise refusal
     if done.lacked_key:
         text = "a put needs a key that does not exist; nothing was written"
-        raise _failure(address, common_pb2.ERROR_CODE_NEEDED_KEY_MISSING, text)
+        raise _failure(address, common_pb2.ERROR_CODE_NEEDED_KEY_MISSING, text, "needs")
     return await _told_again(txn, done, members, address, timeout_s), done.revision, found.header
 
 

@@ -158,9 +158,9 @@ def response(found: etcd.ResponseOp) -> txn_pb2.ResponseOp:
 # ---- errors
 
 
-def refused(code: common_pb2.ErrorCode, message: str) -> common_pb2.Error:
+def refused(code: common_pb2.ErrorCode, message: str, field: str = "") -> common_pb2.Error:
     """Return the error for a request that was not done and never will be."""
-    return common_pb2.Error(code=code, outcome=common_pb2.OUTCOME_NOT_APPLIED, message=message)
+    return common_pb2.Error(code=code, outcome=common_pb2.OUTCOME_NOT_APPLIED, message=message, field=field)
 
 
 def error_of(failure: RpcFailure) -> common_pb2.Error:

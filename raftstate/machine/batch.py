@@ -109,8 +109,9 @@ def run_batch(
             answer = Answer(serial, keyspace.revision, faults[position])
         elif command.HasField("put"):
             put = command.put
-            missing = keyspace.check_needs((needs,)) if (needs := put.needs) else None
-            previous = missing or keyspace.put(put.key, put.value, put.prev_kv, put.lease)
+            key, needs = put.key, put.needs
+            refusal = keyspace.check_needs(key, needs) if needs or keyspace.requires_needs else None
+            previous = refusal or keyspace.put(key, put.value, put.prev_kv, put.lease)
             if previous is None:
                 revision = results[serial] = keyspace.revision
                 serials.append(serial)

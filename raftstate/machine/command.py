@@ -349,11 +349,7 @@ _OPERATION_CHECKS: dict[str, Callable[[Any], Fault | None]] = {
     "lease_renew": _check_lease_id,
     "erase": _check_erase,
 }
-"""Keyed by the field name in `Command.op`. A test checks that none is missing.
-
-All machine versions know these operations. A new one must be refused until the cluster has moved to the
-version that adds it.
-"""
+"""Keyed by the field name in `Command.op`; a test checks that none is missing. New ones go into `too_new`."""
 
 
 def _check_interval(key: bytes, range_end: bytes) -> Fault | None:

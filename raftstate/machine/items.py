@@ -26,7 +26,6 @@ from raftstate.machine.sessions import Session, Sessions
 from raftstate.machine.step import Step
 from raftstate.machine.too_new import too_new
 from raftstate.machine.types import (
-    KEYS_SINCE,
     MACHINE_VERSION,
     Batch,
     BatchResult,
@@ -144,7 +143,7 @@ class Items:
         if fault is not None:
             return fault
         checked.faults.update(too_new(batch, self.machine_version))
-        keyspace.guards_wrapped_keys = self.machine_version >= KEYS_SINCE
+        keyspace.begin_batch(self.machine_version)
         at = LogPosition(self.cluster_id, index, position, self.lease_clock_ms)
         if not batch.HasField("session"):
             result, _ = run_batch(keyspace, at, batch, checked.faults, None)

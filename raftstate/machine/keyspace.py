@@ -9,7 +9,7 @@ A put that is a command of its own is handled here. All other commands are a `St
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from itertools import islice, repeat
 
 from raftstate.machine.budget import Budget
@@ -39,8 +39,8 @@ from raftstate.machine.layout import (
 )
 from raftstate.machine.leases import Leases
 from raftstate.machine.tables import Table, WriteTables
-from raftstate.machine.types import Code, Fault, KeyValue, covers, failed_precondition
-from raftstate.wrapped_keys import PREFIX
+from raftstate.machine.types import KEYS_SINCE, Code, Fault, KeyValue, covers, failed_precondition
+from raftstate.wrapped_keys import PREFIX, REQUIRED
 
 # Looking up a member of an enum costs as much as packing a row.
 _INDEX = Table.INDEX
@@ -48,6 +48,8 @@ _PUT, _DELETE = ChangeKind.PUT, int(ChangeKind.DELETE)
 
 NEVER: IndexRow = (0, 0, 0, 0, 0, 0)
 """The index row of a missing key: no previous change, version 0, nothing to subtract from the sums."""
+_NEVER_ENCRYPTED = (b"\x07keys", b"raftstate/backup/")
+"""The prefixes of wrapped keys, of notes about them, and of the notes of backups, which run without keys."""
 
 
 class Keyspace:
@@ -89,10 +91,16 @@ class Keyspace:
         """If not None: each changed key, with the difference that it made to its bucket's sum."""
         self.checksums: list[int] = []
         """The checksums of changes that the digest does not cover yet."""
-        self.guards_wrapped_keys = False
-        """Whether the machine version refuses range deletes of wrapped keys."""
+        self._guards_wrapped_keys = False
+        self.requires_needs = False
+        """Whether the store was encrypted when the batch began, so that each put must need a key."""
         self._found_in_table: set[bytes] = set()
         """Needed keys that the index has had since the last flush. Many puts need the same one."""
+
+    def begin_batch(self, machine_version: int) -> None:
+        """Choose the rules about encryption keys for the next batch."""
+        self._guards_wrapped_keys = machine_version >= KEYS_SINCE
+        self.requires_needs = self._guards_wrapped_keys and self._exists(REQUIRED)
 
     def put(
         self, key: bytes, value: bytes, want_previous: bool, lease: int, sub: int = 0
@@ -226,7 +234,7 @@ class Keyspace:
         copies, too.
         """
         at = bisect_left(found, (PREFIX,))
-        if not self.guards_wrapped_keys or at == len(found) or not found[at][0].startswith(PREFIX):
+        if not self._guards_wrapped_keys or at == len(found) or not found[at][0].startswith(PREFIX):
             return None
         return failed_precondition(
             f"this range holds encryption keys, under {PREFIX!r}, and without them no encrypted"
@@ -289,17 +297,29 @@ class Keyspace:
         row = self.tables.get(_INDEX, key)
         return None if row is None else read_index(key, row)
 
-    def check_needs(self, keys: Iterable[bytes]) -> Fault | None:
-        """Return the refusal of a command if one of the keys that it needs does not exist."""
-        for key in keys:
-            if key in self._found_in_table and key not in self.live:
-                continue
+    def check_needs(self, key: bytes, needs: bytes) -> Fault | None:
+        """Return the refusal of a put if the key that it needs does not exist, or if it must need one."""
+        if needs:
+            if self._exists(needs):
+                return None
+            message = f"a put needs {name_key(needs)}, which does not exist; nothing was written"
+            return Fault(Code.NEEDED_KEY_MISSING, message, "needs")
+        if not self.requires_needs or key.startswith(_NEVER_ENCRYPTED):
+            return None
+        return failed_precondition(
+            "this store is encrypted, and the client has no keys; nothing was written; set RAFTSTATE_KEYS or"
+            " RAFTSTATE_KEYS_FILE, or pass keys= to connect",
+            "value",
+        )
+
+    def _exists(self, key: bytes) -> bool:
+        if key in self.live:
+            return self.live[key] is not None
+        if key not in self._found_in_table:
             if self.find(key) is None:
-                message = f"a put needs {name_key(key)}, which does not exist; nothing was written"
-                return Fault(Code.NEEDED_KEY_MISSING, message, "needs")
-            if key not in self.live:
-                self._found_in_table.add(key)
-        return None
+                return False
+            self._found_in_table.add(key)
+        return True
 
     def change(self, key: bytes, live: IndexRow) -> Change:
         """Return the change that an index row of `key` names."""

@@ -77,9 +77,7 @@ class _Run:
         self._budget = keyspace.budget
 
     def run(self) -> TxnDone | Fault:
-        both = self._success + self._failure
-        needs = [each.needs for each in both if isinstance(each, PutCommand) and each.needs]
-        succeeded = self._keyspace.check_needs(needs) or self._compare()
+        succeeded = self._check_needs() or self._compare()
         if isinstance(succeeded, Fault):
             return succeeded
         operations = self._success if succeeded else self._failure
@@ -94,6 +92,15 @@ class _Run:
                 return done
             responses.append(done)
         return TxnDone(succeeded, responses)
+
+    def _check_needs(self) -> Fault | None:
+        keyspace = self._keyspace
+        for each in self._success + self._failure:
+            if isinstance(each, PutCommand) and (each.needs or keyspace.requires_needs):
+                fault = keyspace.check_needs(each.key, each.needs)
+                if fault is not None:
+                    return fault
+        return None
 
     # -- compares
 

@@ -175,6 +175,8 @@ def _map_bytes(selection: Selection) -> int:
     """Return the state's maximum size: the default, or more if the backup needs it."""
     # A value just over half a page may take a whole page.
     needed = sum(2 * part.content_bytes + _ROWS_BYTES * part.records for part in selection.parts)
+    if selection.keys is not None:
+        needed += sum(2 * len(record.value) + _ROWS_BYTES for record in selection.keys.records)
     return max(_STATE_MAP_BYTES, needed)
 
 
@@ -202,8 +204,12 @@ def _make_state(
                 load.add(tables, part.records, part.leases)
             if state.dirtied_bytes > _DIRTIED_BYTES_MAX:
                 state.checkpoint(0)
+        last = selection.chain.last
         with state.write() as tables:
-            load.finish(tables, _last_given_out(selection.chain.last), [own, *learners])
+            if selection.keys is not None:
+                load.add(tables, selection.keys.records, {})
+                last = max(last, selection.keys.revision)
+            load.finish(tables, _last_given_out(last), [own, *learners])
         state.checkpoint(_FIRST_INDEX)
         clean = True
     finally:

@@ -14,7 +14,7 @@ import pytest
 import raftstate
 from chaos.live.released import released_command
 from raftstate.client import Client
-from raftstate.errors import FailedPreconditionError, UnimplementedError
+from raftstate.errors import FailedPreconditionError, InvalidArgumentError, UnimplementedError
 from raftstate.machine.types import MACHINE_VERSION
 from raftstate.supervisor import SERVE_COMMAND, LocalCluster
 
@@ -46,6 +46,13 @@ def test_new_features_work_only_after_the_last_node_is_upgraded(
         if version == 3:
             with pytest.raises(UnimplementedError):
                 client.revision_at(time.time())
+        # An upgraded node says the first, and the other one the second.
+        errors, says = (UnimplementedError, InvalidArgumentError), "version 6|upgrade the nodes"
+        with pytest.raises(errors, match=says):
+            client.put("sealed", b"", needs="k")
+        with pytest.raises(errors, match=says):
+            client.erase("k", keep_other_history=True)
+        assert client.get("k").value == b"n2"
 
         cluster.kill("n3")
         cluster.restart("n3", command=SERVE_COMMAND)
@@ -55,11 +62,12 @@ def test_new_features_work_only_after_the_last_node_is_upgraded(
         made = client.put("k", b"new")
         found = client.revision_at(time.time() + 60)
         assert (found.revision, found.next) == (made.revision, None)
-        if version == MACHINE_VERSION:
-            return  # this release can read the data
+        client.put("sealed", b"", needs="k")
+        assert client.erase("k", keep_other_history=True).deleted
 
         cluster.kill("n3")
-        with pytest.raises(FailedPreconditionError, match=r"newer raftstate \(format 2, this one knows 1\)"):
+        why = "machine version 6" if version == 5 else r"newer raftstate \(format 2, this one knows 1\)"
+        with pytest.raises(FailedPreconditionError, match=why):
             cluster.restart("n3", command=released)
         cluster.restart("n3", command=SERVE_COMMAND)
         client.put("k", b"newer")

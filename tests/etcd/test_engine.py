@@ -27,6 +27,12 @@ Call = Callable[[raftstate.AsyncClient], Awaitable[object]]
         (lambda store: store.compact(1), raftstate.UnimplementedError, "--auto-compaction-retention"),
         (lambda store: store.status(), raftstate.UnimplementedError, "only nodes of raftstate"),
         (lambda store: store.erase_progress(1), raftstate.UnimplementedError, "only nodes of raftstate"),
+        (
+            lambda store: store.erase("a", keep_other_history=True),
+            raftstate.UnimplementedError,
+            "can't erase the history of one key",
+        ),
+        (lambda store: store.put("a", b"", needs="b"), raftstate.NeededKeyMissingError, "does not exist"),
         (lambda store: store.members(), raftstate.UnimplementedError, "use etcdctl"),
         (lambda store: store.transfer_leader(), raftstate.UnimplementedError, "use etcdctl"),
         (

@@ -167,8 +167,26 @@ def test_an_erasure_during_a_round_is_handled_in_the_next_round(node: Node) -> N
     node.wait(2)
     node.last_erase_index = 9
     node.finish(Rewritten(7, 1, 1))
-    node.finish_all()
+    assert node.finish_all() == [
+        "retire",
+        "cut 7",
+        "log",
+        "write 7",
+        "state",
+        "retire",
+        "cut 9",
+        "log",
+        "write 9",
+    ]
     assert node.eraser.erased_index == 9
+
+
+def test_a_state_on_which_the_log_was_replayed_is_rewritten_though_nothing_is_left_to_sweep(
+    node: Node,
+) -> None:
+    node.last_erase_index = 7
+    node.eraser.state_exchanged()
+    assert node.finish_all()[0] == "state"
 
 
 def test_a_log_that_is_already_cut_is_still_rewritten(node: Node) -> None:
