@@ -7,6 +7,7 @@
     python -m bench agents --json -
     python -m bench sessions
     python -m bench jobs --peers dramatiq
+    python -m bench follow
     python -m bench lag
     python -m bench failover --times 25 --peers etcd
     python -m bench growth
@@ -25,7 +26,7 @@ from typing import Any
 
 from rich.console import Console
 
-from bench import agents, compare, failover, growth, idle, jobs, lag, recovery, sessions, suite
+from bench import agents, compare, failover, follow, growth, idle, jobs, lag, recovery, sessions, suite
 from bench.output import commit, describe_machine, progress, write_json
 from bench.systems import UnavailableError
 
@@ -35,6 +36,7 @@ ALONE = {
     "agents": agents,
     "sessions": sessions,
     "jobs": jobs,
+    "follow": follow,
     "lag": lag,
     "failover": failover,
     "growth": growth,

@@ -24,7 +24,8 @@ def follow(rows: CheckpointRows, life: WorkflowLife, after: str | int | None) ->
 
     async def listed(kind: str, revision: int) -> list[Row]:
         span = prefix_range((*rows.prefix, kind))
-        return [row async for row in scan(rows.store, *span, keys_only=True, revision=revision)]
+        keys = [row async for row in scan(rows.store, *span, keys_only=True, revision=revision)]
+        return keys[::-1] if kind == "checkpoint" else keys  # the newest checkpoint has the first key
 
     async def found(id: str, key: bytes, revision: int) -> Found:
         row = await rows.store.get(key, revision=revision)

@@ -46,6 +46,7 @@ FRAMEWORKS = {
         source="openai-agents",
         suite=("tests/memory/test_session.py", "tests/memory/test_session_limit.py"),
         plugin="suite_openai_agents",
+        packages=("anthropic",),  # for the chunks of its streams
     ),
     "claude-agent-sdk": Framework("tests/integrations/test_claude_agent_sdk.py"),
     "django": Framework(
@@ -112,9 +113,10 @@ def run(name: str, framework: Framework) -> bool:
         "tests/integrations/test_roles.py",
         "tests/docs/test_programs.py",
         "tests/examples",
+        "tests/models/test_streams.py",
         "tests/compat/test_frameworks.py",
     )
-    chosen = "integrations or agents.md or langgraph.md or sessions.md or _agent or frameworks"
+    chosen = "integrations or agents.md or langgraph.md or sessions.md or _agent or frameworks or objects"
     ours = (*tests, *shared, "-k", chosen)
     passes = run_tests(python, ROOT, *ours)
     if framework.source:

@@ -5,21 +5,17 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import Counter
-from collections.abc import Iterator
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
-import pytest
-
 import raftstate
 from raftstate.models import AsyncJob, AsyncQueue
-from raftstate.supervisor import LocalCluster
-from tests.etcd_server import EtcdServer, needs_etcd
-from tests.models import queues
+from tests.models import engines, queues
 from tests.models.queues import Clock
 
 clock = queues.clock
+url = engines.url
 
 RULES = {"retries": 1, "wait": 10, "keep": 150, "keep_dead": 350}
 TICK_S = 100
@@ -233,30 +229,7 @@ async def leftovers(store: raftstate.AsyncClient, queue: AsyncQueue, clock: Cloc
     return [queue._rows.elements(row.key) for row in (await store.range(*queue._rows.span())).kvs]
 
 
-@pytest.fixture(scope="module")
-def url(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    folder = tmp_path_factory.mktemp("store")
-    if request.param == "embedded":
-        yield f"embedded:{folder}"
-    else:
-        with EtcdServer(folder) if request.param == "etcd" else LocalCluster(folder, port=0) as server:
-            yield server.url
-
-
-LONG = pytest.mark.slow, pytest.mark.processes
-
-
-@pytest.mark.parametrize(
-    ("url", "seeds"),
-    [
-        ("embedded", range(1)),
-        pytest.param("embedded", range(1, 7), marks=pytest.mark.slow),
-        pytest.param("three nodes", range(7, 10), marks=LONG),
-        pytest.param("etcd", range(10, 13), marks=[*LONG, needs_etcd]),
-    ],
-    indirect=["url"],
-    ids=str,
-)
+@engines.with_seeds
 async def test_a_queue_does_what_its_twin_does(url: str, seeds: range, clock: Clock) -> None:
     async with raftstate.connect_async(url, timeout=60) as store:
         for seed in seeds:

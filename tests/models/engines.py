@@ -1,0 +1,34 @@
+"""The stores on which random programs run: an embedded one, and in `make test-slow` three nodes and etcd."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from raftstate.supervisor import LocalCluster
+from tests.etcd_server import EtcdServer, needs_etcd
+
+_LONG = pytest.mark.slow, pytest.mark.processes
+
+with_seeds = pytest.mark.parametrize(
+    ("url", "seeds"),
+    [
+        ("embedded", range(1)),
+        pytest.param("embedded", range(1, 7), marks=pytest.mark.slow),
+        pytest.param("three nodes", range(7, 10), marks=_LONG),
+        pytest.param("etcd", range(10, 13), marks=[*_LONG, needs_etcd]),
+    ],
+    indirect=["url"],
+    ids=str,
+)
+
+
+@pytest.fixture(scope="module")
+def url(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    folder = tmp_path_factory.mktemp("store")
+    if request.param == "embedded":
+        yield f"embedded:{folder}"
+    else:
+        with EtcdServer(folder) if request.param == "etcd" else LocalCluster(folder, port=0) as server:
+            yield server.url
