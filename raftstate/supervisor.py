@@ -237,7 +237,7 @@ class LocalCluster:
             NoLeaderError: there was none within `timeout_s` seconds.
         """
         deadline = time.monotonic() + timeout_s
-        with connect(self.url, timeout=timeout_s, tls=self.tls or "") as client:
+        with connect(self.url, timeout=timeout_s, tls=self.tls or "", keys=False) as client:
             while (remaining_s := deadline - time.monotonic()) > 0:
                 try:
                     # Only a leader that has committed in its own term answers a linearizable read.
@@ -263,7 +263,9 @@ class LocalCluster:
             token = read_owner_token(_settings(node.data).data_path)
             with (
                 suppress(NoLeaderError),  # it does not answer
-                connect(node.endpoint, timeout=timeout_s, tls=self.tls or "", token=token) as client,
+                connect(
+                    node.endpoint, timeout=timeout_s, tls=self.tls or "", token=token, keys=False
+                ) as client,
             ):
                 status = client.status(node.endpoint)
                 found += [(each.term, each.name) for each in status if each.role == "leader"]
@@ -316,7 +318,7 @@ class LocalCluster:
         folder = self._data_dir / name
         check_joinable(folder)
         client_port, peer_port = free_ports(2)
-        with connect(self.url, timeout=timeout_s, tls=self.tls or "") as client:
+        with connect(self.url, timeout=timeout_s, tls=self.tls or "", keys=False) as client:
             added = client.add_member(
                 name, peer_address=f"{HOST}:{peer_port}", client_address=f"{HOST}:{client_port}"
             )

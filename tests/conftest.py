@@ -12,6 +12,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from raftstate import supervisor
+from raftstate.encryption.keyring import KEYS_FILE_VARIABLE, KEYS_VARIABLE, new_master_key
 from raftstate.models import sigterm
 from tests.commands import run  # noqa: F401 (a fixture)
 
@@ -21,13 +22,20 @@ settings.load_profile("any machine")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """Add options to run only a random part of the tests."""
+    """Add options to run only a random part of the tests, and to run them on encrypted stores."""
     parser.addoption("--one-in", type=int, default=1, metavar="N", help="run one test in N, chosen by --draw")
     parser.addoption("--draw", default="", metavar="TEXT", help="another TEXT chooses other tests")
+    parser.addoption("--with-keys", action="store_true", help="give all clients a master key")
 
 
-def pytest_configure() -> None:
-    """Give each worker its own range of ports, so that two workers never choose the same free port."""
+def pytest_configure(config: pytest.Config) -> None:
+    """Keep the developer's master keys away from the tests. Give each worker its own range of ports, so that
+    two workers never choose the same free port.
+    """
+    os.environ.pop(KEYS_FILE_VARIABLE, None)
+    os.environ.pop(KEYS_VARIABLE, None)
+    if config.getoption("with_keys"):
+        os.environ[KEYS_VARIABLE] = new_master_key("tests")
     worker = os.environ.get("PYTEST_XDIST_WORKER", "")
     if worker:
         count = int(os.environ["PYTEST_XDIST_WORKER_COUNT"])

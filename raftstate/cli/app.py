@@ -41,6 +41,7 @@ _COMMANDS = {
     "upkeep": _Source("upkeep", "upkeep"),
     "compact": _Source("txn", "compact"),
     "erase": _Source("erase", "erase"),
+    "keys": _Source("keys", "app"),
     "status": _Source("status", "status"),
     "member": _Source("member", "app"),
     "user": _Source("user", "app"),

@@ -114,7 +114,7 @@ def _failure_noted(to: str, options: ClusterOptions, runner: asyncio.Runner) -> 
 async def _note_failure(to: str, options: ClusterOptions, error: Exception) -> None:
     for each in (signal.SIGINT, signal.SIGTERM):
         asyncio.get_running_loop().remove_signal_handler(each)  # the backup that they would cancel is over
-    async with connect_async(options.url, timeout=options.timeout) as client:
+    async with connect_async(options.url, timeout=options.timeout, keys=False) as client:
         await note_failure(client, to, error)
 
 
@@ -136,7 +136,7 @@ def _take(
         for each in (signal.SIGINT, signal.SIGTERM):
             asyncio.get_running_loop().add_signal_handler(each, task.cancel)
         async with (
-            connect_async(options.url, timeout=options.timeout) as client,
+            connect_async(options.url, timeout=options.timeout, keys=False) as client,
             begin_backup(client, files, tell=_tell, progress=_Progress()) as backup,
         ):
             removed = 0 if keep is None else len(await backup.prune(keep))  # make room first

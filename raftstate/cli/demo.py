@@ -213,7 +213,7 @@ class _Demo:
             raise FailedPreconditionError(f"the worker ended with exit code {status}: {said}")
 
     def _check(self, began_s: float, failover_ms: float, killed_at: int, resumed_at: int) -> Outcome:
-        with connect(self._cluster.url, timeout=demo_worker.TIMEOUT_S) as store:
+        with connect(self._cluster.url, timeout=demo_worker.TIMEOUT_S, keys=False) as store:
             workflow = store.workflow(demo_worker.WORKFLOW)
             restored = workflow.restore()
             made = workflow.list(limit=len(self._acknowledged) + 100)

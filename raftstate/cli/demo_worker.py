@@ -98,7 +98,10 @@ def main(url: str, lifeline: str, *paths: str) -> None:
     """Run as a process of its own, as `python -m raftstate.cli.demo_worker`. `paths`: see `work`."""
     watch(int(lifeline), grace_s=0.0)
     try:
-        with connect(url, timeout=TIMEOUT_S) as store, store.workflow(WORKFLOW).claim(ttl=CLAIM_S) as run:
+        with (
+            connect(url, timeout=TIMEOUT_S, keys=False) as store,
+            store.workflow(WORKFLOW).claim(ttl=CLAIM_S) as run,
+        ):
             work(run, *map(os.fsencode, paths))
     except RaftstateError as error:
         sys.exit(f"{type(error).__name__}: {error}")

@@ -55,23 +55,23 @@ def erase(
                 if options.json:
                     print_json(fields)
                 return
-        members = _wait(client, index, options.json) if wait else client.erase_progress(index)
+        members = members_after_erase(client, index, wait=wait, json=options.json)
     if options.json:
         print_json({**fields, "members": msgspec.to_builtins(members)})
-    elif not wait:
-        _print_members(members)
     if any(member.state != "done" for member in members):
         raise typer.Exit(1)
 
 
-def _wait(client: Client, index: int, json: bool) -> list[MemberErase]:
-    """Wait until all members are done. Report each change, unless the output is JSON."""
+def members_after_erase(client: Client, index: int, *, wait: bool, json: bool) -> list[MemberErase]:
+    """Return how far the members are; with `wait`, once all are done. Print each change, unless the output is
+    JSON.
+    """
     before: dict[int, str] = {}
     while True:
         members = client.erase_progress(index)
         if not json:
             _print_members([each for each in members if before.get(each.id) != each.state])
-        if all(member.state == "done" for member in members):
+        if not wait or all(member.state == "done" for member in members):
             return members
         before = {member.id: member.state for member in members}
         time.sleep(_LOOK_S)

@@ -46,6 +46,7 @@ def put(
     key: str,
     value: str,
     lease: Annotated[int, typer.Option(min=0, show_default="none")] = 0,
+    owner: Annotated[str | None, typer.Option(show_default="none")] = None,
 ) -> None:
     """Store VALUE under KEY. Without --lease, KEY is detached from the lease that it had.
 
@@ -53,10 +54,11 @@ def put(
         key: 1 to 480 bytes.
         value: The value, at most 8 MiB. "-" reads it from stdin.
         lease: Attach KEY to the lease with this id. The key is deleted when the lease ends.
+        owner: Encrypt VALUE under this owner's key; see `raftstate keys`.
     """
     raw = _read_value() if value == "-" else raw_argument(value)
     with options.client() as client:
-        result = client.put(raw_argument(key), raw, lease=lease)
+        result = client.put(raw_argument(key), raw, lease=lease, owner=owner)
     options.tell({"revision": result.revision}, f"revision {result.revision}")
 
 

@@ -126,7 +126,7 @@ def _give_back(
     json: bool,
 ) -> None:
     async def run() -> GivenBack:
-        async with connect_async(url, timeout=timeout) as client:
+        async with connect_async(url, timeout=timeout, keys=False) as client:
             return await give_back(client, catalog, selection, prefix, overwrite=overwrite)
 
     done = asyncio.run(run())

@@ -75,10 +75,16 @@ class KvCalls(ValueCalls):
             ResourceExhaustedError: the cluster refuses writes for now; the write was not applied.
             ClosedError, FailedPreconditionError: the client is closed, or belongs to another loop or process.
         """
-        return await self._put(Put(key, value, lease=lease, prev_kv=prev_kv, needs=needs, owner=owner), timeout)
+        return await self._put(
+            Put(key, value, lease=lease, prev_kv=prev_kv, needs=needs, owner=owner), timeout
+        )
 
     async def put_many(
-        self, items: Iterable[tuple[Key, BytesLike]], *, owner: str | None = None, timeout: float | None = None
+        self,
+        items: Iterable[tuple[Key, BytesLike]],
+        *,
+        owner: str | None = None,
+        timeout: float | None = None,
     ) -> list[PutResult]:
         """Store many pairs, as fast as the cluster takes them.
 
@@ -305,8 +311,7 @@ class KvCalls(ValueCalls):
         request = kv_pb2.GetRequest(key=limits.encode_key(key), revision=number)
         requests.set_freshness(request, consistency, max_lag_ms, if_stale)
         reply = await self._read(GET, self._in_session(request, consistency), timeout, if_stale)
-        pair = pair_read(reply)
-        return None if pair is None else await self._opened(pair, timeout)
+        return await self._opened(pair_read(reply), timeout)
 
     async def range(
         self,

@@ -37,6 +37,7 @@ class FileCalls:
         mode: Writing,
         *,
         keep: float | timedelta | None = None,
+        owner: str | None = None,
         encoding: str | None = None,
         errors: str | None = None,
         newline: str | None = None,
@@ -48,6 +49,7 @@ class FileCalls:
         mode: str = "r",
         *,
         keep: float | timedelta | None = None,
+        owner: str | None = None,
         encoding: str | None = None,
         errors: str | None = None,
         newline: str | None = None,
@@ -61,6 +63,9 @@ class FileCalls:
                 after it, the file takes or returns bytes, else text.
             keep: the file is deleted this long after its last write, as seconds or a timedelta. None: never;
                 but an append leaves the file's own `keep`.
+            owner: encrypt the file under this owner's key, so that `forget` takes it along. This needs a
+                client with keys. A write to a file of somebody else, or of nobody, raises
+                `InvalidArgumentError`. None: as it is stored; a new one is nobody's.
             encoding: of the text; None: UTF-8.
             errors: as for Python's `open`.
             newline: how text is read, as for Python's `open`: None, "" or a line feed. Line ends are always
@@ -75,7 +80,7 @@ class FileCalls:
         """
         from raftstate.models.file_objects import open_file
 
-        return open_file(cast("Store", self), name, mode, keep, encoding, errors, newline, timeout)
+        return open_file(cast("Store", self), name, mode, keep, encoding, errors, newline, timeout, owner)
 
     def files(self, prefix: str = "", *, timeout: float | None = None) -> AsyncIterator[FileInfo]:
         """Return the files whose names begin with `prefix`, in the order of their names, as an async
@@ -123,6 +128,7 @@ class SyncFileCalls(SyncFace[F_co]):
         mode: str = "r",
         *,
         keep: float | timedelta | None = None,
+        owner: str | None = None,
         encoding: str | None = None,
         errors: str | None = None,
         newline: str | None = None,
@@ -139,7 +145,9 @@ class SyncFileCalls(SyncFace[F_co]):
         from raftstate.models.sync_files import sync_file
 
         store = cast("Store", self._async)
-        return sync_file(open_file(store, name, mode, keep, encoding, errors, newline, timeout), self._run)
+        return sync_file(
+            open_file(store, name, mode, keep, encoding, errors, newline, timeout, owner), self._run
+        )
 
     files = opening(FileCalls.files, SyncIterator["FileInfo"])
     follow_file = opening(FileCalls.follow_file, _follower)

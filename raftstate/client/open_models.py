@@ -61,6 +61,7 @@ class ModelCalls(AgentCalls, FileCalls, MemoryCalls):
         migrations: Migrations | None = None,
         on_checkpoint: Listener | None = None,
         keep: float | timedelta | None = None,
+        owner: str | None = None,
     ) -> AsyncWorkflow:
         """Return a workflow, which is a named chain of checkpoints. Nothing is sent yet, and the workflow
         need not exist.
@@ -78,6 +79,9 @@ class ModelCalls(AgentCalls, FileCalls, MemoryCalls):
             keep: how long the workflow lives after its last write, in seconds or as a timedelta. It never
                 expires while it is claimed. The next write stores this for all programs. `math.inf`: for
                 ever. None: as it is stored, or else for ever.
+            owner: encrypt the workflow under this owner's key, so that `forget` takes it along. This needs a
+                client with keys. A write to a workflow of somebody else, or of nobody, raises
+                `InvalidArgumentError`. None: as it is stored; a new one is nobody's.
 
         Returns:
             See `raftstate.models.AsyncWorkflow`.
@@ -87,9 +91,9 @@ class ModelCalls(AgentCalls, FileCalls, MemoryCalls):
         """
         from raftstate.models import AsyncWorkflow
         from raftstate.models.keeping import keep_ms_of
-        from raftstate.models.workflow_life import WorkflowLife
+        from raftstate.models.workflow_life import WorkflowLife, owned_workflow
 
-        store = cast("Store", self)
+        store = owned_workflow(cast("Store", self), name, owner)
         life = WorkflowLife(store, name, keep_ms_of(keep))
         return AsyncWorkflow(store, name, migrations=migrations, on_checkpoint=on_checkpoint, life=life)
 
@@ -193,7 +197,8 @@ class ModelCalls(AgentCalls, FileCalls, MemoryCalls):
             name: the conversation's name, not empty.
             owner: the conversation's owner, which the first message stores. Later calls with another owner
                 raise `InvalidArgumentError`. This guards against mistakes, but not against programs that name
-                no owner. None: accept any owner; a new conversation gets none.
+                no owner. A client with keys encrypts it under the owner's key. None: accept any owner; a new
+                conversation gets none.
             title: the title of a new conversation, which the first message stores. `set_title` changes it.
             metadata: the same for its metadata: a dict of up to 4 KiB. `update_metadata` changes it.
             migrations: functions that bring the contents of old messages up to date, as for `workflow`.

@@ -107,7 +107,11 @@ class Client(SyncModelCalls[AsyncClient]):
     put = blocking(AsyncClient.put)
 
     def put_many(
-        self, items: Iterable[tuple[Key, BytesLike]], *, owner: str | None = None, timeout: float | None = None
+        self,
+        items: Iterable[tuple[Key, BytesLike]],
+        *,
+        owner: str | None = None,
+        timeout: float | None = None,
     ) -> list[PutResult]:
         """Store many pairs, as fast as the cluster takes them; see `AsyncClient.put_many`. The items are
         checked and taken from their iterator on the calling thread.

@@ -39,8 +39,10 @@ class ValueCalls(BaseClient):
 
     async def _write(self, operation: Operation[T], timeout: float | None) -> T:
         """Run a put, a delete, an erase or a transaction."""
-        for each in operation.success + operation.failure if type(operation) is TxnCommand else (operation,):
-            if type(each) is Put and each.owner:
+        for each in (
+            operation.success + operation.failure if isinstance(operation, TxnCommand) else (operation,)
+        ):
+            if isinstance(each, Put) and each.owner:
                 raise owner_needs_keys(each.owner)
         result = await self._execute(operation, timeout)
         if not self._is_raw:
@@ -50,7 +52,7 @@ class ValueCalls(BaseClient):
                 raise IndefiniteError(f"the call was run, but {error.message}") from error
         return result
 
-    async def _opened(self, pair: KeyValue, timeout: float | None) -> KeyValue | None:
+    async def _opened(self, pair: KeyValue | None, timeout: float | None) -> KeyValue | None:
         """Return the pair of a get as its caller gets it."""
         if not self._is_raw:
             refuse_sealed((pair,))

@@ -40,7 +40,7 @@ def look(
 
 def is_open(url: str | None, timeout_s: float, tls: Path | None) -> bool:
     """Return whether a cluster serves somebody who is none of its users."""
-    with connect(url, timeout=timeout_s, tls=tls, token=_STRANGER) as stranger:
+    with connect(url, timeout=timeout_s, tls=tls, token=_STRANGER, keys=False) as stranger:
         try:
             stranger.get(LAST_KEY, consistency="local")
         except UnauthenticatedError:

@@ -34,7 +34,7 @@ def look(url: str | None, timeout_s: float, *, must_run: bool, tls: Path | None 
 
     `must_run`: it was named explicitly, so not answering is a failure. `tls`: see `connect`.
     """
-    with connect(url, timeout=timeout_s, tls=tls) as client:
+    with connect(url, timeout=timeout_s, tls=tls, keys=False) as client:
         try:
             looked = ask(client, lambda: time.time_ns() // 1_000_000)
         except NoLeaderError as error:

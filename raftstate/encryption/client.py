@@ -101,8 +101,9 @@ class EncryptingClient(AsyncClient):
 
     # ---- on the way in
 
-    async def _opened(self, pair: KeyValue, timeout: float | None) -> KeyValue | None:
-        return (await self.encryption.for_rows((pair,), timeout)).open(pair)
+    async def _opened(self, pair: KeyValue | None, timeout: float | None) -> KeyValue | None:
+        known = await self.encryption.for_rows(() if pair is None else (pair,), timeout)
+        return None if pair is None else known.open(pair)
 
     async def _page(
         self, request: kv_pb2.RangeRequest, timeout: float | None, if_stale: IfStale = "forward"

@@ -109,7 +109,9 @@ async def sweep(keys: Keys, timeout: float | None) -> int:
     return count
 
 
-async def delete_forgotten(keys: Keys, intervals: Collection[tuple[bytes, bytes]], timeout: float | None) -> None:
+async def delete_forgotten(
+    keys: Keys, intervals: Collection[tuple[bytes, bytes]], timeout: float | None
+) -> None:
     """Delete the rows of forgotten owners in some intervals. An empty end stands for one key."""
 
     async def clear(start: bytes, end: bytes) -> None:
@@ -133,5 +135,9 @@ async def pages(
 
 async def _delete(raw: KvCalls, rows: Iterable[KeyValue], timeout: float | None) -> int:
     """Delete those rows that are as they were read, and return their number."""
-    txns = (raw.txn().when(where(row.key).mod_revision == row.mod_revision).then(Delete(row.key)) for row in rows)
-    return sum(done.succeeded for done in await asyncio.gather(*(txn.commit(timeout=timeout) for txn in txns)))
+    txns = (
+        raw.txn().when(where(row.key).mod_revision == row.mod_revision).then(Delete(row.key)) for row in rows
+    )
+    return sum(
+        done.succeeded for done in await asyncio.gather(*(txn.commit(timeout=timeout) for txn in txns))
+    )

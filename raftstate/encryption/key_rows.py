@@ -30,7 +30,7 @@ from raftstate.wrapped_keys import PREFIX
 
 T = TypeVar("T")
 
-ROOT, KEYS, FORGOTTEN, REQUIRED = (PREFIX + each for each in (b"root", b"key/", b"forgotten/", b"required"))
+ROOT, KEYS, FORGOTTEN = PREFIX + b"root", PREFIX + b"key/", PREFIX + b"forgotten/"
 SWEPT = PREFIX[:-1] + b"\x01swept"
 START, END = PREFIX, PREFIX[:-1] + b"\x02"
 """The interval of all these rows. Clients with keys neither show it nor write to it."""
@@ -124,6 +124,6 @@ def _damaged(row: KeyValue) -> DataLossError:
     kind, slash, id = name.partition(b"/")
     return DataLossError(
         f"the store's row of keys {(kind + slash).decode(errors='replace')}{id.hex()} is damaged: something"
-        f" else was written to it at revision {row.mod_revision}. Put its earlier value back, from the history"
-        " or from a backup"
+        f" else was written to it at revision {row.mod_revision}. Put its earlier value back, from the"
+        " history or from a backup"
     )

@@ -61,8 +61,8 @@ class Keyring:
         if path := os.environ.get(KEYS_FILE_VARIABLE, ""):
             return cls.from_file(path)
         raise ConfigError(
-            f"there are no master keys: set {KEYS_VARIABLE} or {KEYS_FILE_VARIABLE}. `raftstate keys new` makes a"
-            " key",
+            f"there are no master keys: set {KEYS_VARIABLE} or {KEYS_FILE_VARIABLE}. `raftstate keys new`"
+            " makes a key",
             field="keys",
         )
 

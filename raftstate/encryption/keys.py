@@ -22,7 +22,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from raftstate import backup_note
 from raftstate.calls.compare import where
 from raftstate.calls.operations import Delete, Put
-from raftstate.calls.sealed import OwnedKeyValue, Owner, checked_owner
+from raftstate.calls.sealed import OwnedKeyValue, Owner
 from raftstate.calls.types import KeyValue
 from raftstate.client.kv import KvCalls
 from raftstate.client.mirror import DRIFT, now_ns
@@ -44,6 +44,8 @@ from raftstate.errors import (
     NeededKeyMissingError,
     PermissionDeniedError,
 )
+from raftstate.models.store import HASHED_OWNER_BYTES
+from raftstate.wrapped_keys import REQUIRED
 
 TRUST_S = 1.0
 """All clients of a store must agree on this."""
@@ -105,7 +107,9 @@ class Known:
             return None
         cipher, owner = found
         try:
-            value = cipher.decrypt(value[HEADER_BYTES:CIPHERTEXT_START], value[CIPHERTEXT_START:], header + key)
+            value = cipher.decrypt(
+                value[HEADER_BYTES:CIPHERTEXT_START], value[CIPHERTEXT_START:], header + key
+            )
         except InvalidTag:
             raise _forged(key) from None
         numbers = row.create_revision, row.mod_revision, row.version, row.lease
@@ -227,7 +231,7 @@ class Keys:
         puts = [
             Put(ROOT, await key_rows.wrap(self.keyring, master, ROOT, root)),
             await self._new_key(master, root.store_key_id, ""),
-            *([Put(key_rows.REQUIRED, b"")] if phase == "encrypted" else []),
+            *([Put(REQUIRED, b"")] if phase == "encrypted" else []),
         ]
         await self.raw.txn().when(where(START, range_end=END).missing()).then(*puts).commit(timeout=timeout)
 
@@ -338,15 +342,17 @@ class Keys:
 
     async def phase(self, timeout: float | None) -> Phase:
         """See `Encryption.phase`."""
-        return (await self.fresh(timeout)).root.phase
+        return (self.trusted() or await self.fresh(timeout)).root.phase
 
     async def owner(self, name: str | None, timeout: float | None, *, returns: bool = True) -> Owner:
         """See `Encryption.owner`."""
-        known = await self.fresh(timeout)
-        if name:
-            check_phase(known, checked_owner(name))
-        if name and not returns and name not in known.by_name and not await self._find(known, name, timeout):
-            if await self.raw.range(prefix=FORGOTTEN + self.id_start(name), timeout=timeout):
+        known = self.trusted() or await self.fresh(timeout)
+        if not name:
+            return known.store_key.owner
+        check_phase(known, name)
+        if not returns and name not in known.by_name and not await self._find(known, name, timeout):
+            tombstones = await self.raw.range(prefix=FORGOTTEN + self.id_start(name), timeout=timeout)
+            if tombstones.kvs:
                 raise forgotten(name)
         return (await self.key_of(known, name, timeout)).owner
 
@@ -359,7 +365,9 @@ class Keys:
         """See `Encryption.hashed`."""
         assert self.known is not None
         root = self.known.root
-        return None if root.phase == "announced" else derived(root.hash_secret, b"list of " + owner.encode())[:16]
+        if root.phase == "announced":
+            return None
+        return derived(root.hash_secret, b"list of " + owner.encode())[:HASHED_OWNER_BYTES]
 
     @property
     def has_forgotten(self) -> bool:
@@ -380,8 +388,8 @@ def check_phase(known: Known, owner: str) -> None:
 def forgotten(owner: str) -> NeededKeyMissingError:
     """Return the error for a write with a key that was forgotten."""
     return NeededKeyMissingError(
-        f"owner {owner!r:.80} was forgotten, so nothing was written. To begin anew under that name, open a new"
-        " object",
+        f"owner {owner!r:.80} was forgotten, so nothing was written. To begin anew under that name, open a"
+        " new object",
         field="owner",
     )
 
@@ -395,6 +403,6 @@ def _missing(id: bytes, what: str) -> DataLossError:
 
 def _forged(key: bytes) -> DataLossError:
     return DataLossError(
-        f"the value of {key!r:.200} was changed after it was encrypted, or was moved here from another key, so"
-        " it was not returned"
+        f"the value of {key!r:.200} was changed after it was encrypted, or was moved here from another key,"
+        " so it was not returned"
     )

@@ -1,4 +1,4 @@
-"""Reads ranges. The rows of the keys and those of forgotten owners are left out, and the page is filled up."""
+"""Reads ranges. Rows of the keys and of forgotten owners are left out, and the page is filled up."""
 
 from __future__ import annotations
 

@@ -2,8 +2,8 @@
 
     mark (6 bytes) | id of the key (16) | generation (2) | salt (4) | nonce (12) | ciphertext | tag (16)
 
-The first four are the header. The tag also covers the header and the row's key, so a value that was changed or
-moved to another row is refused.
+The first four are the header. The tag also covers the header and the row's key, so a value that was changed
+or moved to another row is refused.
 
 Nonces are random, because a counter would repeat after a fork or in a copied virtual machine. GCM allows 2^32
 random nonces for one key (NIST SP 800-38D, 8.3), and a busy store writes that many values in a day. So values

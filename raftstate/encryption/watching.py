@@ -1,17 +1,17 @@
 """A watch that opens the values of its events.
 
-Events wait sealed, and are opened when they are taken. So a reader that is behind gets nothing of an owner who
-was forgotten meanwhile.
+Events wait sealed, and are opened when they are taken. So a reader that is behind gets nothing of an owner
+who was forgotten meanwhile.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 
+from raftstate.calls.types import KeyValue
 from raftstate.client.watch import AsyncWatch
 from raftstate.client.watch_inbox import WatchEvent
 from raftstate.client.watch_stream import Watcher
-from raftstate.calls.types import KeyValue
 from raftstate.encryption.key_rows import END, START
 from raftstate.encryption.keys import Keys, Known
 from raftstate.errors import DataLossError, DeadlineError, NoLeaderError
@@ -27,7 +27,7 @@ class OpeningWatch(AsyncWatch):
         super().__init__(connect, request, timeout_s, is_raw=True)
         self._keys = keys
         self._prepared: Known | None = None
-        """For the next `take`. With it, a watch goes on even if the keys take longer than they are trusted."""
+        """For the next `take`. So a watch goes on even if reading keys takes longer than they are trusted."""
 
     def take(self) -> WatchEvent | None:
         """See `AsyncWatch.take`. It also returns None if the next event's key must be read first."""

@@ -27,7 +27,9 @@ from raftstate.integrations.portions import PART_BYTES, parts
 from raftstate.models.arguments import name_component
 from raftstate.models.change import Change, commit, unmoved
 from raftstate.models.log import Append, Entry, Log
+from raftstate.models.owning import owned
 from raftstate.models.scan import scan
+from raftstate.models.store import Store
 from raftstate.models.tuples import Element, pack, prefix_range
 
 _NAME_BYTES_MAX = 64
@@ -50,19 +52,28 @@ class RaftSessionStore:
 
     Args:
         store: an asyncio client, as `raftstate.connect_async` returns it.
+        owner: encrypt new sessions under this owner's key, so that `forget` takes them along. This needs a
+            client with keys. None: a session keeps the owner that it has; a new one is nobody's.
     """
 
-    def __init__(self, store: raftstate.AsyncClient) -> None:
+    def __init__(self, store: raftstate.AsyncClient, *, owner: str | None = None) -> None:
         self._store = for_asyncio(store)
+        self._owner = owner
 
     async def append(self, key: Mapping[str, Any], entries: list[Any]) -> None:
         """Append entries to a transcript. Up to 50 entries and 1 MB are stored together, or not at all."""
         items = [(entry.get("uuid") or None, json.dumps(entry).encode()) for entry in entries]
-        log = self._log(key)
+        span, what = (
+            prefix_range(("claude transcript", *_names(key)[:2])),
+            f"session {key['session_id']!r:.80}",
+        )
+        store, log = owned(self._store, span, self._owner, what=what), self._log(key)
         for part in parts(items, lambda item: min(len(item[1]), PART_BYTES + 1)):
-            await self._append(key, log, part)
+            await self._append(store, key, log, part)
 
-    async def _append(self, key: Mapping[str, Any], log: Log, items: list[tuple[str | None, bytes]]) -> None:
+    async def _append(
+        self, store: Store, key: Mapping[str, Any], log: Log, items: list[tuple[str | None, bytes]]
+    ) -> None:
         append: Append
         id, text = items[0]
         large = text if len(text) > PART_BYTES else b""
@@ -71,7 +82,7 @@ class RaftSessionStore:
 
         async def prepare() -> Change:
             nonlocal append
-            parts_exist = await self._put_parts(key, large)
+            parts_exist = await self._put_parts(store, key, large)
             append = await log.prepare_append(items, timeout=_APPEND_TIMEOUT_S)
             if not append.change.operations:  # all are stored already
                 return append.change
@@ -84,10 +95,10 @@ class RaftSessionStore:
             put = raftstate.Put(_row_key(key), _summary(key, before, new))
             return append.change + parts_exist + Change((), (put,))
 
-        revision = await commit(self._store, prepare, timeout=_APPEND_TIMEOUT_S)
+        revision = await commit(store, prepare, timeout=_APPEND_TIMEOUT_S)
         log.appended(append, revision)
 
-    async def _put_parts(self, key: Mapping[str, Any], text: bytes) -> Change:
+    async def _put_parts(self, store: Store, key: Mapping[str, Any], text: bytes) -> Change:
         """Store the text of a large entry in parts.
 
         Return conditions that the parts exist, because the session may be deleted before the entry is
@@ -97,7 +108,7 @@ class RaftSessionStore:
         compares = []
         for number, first in enumerate(range(0, len(text), PART_BYTES)):
             put = raftstate.Put(pack((*prefix, number)), text[first : first + PART_BYTES])
-            await self._store.txn().then(put).commit(timeout=_APPEND_TIMEOUT_S)
+            await store.txn().then(put).commit(timeout=_APPEND_TIMEOUT_S)
             compares.append(raftstate.where(put.key).exists())
         return Change(tuple(compares))
 

@@ -17,7 +17,7 @@ from django.core.exceptions import ImproperlyConfigured
 import raftstate
 from raftstate.errors import ConfigError, InvalidArgumentError
 
-_KEYS = ("URL", "TIMEOUT", "CLUSTER", "TLS", "TOKEN")
+_KEYS = ("URL", "TIMEOUT", "CLUSTER", "TLS", "TOKEN", "KEYS")
 _clients: dict[tuple[Any, ...], raftstate.Client] = {}
 _connecting = threading.RLock()
 

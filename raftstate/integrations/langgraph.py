@@ -37,6 +37,7 @@ from raftstate.integrations.langgraph_configs import (
     config_of,
     is_replay,
     is_run,
+    owner_of,
     place_of,
     within_of,
     worker_of,
@@ -83,6 +84,9 @@ class AsyncRaftSaver(BaseCheckpointSaver):
 
     If two workers run the same thread, the second one's run raises `ConflictError`. So does a run whose
     thread is deleted meanwhile.
+
+    With keys, `{"configurable": {"thread_id": "1", "owner": "ann"}}` encrypts a new thread under that owner's
+    key, so that `forget` takes it along. Later runs need not name the owner.
 
     Args:
         store: a URL as `raftstate.connect` takes it, or a client, which stays open when this is closed. None:
@@ -284,6 +288,7 @@ class AsyncRaftSaver(BaseCheckpointSaver):
             has_deltas(parent, metadata, values),
             content,
             additions,
+            owner_of(names),
         )
 
     def _check_same(self, draft: Draft, stored: Entry | None) -> None:
@@ -335,7 +340,7 @@ class AsyncRaftSaver(BaseCheckpointSaver):
 
     def _get(self, config: Config) -> Coroutine[Any, Any, Entry | None]:
         place, checkpoint_id = place_of(config), config["configurable"].get("checkpoint_id") or None
-        return (self._threads.begin if is_run(config) else self._threads.get)(place, checkpoint_id)
+        return self._threads.found(place, checkpoint_id, begins=is_run(config))
 
     def _put_writes(
         self, config: Config, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str
@@ -347,7 +352,9 @@ class AsyncRaftSaver(BaseCheckpointSaver):
         place, names = place_of(config), config["configurable"]
         new = TaskWrites(task_path, packed)
         worker = worker_of(names) if is_run(config) else None
-        written = Written(place, names["checkpoint_id"], within_of(names), task_id, new, worker)
+        written = Written(
+            place, names["checkpoint_id"], within_of(names), task_id, new, worker, owner_of(names)
+        )
         return self._threads.put_writes(written)
 
     async def _configs(self) -> list[Config]:

@@ -37,6 +37,11 @@ def is_run(config: Config) -> bool:
     return config.keys() >= {"callbacks", "metadata", "recursion_limit", "tags"}
 
 
+def owner_of(names: dict[str, Any]) -> str | None:
+    """Return the owner that a config names."""
+    return None if names.get("owner") is None else str(names["owner"])
+
+
 def worker_of(names: dict[str, Any]) -> Worker:
     """Return the worker of a run."""
     return Worker(*names.get(WORKER, ()))

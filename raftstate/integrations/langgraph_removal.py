@@ -150,6 +150,8 @@ async def copy_thread(threads: Threads, source: str, target: str) -> None:
     start, end = span(target)
     if (await store.range(start, end, limit=1, keys_only=True, skip_count=True)).kvs:
         raise ConflictError(f"can't copy to thread {target!r}: there is one; delete it first")
+    original = await store.range(*span(source), limit=1, skip_count=True)
+    _held = threads.owned(target, next((row.owner for row in original), None))
     puts: list[raftstate.Put] = []
     size_bytes = 0
     heads: list[Change] = []

@@ -84,6 +84,8 @@ class RaftStore(WithClient, BaseStore):
         ttl: LangGraph's settings for the time to live: `default_ttl`, `refresh_on_read` and
             `sweep_interval_minutes`. Expired items are always omitted.
         now: the clock, in seconds since 1970.
+        owner: takes a namespace, and returns the owner under whose key its items are encrypted, or None. This
+            needs a client with keys. None: an item keeps the owner that it has; a new one is nobody's.
     """
 
     supports_ttl = True
@@ -95,7 +97,9 @@ class RaftStore(WithClient, BaseStore):
         index: Any = None,
         ttl: Any = None,
         now: Callable[[], float] = time.time,
+        owner: Callable[[tuple[str, ...]], str | None] | None = None,
     ) -> None:
+        self._owner_of = owner
         self._embedder = cast(Any, ensure_embeddings(index.get("embed")) if index else None)
         self._fields = _fields_to_search(index or {})
         self._open(store)
@@ -260,7 +264,9 @@ class RaftStore(WithClient, BaseStore):
                 msgspec.msgpack.encode([embeddings[text] for text in self._texts(put)] or {})
             ),
         )
-        return raftstate.Put(key, msgspec.msgpack.encode(value))
+        owner = None if row is None else row.owner
+        owner = owner if self._owner_of is None else self._owner_of(put.namespace)
+        return raftstate.Put(key, msgspec.msgpack.encode(value), owner=owner)
 
     def _is_expired(self, value: _Value) -> bool:
         return bool(value.expires_at) and value.expires_at <= self._now()
@@ -275,7 +281,7 @@ class RaftStore(WithClient, BaseStore):
         expires_at = self._now() + 60 * value.ttl_minutes
         if expires_at - value.expires_at >= 0.6 * value.ttl_minutes:
             value = msgspec.structs.replace(value, expires_at=expires_at)
-            put = raftstate.Put(row.key, msgspec.msgpack.encode(value))
+            put = raftstate.Put(row.key, msgspec.msgpack.encode(value), owner=row.owner)
             await self._store.txn().when(unmoved(row.key, row)).then(put).commit()
 
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Sequence
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar, cast
 
 import msgspec
 
@@ -45,7 +45,9 @@ from raftstate.integrations.patience import patient
 from raftstate.integrations.portions import parts
 from raftstate.models.chain import Link, Loaded, checksum, pack
 from raftstate.models.delta import in_thread
-from raftstate.models.graph_life import HEAD, ThreadLife, run_keys
+from raftstate.models.graph_life import HEAD, KIND, ThreadLife, digest, run_keys
+from raftstate.models.owning import Owned, OwnedThings
+from raftstate.models.store import Store
 
 NO_TASK = "00000000-0000-0000-0000-000000000000"
 """LangGraph's task id for what comes from outside a graph. It stores such writes again, with the new ones."""
@@ -73,6 +75,7 @@ class Draft(NamedTuple):
         has_deltas: whether the graph has delta channels.
         content: packed.
         additions: to transcripts.
+        owner: of a new thread.
     """
 
     id: str
@@ -84,6 +87,7 @@ class Draft(NamedTuple):
     has_deltas: bool
     content: Content
     additions: Sequence[Addition]
+    owner: str | None = None
 
 
 class Written(NamedTuple):
@@ -96,6 +100,7 @@ class Written(NamedTuple):
         task: id of the task.
         new: its writes.
         worker: who ran the task; None: nobody, so whose turn it is does not matter.
+        owner: of a new thread.
     """
 
     place: Namespace
@@ -104,6 +109,7 @@ class Written(NamedTuple):
     task: str
     new: TaskWrites
     worker: Worker | None
+    owner: str | None = None
 
 
 class EarlyWrites(NamedTuple):
@@ -191,7 +197,9 @@ class Threads(Reader):
     """
 
     def __init__(self, client: AsyncClient, keep_ms: int | None = None) -> None:
-        super().__init__(patient(client))
+        store = patient(client)
+        self._owned = None if client.encryption is None else OwnedThings(store, KIND, "thread")
+        super().__init__(store if self._owned is None else cast(Store, self._owned))
         self._keep_ms = keep_ms
         self.unfinished = unfinished_of(client)
         self._early: dict[tuple[Namespace, str], list[EarlyWrites]] = {}
@@ -214,6 +222,26 @@ class Threads(Reader):
 
         return await self.unfinished.settled(place, get)
 
+    def owned(self, thread: str, owner: str | None) -> Owned | None:
+        """Let the writes to a thread have an owner, as long as the caller holds the result. Without keys, a
+        config's `owner` means nothing, as it always did.
+        """
+        return None if self._owned is None else self._owned.of(thread, owner)
+
+    async def found(self, place: Namespace, checkpoint_id: str | None, *, begins: bool) -> Entry | None:
+        """Call `begin` or `get`. If there is nothing, the thread may begin anew, also after a forget."""
+        entry = await (self.begin if begins else self.get)(place, checkpoint_id)
+        if entry is None and not place.namespace and self._owned is not None:
+            self._owned.begin_anew(place.thread)
+        return entry
+
+    async def _secret(self, thread: str) -> bytes:
+        """Return the key for the names of a thread's pieces."""
+        thing = self.owned(thread, None)
+        if thing is None or (owner := await thing.owner(None)) is None:
+            return b""
+        return await thing.encryption.hash_key(owner, None) + digest(thread.encode())
+
     def stamp(self, thread: str) -> list[raftstate.Put]:
         """Return what lets the time to keep a thread begin anew, to go with a write."""
         return [] if self._keep_ms is None else [ThreadLife(self.store, thread).stamp(self._keep_ms)]
@@ -224,6 +252,7 @@ class Threads(Reader):
         Raises ConflictError, and stores nothing, if another worker has gone on, or the thread was deleted.
         Raises InvalidArgumentError or TranscriptConflictError when additions to transcripts don't fit.
         """
+        _held = self.owned(place.thread, draft.owner)
         with self.unfinished.storing(place):
             if not draft.heads and draft.parent is None:  # no run, so nobody has called `begin`
                 await ThreadLife(self.store, place.thread).clear(None)
@@ -300,7 +329,8 @@ class Threads(Reader):
     async def _change(self, place: Namespace, draft: Draft, last: Loaded | None) -> Change:
         """Return what stores a checkpoint. `last`: the one that it follows."""
         before = None if last is None else content_of(last)
-        cutter = Cutter(() if before is None else set(names_in(before.values)))
+        known = () if before is None else set(names_in(before.values))
+        cutter = Cutter(known, secret=await self._secret(place.thread))
         content = msgspec.structs.replace(draft.content, values=cutter.cut(draft.content.values))
         pointers = {} if before is None else before.transcripts
         added = await plan(self.store, place, draft.additions, pointers, cutter)
@@ -362,11 +392,12 @@ class Threads(Reader):
 
         Raises ConflictError if the thread was deleted, or another worker has gone on.
         """
+        _held = self.owned(written.place.thread, written.owner)
         with self.unfinished.storing(written.place):
             await self._put_writes(written)
 
     async def _put_writes(self, written: Written) -> None:
-        place, checkpoint_id, within, task, new, worker = written
+        place, checkpoint_id, within, task, new, worker, _ = written
         key = place.write_key(checkpoint_id, task)
         ends = [outer.ended_key(each) for outer, each in ((place, checkpoint_id), *within)]
         checkpoint_key = place.checkpoint_key(checkpoint_id)
@@ -383,7 +414,7 @@ class Threads(Reader):
                 for each in new.writes
                 if each.number < 0 or not (has_result or each.number in merged)
             }
-            cutter = Cutter(bytes_max=PART_BYTES)
+            cutter = Cutter(bytes_max=PART_BYTES, secret=await self._secret(place.thread))
             cut = tuple(Write(each.number, each.channel, cutter.cut(each.value)) for each in merged.values())
             pieces = [
                 raftstate.Put(place.piece_key(name), shrink(each)) for name, each in cutter.made.items()

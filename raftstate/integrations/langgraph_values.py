@@ -90,9 +90,13 @@ class Cutter:
     Args:
         known: names of pieces that are already stored.
         bytes_max: the limit for all new pieces together; None: there is none.
+        secret: keys the hashes that name the pieces. Without one, a name confirms a guess of its piece.
     """
 
-    def __init__(self, known: Container[bytes] = (), bytes_max: int | None = None) -> None:
+    def __init__(
+        self, known: Container[bytes] = (), bytes_max: int | None = None, secret: bytes = b""
+    ) -> None:
+        self._secret = secret
         self._known = known
         self._left_bytes = math.inf if bytes_max is None else bytes_max
         self.made: Pieces = {}
@@ -106,7 +110,7 @@ class Cutter:
     def _named(self, item: Tree) -> Tree:
         if not isinstance(item, bytes) or not _PIECE_BYTES_MIN <= len(item) <= _PIECE_BYTES_MAX:
             return item
-        name = hashlib.blake2b(item, digest_size=_NAME_BYTES).digest()
+        name = hashlib.blake2b(item, digest_size=_NAME_BYTES, key=self._secret).digest()
         if name not in self._known and name not in self.made:
             if len(self.made) == _PIECES_MAX or len(item) > self._left_bytes:
                 return item

@@ -31,6 +31,7 @@ from raftstate.integrations.clients import for_threads
 from raftstate.integrations.patience import patience_s, patient
 from raftstate.integrations.portions import parts
 from raftstate.models.arguments import name_component
+from raftstate.models.owning import owned
 from raftstate.models.scan import scan
 from raftstate.models.store import Row
 from raftstate.models.tuples import pack, prefix_range, unpack
@@ -47,6 +48,8 @@ class RaftSession:
         store: a client for threads, as `raftstate.connect` returns it. The SDK calls a session on several
             event loops, and a client for asyncio belongs to one.
         session_settings: of the SDK, for example `{"limit": 50}`.
+        owner: encrypt the session under this owner's key, so that `forget` takes it along. This needs a
+            client with keys. None: as it is stored; a new one is nobody's.
 
     Its methods raise the `RaftstateError`s of the client.
     """
@@ -57,11 +60,14 @@ class RaftSession:
         store: raftstate.Client,
         *,
         session_settings: SessionSettings | dict[str, Any] | None = None,
+        owner: str | None = None,
     ) -> None:
         name = name_component(session_id, "session", _NAME_BYTES_MAX, field="session_id")
         self._prefix = ("openai session", name)
         self._client = for_threads(store)
-        self._store = patient(store._async)
+        self._store = owned(
+            patient(store._async), prefix_range(self._prefix), owner, what=f"session {session_id!r}"
+        )
         self.session_id = session_id
         self.session_settings: SessionSettings | None = (
             SessionSettings() if session_settings is None else coerce_session_settings(session_settings)

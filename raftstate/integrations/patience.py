@@ -14,7 +14,7 @@ from typing import Any, ParamSpec, Self, TypeVar, cast
 from raftstate.calls.limits import TIMEOUT_S_DEFAULT
 from raftstate.client import AsyncClient
 from raftstate.errors import DeadlineError, NoLeaderError
-from raftstate.models.store import Store, Txn
+from raftstate.models.store import Store, Txn, encryption_of
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -49,6 +49,7 @@ class Patient:
         self.get, self.range = self._repeating(self.store.get), self._repeating(self.store.range)
         self.put, self.erase = self._waiting(self.store.put), self._waiting(self.store.erase)
         self.watch, self.lease = self.store.watch, self.store.lease
+        self.encryption = encryption_of(self.store)
 
     def txn(self) -> Txn:
         """See `Store.txn`."""

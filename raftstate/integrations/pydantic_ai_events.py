@@ -27,6 +27,7 @@ from raftstate.models import AsyncWorkflowRun
 from raftstate.models.rows import CheckpointRows
 from raftstate.models.steps import Kept, decode_step, encode_step, step_key
 from raftstate.models.store import Store
+from raftstate.models.workflow_life import owned_workflow
 
 
 async def resolve_external_event(store: raftstate.AsyncClient, token: str, payload: object) -> None:
@@ -72,6 +73,7 @@ async def _store_once(
     store: Store, workflow: Any, step: str, outcome: dict[str, Any], *compares: Any
 ) -> None:
     """Store the result of a step unless it has one."""
+    store = owned_workflow(store, workflow.name, None)
     key = step_key(CheckpointRows(store, workflow.name), step)
     row = await encode_step(workflow.name, workflow._now(), Kept(step, outcome, None))
     txn = store.txn().when(raftstate.where(key).missing(), *compares)

@@ -48,6 +48,7 @@ from raftstate.models.conversation import AsyncConversation
 from raftstate.models.keeping import Keep
 from raftstate.models.log import Append, Seen
 from raftstate.models.log_rows import OPEN
+from raftstate.models.owning import with_owner
 from raftstate.models.store import Store, is_together
 from raftstate.sync_face import SyncFace
 
@@ -98,6 +99,9 @@ class AsyncAgent:
         self._rows = AgentRows(store)
         self._log = self._rows.log(name)
         self._rules = Rules(name, states, type, owner, keep)
+        self._owned = self._rows.owned(name, owner)
+        self._own_rows = AgentRows(self._owned)
+        """For reading its record. `_rows` also writes those of other agents."""
         self._what = f"agent {name!r}"
         self._lock = asyncio.Lock()
         """Held during writes. Otherwise all but one of several concurrent ones would have to try again."""
@@ -212,6 +216,8 @@ class AsyncAgent:
         other = AsyncAgent(self._store, given.name if isinstance(given, AsyncAgent) else given)  # type: ignore[arg-type]
         if isinstance(given, AsyncAgent):
             other._rules = given._rules
+            other._owned = self._rows.owned(other.name, given._rules.owner)
+            other._own_rows = AgentRows(other._owned)
         if other.name == self.name:
             raise InvalidArgumentError(f"{self._what} can't hand over to itself", field="to")
         return other
@@ -307,7 +313,8 @@ class AsyncAgent:
         async def prepare() -> Change:
             nonlocal found
             found = self._with_table(await self._find(timeout, insists=True))
-            return Change() if found.record == found.old else self._rows.change(found.old, found.record)
+            change = Change() if found.record == found.old else self._rows.change(found.old, found.record)
+            return await with_owner(self._owned, change, timeout)
 
         await commit(self._store, prepare, timeout=timeout)
         return status_of(found.record)
@@ -362,13 +369,14 @@ class AsyncAgent:
         id = outcome.noted.id if outcome.refusal is None else None
         items = [(id, msgspec.msgpack.encode(outcome.noted))]
         append = await self._log.prepare_append(items, fresh=found.history, timeout=timeout)
-        return self._rows.change(found.old, outcome.record) + append.change, append
+        change = self._rows.change(found.old, outcome.record) + append.change
+        return await with_owner(self._owned, change, timeout), append
 
     async def _find(self, timeout: float | None, *, insists: bool = False) -> _Found:
         """Read the agent for a write. An expired one is deleted first."""
         while True:
             old, history = await asyncio.gather(
-                self._rows.stored(self.name, timeout=timeout), self._log.stored(timeout)
+                self._own_rows.stored(self.name, timeout=timeout), self._log.stored(timeout)
             )
             if old is None or not old.has_expired:
                 break
@@ -443,7 +451,7 @@ class AsyncAgent:
         return stats_of(() if record is None else (record,))
 
     async def _stored(self, timeout: float | None) -> AgentRecord | None:
-        record = await self._rows.get(self.name, timeout=timeout)
+        record = await self._own_rows.get(self.name, timeout=timeout)
         if record is not None:
             self._rules.check_owner(record)
         return record

@@ -15,6 +15,7 @@ import asyncio
 import random
 from collections.abc import AsyncIterator
 from datetime import datetime
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -25,9 +26,10 @@ from raftstate.models.change import Change, commit
 from raftstate.models.filters import moment_of
 from raftstate.models.hooked import send
 from raftstate.models.log import Entry, Log
+from raftstate.models.owning import owned
 from raftstate.models.records import ListRow, Record, Records, id_component
 from raftstate.models.shown import Shown
-from raftstate.models.store import Store
+from raftstate.models.store import Row, Store, is_moving
 from raftstate.models.tuples import Element
 
 Table = dict[str, dict[str, str]]
@@ -183,17 +185,17 @@ def transition_of(entry: Entry) -> Transition:
     ).noted(entry.is_new)
 
 
-def _list_of(owner: str | None, state: str | None) -> tuple[Element, ...]:
+def _list_of(store: Store | None, owner: str | None, state: str | None) -> tuple[Element, ...]:
     return (
         "by",
-        None if owner is None else owner_component(owner, "agent"),
+        None if owner is None else owner_component(owner, "agent", store),
         None if state is None else name_component(state, "agent", _STATE_BYTES_MAX, field="state"),
     )
 
 
-def _lists(record: AgentRecord) -> list[ListRow]:
+def _lists(store: Store, record: AgentRecord) -> list[ListRow]:
     owners, states = dict.fromkeys((None, record.owner)), dict.fromkeys((None, record.state))
-    rows = [(*_list_of(owner, state), record.changed_ms) for owner in owners for state in states]
+    rows = [(*_list_of(store, owner, state), record.changed_ms) for owner in owners for state in states]
     return [*rows, ("until", record.until_ms)] if record.until_ms else [*rows]
 
 
@@ -201,7 +203,15 @@ class AgentRows(Records[AgentRecord]):
     """All agents of a store."""
 
     def __init__(self, store: Store) -> None:
-        super().__init__(store, ("agent",), AgentRecord, _lists, what="agent")
+        super().__init__(store, ("agent",), AgentRecord, partial(_lists, store), what="agent")
+
+    def owned(self, name: str, owner: str | None) -> Store:
+        """Return the store that knows whose an agent is; see `owning`."""
+        return owned(self._store, self.key_of(name), owner, what=f"agent {name!r}", named=self.owner_named_in)
+
+    def owner_named_in(self, row: Row) -> str | None:
+        """Return the owner in an agent's record."""
+        return self.decode(row.value, 0).owner
 
     def log(self, name: str) -> Log:
         """Return an agent's history. Raises InvalidArgumentError for a bad name."""
@@ -212,16 +222,19 @@ class AgentRows(Records[AgentRecord]):
         self, owner: str | None, state: str | None, idle_ms: int | None, timeout: float | None
     ) -> AsyncIterator[AgentRecord]:
         """Return agents, those first that have been idle longest. Raises InvalidArgumentError at once."""
-        name = _list_of(owner, state)
+        _list_of(None, owner, state)
+        return self._living(owner, state, idle_ms, timeout)
+
+    async def _living(
+        self, owner: str | None, state: str | None, idle_ms: int | None, timeout: float | None
+    ) -> AsyncIterator[AgentRecord]:
+        name = _list_of(self._store, None if await is_moving(self._store, timeout) else owner, state)
         start, end = self.span(*name)
         if idle_ms is not None:
             end = self.key(*name, max(0, records.now_ms() - idle_ms + 1))
-        return self._each_once(start, end, timeout)
-
-    async def _each_once(self, start: bytes, end: bytes, timeout: float | None) -> AsyncIterator[AgentRecord]:
         seen: set[str] = set()  # an agent that gets an event meanwhile moves down the list
         async for record in self.listed(start, end, timeout=timeout):
-            if not record.has_expired and record.id not in seen:
+            if not record.has_expired and record.id not in seen and owner in (None, record.owner):
                 seen.add(record.id)
                 yield record
 

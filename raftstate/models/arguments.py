@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.instants import is_datetime
+from raftstate.models.store import Store, encryption_of
 from raftstate.models.tuples import Element, pack
 
 NAME_BYTES_MAX = 256
@@ -34,14 +35,18 @@ def name_component(
     return name if len(raw) <= bytes_max else hashlib.blake2b(raw, digest_size=20).digest()
 
 
-def owner_component(owner: str, what: str) -> Element:
-    """Return an owner as it appears in keys. All models use this one function."""
-    return name_component(owner, what, OWNER_BYTES_MAX, field="owner")
+def owner_component(owner: str, what: str, store: Store | None = None) -> Element:
+    """Return an owner as it appears in the keys of a store; None: of one without encryption. All models use
+    this one function. See `Encryption.hashed` for what must come before it.
+    """
+    in_clear = name_component(owner, what, OWNER_BYTES_MAX, field="owner")
+    encryption = None if store is None else encryption_of(store)
+    return (encryption and encryption.hashed(owner)) or in_clear
 
 
-def text_component(text: str, owner: str) -> Element:
+def text_component(text: str, owner: str, secret: bytes = b"") -> Element:
     """Return what stands for a text of an owner in keys. All models use this one function."""
-    return hashlib.blake2b(pack((owner, text)), digest_size=20).digest()
+    return hashlib.blake2b(pack((owner, text)), digest_size=20, key=secret).digest()
 
 
 def check_whole(number: int, field: str, least: int) -> None:

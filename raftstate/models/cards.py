@@ -13,7 +13,7 @@ As in `keeping`, a conversation has expired only if its card is due and none of 
 
 from __future__ import annotations
 
-from datetime import datetime
+from datetime import UTC, datetime
 from typing import Any
 
 import msgspec
@@ -29,10 +29,11 @@ from raftstate.models.conversation_notes import drop_all
 from raftstate.models.filters import microseconds
 from raftstate.models.hooked import send
 from raftstate.models.keeping import FOR_EVER, GUARDED_KEYS_MAX, Stamp, clear_few, not_after, untouched
-from raftstate.models.log import Log
+from raftstate.models.log import Entry, Log
 from raftstate.models.log_rows import Head
 from raftstate.models.messages import versions_of
-from raftstate.models.store import Row, Store
+from raftstate.models.owning import owned
+from raftstate.models.store import Row, Store, encryption_of
 from raftstate.models.tuples import Element, pack, prefix_range
 
 CARDS, RECENT, OWNED, PENDING = (f"conversation {each}" for each in ("card", "recent", "of", "pending"))
@@ -82,10 +83,10 @@ class Cards:
     """
 
     def __init__(self, store: Store, name: str, keep_ms: int | None = None) -> None:
-        self._store = store
         self._name = name
         self._keep_ms = keep_ms
         self.component = component(name, "conversation")
+        self._store = owned_conversation(store, name, follows=True)
         self._what = f"conversation {name!r}"
         self._key = pack((CARDS, self.component))
         self.seen: Card | None = None
@@ -137,21 +138,24 @@ class Cards:
         subject = where(self._key)
         same = subject.missing() if old is None else subject.value == msgspec.msgpack.encode(old)
         operations = [Delete(self._key) if new is None else Put(self._key, msgspec.msgpack.encode(new))]
-        before, after = self._list_key(old), self._list_key(new)
+        before, after = self.list_key(old), self.list_key(new)
         if before not in (None, after):
             operations.append(Delete(before))
         if after not in (None, before):
             operations.append(Put(after, self._name.encode()))
         return Change((same,), tuple(operations))
 
-    def _list_key(self, card: Card | None) -> Any:
+    def list_key(self, card: Card | None) -> Any:
+        """Return the key that lists a card among its owner's newest; None: it has no owner."""
         if card is None or card.owner is None:
             return None
-        return pack((RECENT, owner_component(card.owner, "conversation"), -card.at_us, self.component))
+        return pack(
+            (RECENT, owner_component(card.owner, "conversation", self._store), -card.at_us, self.component)
+        )
 
     def owned_key(self, owner: str) -> bytes:
         """Return the key that lists the conversation by its name."""
-        return pack((OWNED, owner_component(owner, "conversation"), self.component))
+        return pack((OWNED, owner_component(owner, "conversation", self._store), self.component))
 
     async def end(self, of: Log | None, timeout: float | None) -> None:
         """End the log (see `Log.prepare_delete`), and delete the rows that belong to it."""
@@ -242,12 +246,34 @@ class Cards:
             change = own._replace(None)
         else:
             try:
-                [last] = await log.read(seen.head, seen.head.length, seen.head.length, timeout)
+                last = await last_entry(log, seen.head, timeout)
             except ConflictError:
                 return  # it was erased just now
-            change = own.written(seen.head, versions_of(last)[0].at, moves=is_longer)
+            at = datetime.now(UTC) if last is None else versions_of(last)[0].at
+            change = own.written(seen.head, at, moves=is_longer)
         if change.operations:
             await send(self._store, Change((log.unmoved(seen),)) + change, timeout)
+
+
+def owned_conversation(store: Store, name: str, owner: str | None = None, *, follows: bool = False) -> Store:
+    """Return the store through which a conversation is written; see `owning`."""
+    if encryption_of(store) is None:
+        return store
+    key = pack(("conversation", component(name, "conversation"), "head"))
+    return owned(store, key, owner, what=f"conversation {name!r}", named=owner_named_in, follows=follows)
+
+
+def owner_named_in(row: Row) -> str | None:
+    """Return the owner in the head of a conversation's log."""
+    return decode_row(decode_row(row.value, Head, "a conversation").label, Label, "a conversation").owner
+
+
+async def last_entry(log: Log, head: Head, timeout: float | None) -> Entry | None:
+    """Return the last message; None: all were a forgotten owner's. Raises ConflictError after an erase."""
+    for span in reversed([*head.spans()]):
+        for entry in await log.read(head, span.last, span.last, timeout):
+            return entry
+    return None
 
 
 def component(name: str, what: str, field: str = "name") -> Element:

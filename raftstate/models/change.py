@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from raftstate.calls.compare import Compare, where
+from raftstate.calls.operations import Put
 from raftstate.errors import ConflictError
 from raftstate.models.store import Row, Store
 
@@ -29,6 +30,18 @@ class Change:
 
     def __add__(self, other: Change) -> Change:
         return Change(self.compares + other.compares, self.operations + other.operations)
+
+    def owned_by(self, owner: str | None) -> Change:
+        """Return the change with an owner for the puts that have none; see `owning`."""
+        if owner is None:
+            return self
+        operations = [
+            Put(each.key, each.value, lease=each.lease, prev_kv=each.prev_kv, owner=owner)
+            if type(each) is Put and each.owner is None
+            else each
+            for each in self.operations
+        ]
+        return Change(self.compares, tuple(operations))
 
 
 async def commit(

@@ -24,7 +24,7 @@ from raftstate.errors import (
     OutOfRangeError,
     RaftstateError,
 )
-from raftstate.models.store import Lease, Row, Store, Txn
+from raftstate.models.store import Lease, Row, Store, Txn, encryption_of
 
 
 class _Pulse:
@@ -177,6 +177,7 @@ class FencedStore:
         self.get, self.range = store.get, store.range
         self.watch, self.lease = store.watch, store.lease
         self.lost = claim.lost
+        self.encryption = encryption_of(store)
 
     async def put(self, key: bytes, value: bytes, /, *, timeout: float | None = None) -> PutResult:
         """See `Store.put`."""

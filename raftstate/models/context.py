@@ -99,8 +99,10 @@ class Context(NamedTuple):
         """Return the contents of the system messages at the beginning."""
         found: list[Any] = []
         while len(found) < self.head.length:
-            [entry] = await self.log.read(self.head, len(found) + 1, len(found) + 1, self.timeout)
-            content = message_of(entry, self.migrations).content
+            entries = await self.log.read(self.head, len(found) + 1, len(found) + 1, self.timeout)
+            if not entries:
+                break  # its owner was forgotten
+            content = message_of(entries[0], self.migrations).content
             if not is_instruction(content):
                 break
             found.append(content)

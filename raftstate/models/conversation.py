@@ -35,6 +35,8 @@ from raftstate.models.instants import real_datetime
 from raftstate.models.log import Append, Entry
 from raftstate.models.log_rows import OPEN, Head
 from raftstate.models.messages import Message, Version, check_schema, message_of, versions_of
+from raftstate.models.owning import with_owner
+from raftstate.models.store import Row
 from raftstate.models.tuples import pack
 
 PAGE = 100
@@ -379,11 +381,11 @@ class AsyncConversation(ConversationQuestions):
         if after is not None and not isinstance(after, str):
             check_whole(after, "after", 1)
         fork: AsyncConversation
-        summary: Summary | None
+        summaries: tuple[Row, ...]
         await self._cards.clear(timeout)
 
         async def prepare() -> Change:
-            nonlocal fork, summary
+            nonlocal fork, summaries
             if isinstance(after, str):
                 position = (await self._find(after, timeout)).position
             else:
@@ -391,14 +393,15 @@ class AsyncConversation(ConversationQuestions):
             new_owner = owner if owner is not None else await self.owner(timeout=timeout)
             fork = AsyncConversation(self._store, name, new_owner, now=self._now, migrations=self._migrations)
             head = await self._log.head(timeout=timeout)
-            summary = None if head is None else await self._notes(head).summary(position, timeout)
+            summaries = () if head is None else await self._notes(head).summary_rows(position, timeout)
             await fork._cards.clear(timeout)
-            return await self._log.prepare_fork(fork._log, position, beside=listed, timeout=timeout)
+            change = await self._log.prepare_fork(fork._log, position, beside=listed, timeout=timeout)
+            return await with_owner(fork._store, change, timeout)
 
         def listed(head: Head) -> Change:
-            summaries = () if summary is None else (fork._notes(head).put_summary(summary),)
+            copies = map(fork._notes(head).put_copy, summaries)
             card = fork._cards.copy(self._cards.keep_ms).written(head, self._now())
-            return Change((), (*fork._begin(), *summaries)) + card
+            return Change((), (*fork._begin(), *copies)) + card
 
         await commit(self._store, prepare, timeout=timeout)
         return fork

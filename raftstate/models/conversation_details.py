@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from raftstate.errors import InvalidArgumentError, OutOfRangeError
 from raftstate.models import codec
 from raftstate.models.arguments import owner_component
-from raftstate.models.cards import Cards, Label, Titled, component
+from raftstate.models.cards import Cards, Label, Titled, component, owned_conversation
 from raftstate.models.change import Change, commit
 from raftstate.models.codec import decode_row
 from raftstate.models.conversation_notes import Notes
@@ -22,6 +22,7 @@ from raftstate.models.keeping import Keep, keep_ms_of
 from raftstate.models.log import Log, Seen
 from raftstate.models.log_rows import Head
 from raftstate.models.migrations import Migrations
+from raftstate.models.owning import with_owner
 from raftstate.models.store import Store
 
 TITLE_LETTERS_MAX = 1_000
@@ -68,7 +69,7 @@ class ConversationDetails:
         migrations: Migrations | None = None,
     ) -> None:
         self.name = name
-        self._store = store
+        self._store = store = owned_conversation(store, name, owner)
         self._owner = owner
         self._now = now
         self._migrations = migrations
@@ -143,7 +144,7 @@ class ConversationDetails:
         """
         _short(to, "assigned")
         seen, change = await self._begin_write(timeout)
-        return change + self._relabel(seen, assigned=to)
+        return await with_owner(self._store, change + self._relabel(seen, assigned=to), timeout)
 
     async def _commit(self, change_of: Callable[[Seen], Change], timeout: float | None) -> None:
         async def prepare() -> Change:

@@ -97,11 +97,12 @@ class _Look:
             if revision > self._at.edits and position <= self._at.messages
         )
         for index, (revision, position) in enumerate(new):
-            [entry] = await self._chat._log.read(self._head, position, position, None)
+            entries = await self._chat._log.read(self._head, position, position, None)
             # One commit of `together` can have several edits. The position passes them all at once.
             is_last = index + 1 == len(new) or new[index + 1][0] > revision
             self._at.edits = revision if is_last else self._at.edits
-            self._tell("edit", partial(message_of, entry, self._chat._migrations))
+            for entry in entries:  # none, if its owner was forgotten
+                self._tell("edit", partial(message_of, entry, self._chat._migrations))
             if is_last and index >= PAGE:
                 return True
         self._at.edits = max(edits.values(), default=0)  # later messages come with their edits

@@ -11,7 +11,7 @@ import msgspec
 
 from raftstate.errors import ConflictError
 from raftstate.models.arguments import check_whole, owner_component
-from raftstate.models.cards import CARDS, OWNED, PENDING, RECENT, Cards, Label
+from raftstate.models.cards import CARDS, OWNED, PENDING, RECENT, Cards, Label, last_entry
 from raftstate.models.codec import decode_row
 from raftstate.models.conversation_details import details_of
 from raftstate.models.conversation_notes import clear_notes
@@ -21,7 +21,7 @@ from raftstate.models.log_rows import Head
 from raftstate.models.messages import Message, message_of
 from raftstate.models.names import asked, names
 from raftstate.models.scan import scan
-from raftstate.models.store import Row, Store
+from raftstate.models.store import Row, Store, is_moving
 from raftstate.models.tuples import Element, pack, prefix_range, unpack
 
 _PAGE_ROWS = 100
@@ -54,8 +54,8 @@ async def conversations(store: Store, owner: str | None, pending: bool) -> Async
     place: tuple[Element, ...] = ("conversation",)
     if pending:
         place = (PENDING,)
-    elif owner is not None:
-        place = (OWNED, owner_component(owner, "conversation"))
+    elif owner is not None and not await is_moving(store, None):
+        place = (OWNED, owner_component(owner, "conversation", store))
     stored = _names(store, place, owner, None)
     async for name, has_expired in asked(stored, lambda name: Cards(store, name).has_expired(None)):
         if not has_expired:
@@ -79,7 +79,18 @@ async def recent(
 ) -> list[ConversationSummary]:
     """Return the newest conversations of an owner; see `AsyncClient.recent_conversations`."""
     check_whole(limit, "limit", 1)
-    place = (RECENT, owner_component(owner, "conversation"))
+    places = [(RECENT, owner_component(owner, "conversation"))] if await is_moving(store, timeout) else []
+    places.append((RECENT, owner_component(owner, "conversation", store)))
+    found = [each for place in places for each in await _recent(store, place, owner, limit, period, timeout)]
+    if len(places) > 1:
+        newest = {each.name: each for each in sorted(found, key=lambda each: each.updated_at)}
+        return sorted(newest.values(), key=lambda each: each.updated_at, reverse=True)[:limit]
+    return found
+
+
+async def _recent(
+    store: Store, place: tuple[Element, ...], owner: str, limit: int, period: Period, timeout: float | None
+) -> list[ConversationSummary]:
     (start, end), (since, until) = prefix_range(place), period.checked()
     if until is not None:
         start = pack((*place, 1 - microseconds(until)))
@@ -110,9 +121,11 @@ async def _summary(store: Store, owner: str, row: Row, timeout: float | None) ->
     if head is None or card is None or card.owner != owner:
         return None
     try:
-        [last] = await log.read(head, head.length, head.length, timeout)
+        last = await last_entry(log, head, timeout)
     except ConflictError:
         return None  # it was erased just now
+    if last is None:
+        return None
     details, at = details_of(head), moment_of(-cast(int, unpack(row.key)[2]))
     return ConversationSummary(name, details.title, at, message_of(last), details.metadata, details.assigned)
 

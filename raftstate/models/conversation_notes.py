@@ -145,12 +145,19 @@ class Notes:
 
     async def summary(self, position: int, timeout: float | None) -> Summary | None:
         """Return the summary that covers the most messages, but none behind a position."""
-        span = pack((*self._place, "summary", -position)), prefix_range((*self._place, "summary"))[1]
-        page = await self._store.range(*span, limit=1, skip_count=True, timeout=timeout)
-        for row in page.kvs:
+        for row in await self.summary_rows(position, timeout):
             stored = decode_row(row.value, _Summary, "a summary")
             return Summary(stored.text, -cast(int, unpack(row.key)[-1]), stored.at)
         return None
+
+    async def summary_rows(self, position: int, timeout: float | None) -> tuple[Row, ...]:
+        """Return the row of `summary`, if there is one."""
+        span = pack((*self._place, "summary", -position)), prefix_range((*self._place, "summary"))[1]
+        return (await self._store.range(*span, limit=1, skip_count=True, timeout=timeout)).kvs
+
+    def put_copy(self, summary: Row) -> Put:
+        """Return the operation that stores another conversation's summary. It stays its owner's."""
+        return Put(pack((*self._place, *unpack(summary.key)[-2:])), summary.value, owner=summary.owner)
 
 
 def drop_all(name: Element) -> Delete:

@@ -282,7 +282,7 @@ class AsyncEvents:
         """Let a new workflow begin with the events up to this revision of the store."""
         async with aclosing(self._log.backwards(timeout=timeout)) as entries:
             async for entry in entries:
-                if entry.revision <= revision:
+                if entry.created <= revision:
                     break
             else:
                 return

@@ -24,6 +24,7 @@ from raftstate.calls.operations import Delete
 from raftstate.errors import InvalidArgumentError
 from raftstate.models import records
 from raftstate.models.change import Change, commit, commit_all
+from raftstate.models.owning import unowned
 from raftstate.models.pieces import ID_BYTES, PIECE_BYTES, Draft, Pieces, tidy_up
 from raftstate.models.records import ListRow, Record, Records
 from raftstate.models.store import Store, is_together
@@ -197,10 +198,11 @@ class Files:
 
     async def tidy_up(self) -> None:
         """Delete a few expired files, and the contents that no file has. Errors are only logged."""
+        others = Files(unowned(self._store), self.timeout)
 
         async def clear() -> None:
-            await self._expire(_EXPIRED_BY_THE_WAY)
-            await self.pieces.clear(self.timeout)
+            await others._expire(_EXPIRED_BY_THE_WAY)
+            await others.pieces.clear(self.timeout)
 
         if not is_together(self._store):  # the commit should not depend on other files
             await tidy_up(clear())

@@ -30,6 +30,7 @@ from raftstate.models.change import Change, unmoved
 from raftstate.models.codec import decode_row
 from raftstate.models.hooked import HookedStore, send
 from raftstate.models.names import asked, names_in
+from raftstate.models.owning import owned
 from raftstate.models.scan import scan
 from raftstate.models.store import Committed, Row, Store, is_together
 from raftstate.models.tuples import Element, pack, prefix_range
@@ -93,7 +94,7 @@ class Life:
     """
 
     def __init__(self, store: Store, prefix: tuple[Element, ...], name: str) -> None:
-        self._store = store
+        self._store = owned(store, prefix_range(prefix), follows=True)
         self._prefix = prefix
         self._name = name
         self._key = pack((*prefix, WRITTEN))

@@ -27,6 +27,7 @@ import msgspec
 
 from raftstate.calls.compare import where
 from raftstate.calls.operations import Delete, Put
+from raftstate.calls.sealed import Owner
 from raftstate.errors import ConflictError, DataLossError, InvalidArgumentError, OutOfRangeError
 from raftstate.models.arguments import name_component
 from raftstate.models.change import Change, claim_ended, commit
@@ -34,7 +35,7 @@ from raftstate.models.codec import decode_row
 from raftstate.models.log_cleaning import delete_entries
 from raftstate.models.log_rows import OPEN, Head, overlap, unread
 from raftstate.models.scan import scan
-from raftstate.models.store import Row, Store
+from raftstate.models.store import Row, Store, encryption_of
 from raftstate.models.tuples import Element, pack, prefix_range, unpack
 
 T = TypeVar("T")
@@ -53,7 +54,7 @@ _BACK_FIRST, _BACK_BYTES = 8, 256 << 10
 
 class Entry(NamedTuple):
     """An entry of a log. `key` and `revision` are those of its row in the store. `is_new`: whether the append
-    that returned it has stored it.
+    that returned it has stored it. `created`, `owner`: those of its row, if it was read.
     """
 
     id: str
@@ -62,6 +63,8 @@ class Entry(NamedTuple):
     key: bytes
     revision: int
     is_new: bool = False
+    created: int = 0
+    owner: str | None = None
 
 
 class Append(NamedTuple):
@@ -235,7 +238,8 @@ class Log:
         forks that share the entry see the new data.
         """
         unmoved = where(entry.key).mod_revision == entry.revision
-        return Change((unmoved,), (self._put(entry._replace(data=data)),))
+        change = Change((unmoved,), (self._put(entry._replace(data=data)),))
+        return change.owned_by(entry.owner or Owner(""))  # a fork may have another owner than its entry
 
     def prepare_relabel(self, seen: Seen, label: bytes) -> Change:
         """Return the change that writes the head of an existing log again, with this label."""
@@ -278,9 +282,25 @@ class Log:
                 last = min(last, before - 1)
                 first = max(first, last - limit + 1)
             try:
-                return await self.read(head, first, last, timeout)
+                page = await self.read(head, first, last, timeout)
+                if len(page) > last - first:
+                    return page
+                return await self._fill(head, after, before, limit, timeout)
             except ConflictError:
                 continue  # the log has changed meanwhile, or was deleted
+
+    async def _fill(
+        self, head: Head, after: int, before: int | None, limit: int, timeout: float | None
+    ) -> list[Entry]:
+        """Return a page of a fork from which a forgotten owner's entries are missing."""
+        found: list[Entry] = []
+        spans = [*head.spans(after + 1, OPEN if before is None else before - 1)]
+        for _, first, last in spans if before is None else reversed(spans):
+            if (left := limit - len(found)) and before is None:
+                found += await self.read(head, first, min(last, first + left - 1), timeout)
+            elif left:
+                found[:0] = await self.read(head, max(first, last - left + 1), last, timeout)
+        return found
 
     async def backwards(
         self, head: Head | None = None, *, timeout: float | None = None
@@ -297,12 +317,13 @@ class Log:
         head = head or await self.head(timeout=timeout)
         last, limit = (head.length if head else 0), _BACK_FIRST
         while head is not None and last >= head.first:
-            page = await self.read(head, max(head.first, last - limit + 1), last, timeout)
+            first = max(head.first, last - limit + 1)
+            page = await self.read(head, first, last, timeout)
             for entry in reversed(page):
                 yield entry
-            last -= len(page)
+            last = first - 1
             size_bytes = 1 + sum(len(entry.data) for entry in page)
-            limit = max(1, min(4 * limit, len(page) * _BACK_BYTES // size_bytes))
+            limit = max(1, min(4 * limit, (len(page) or limit) * _BACK_BYTES // size_bytes))
 
     async def find(self, id: str, *, timeout: float | None = None) -> Entry | None:
         """Return the entry with this id, or None."""
@@ -433,7 +454,10 @@ class Log:
         return where(self.head_key).mod_revision == seen.revision
 
     async def read(self, head: Head, first: int, last: int, timeout: float | None) -> list[Entry]:
-        """Return all entries at these positions. Raises ConflictError if the log no longer reads them."""
+        """Return all entries at these positions. A fork lacks those of forgotten owners.
+
+        Raises ConflictError if the log no longer reads them.
+        """
         found: list[Entry] = []
         for span in head.spans(first, last):
             rows = scan(self._store, *head.interval(span), timeout=timeout)
@@ -442,8 +466,12 @@ class Log:
         missing = set(wanted) - {entry.position for entry in found}
         if not missing:
             return found
+        keys = encryption_of(self._store)
+        is_forgotten = keys and keys.has_forgotten and head.past and max(missing) <= head.past[-1][1]
         now = await self.head(timeout=timeout)
         if now is not None and (now.branch, now.first) == (head.branch, head.first):
+            if is_forgotten:
+                return found
             raise DataLossError(f"{self._unit} {min(missing)} of {self._what} was deleted")
         raise ConflictError(f"{self._what} was deleted while it was read")
 
@@ -487,7 +515,9 @@ class Log:
         position = unpack(row.key)[-2]
         assert isinstance(position, int)
         entry = self._decode(row, _Row, f"{self._unit} {position}")
-        return Entry(entry.id, position, entry.data, row.key, row.mod_revision)
+        return Entry(
+            entry.id, position, entry.data, row.key, row.mod_revision, False, row.create_revision, row.owner
+        )
 
     def _entry_key(self, head: Head, branch: bytes, position: int, id: str) -> bytes:
         return head.key("entry", branch, position, name_component(id, self._unit, ID_BYTES_MAX, field="id"))

@@ -31,8 +31,12 @@ def is_gone(head: Head | None, position: int, mark: int) -> bool:
 async def entries_after(log: Log, head: Head, position: int) -> tuple[list[Entry], bool]:
     """Return the next entries that the log still has, and whether there are more."""
     first = max(position + 1, head.first)
-    last = min(head.length, first + PAGE - 1)
-    return await log.read(head, first, last, None), last < head.length
+    while True:
+        last = min(head.length, first + PAGE - 1)
+        entries = await log.read(head, first, last, None)
+        if entries or last >= head.length:
+            return entries, last < head.length
+        first = last + 1  # their owner was forgotten
 
 
 def follow_log(

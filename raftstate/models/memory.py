@@ -226,9 +226,7 @@ class AsyncMemory:
             del due[_RENEWED_TOGETHER_MAX:]
         ids = [each.id for each in due]
         try:
-            renewed = await self._opened.caller.step(
-                write_each(self._rows, Draft.renew, ids, self._rows.key_of)
-            )
+            renewed = await self._opened.caller.step(write_each(self._rows, Draft.renew, ids, Draft.key_of))
         except PermissionDeniedError:
             return  # a user who may only read still gets the results
         for each, record in zip(due, renewed, strict=True):
@@ -274,7 +272,9 @@ class AsyncMemory:
         assert embed is not None
         pairs = list(zip(given, await caller.embed(embed, [each.text for each in given]), strict=True))
         return sum(
-            await caller.step(write_each(rows, Draft.set_vector, pairs, lambda it: rows.key_of(it[0].id)))
+            await caller.step(
+                write_each(rows, Draft.set_vector, pairs, lambda draft, it: draft.key_of(it[0].id))
+            )
         )
 
     async def forget(self, id: str) -> bool:

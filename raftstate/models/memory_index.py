@@ -243,6 +243,8 @@ if sys.platform != "win32":
 async def search(rows: MemoryRows, query: Query) -> Found:
     """Return the best memories of an owner, with all writes that were acknowledged before this call."""
     head = await rows.head()
+    if head is None:
+        drop(rows.owner)  # the owner may have been forgotten
     if head is None or not head.count:
         return Found([], [])
     key = _Key(asyncio.get_running_loop(), rows.owner, head.birth, query.vector is not None)

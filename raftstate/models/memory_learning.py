@@ -19,7 +19,7 @@ from raftstate.models.codec import decode_row
 from raftstate.models.memory_rows import MemoryRecord, MemoryRows
 from raftstate.models.memory_writes import Draft, Fact, write
 from raftstate.models.messages import Message
-from raftstate.models.records import id_component
+from raftstate.models.records import ListRow, id_component
 from raftstate.models.remembered import FACT, Opened, record_of
 from raftstate.models.tool_calls import is_instruction
 
@@ -92,10 +92,11 @@ async def learn(
             f" {chat!r:.80} and {model!r:.80}"
         )
     rows, _, caller = opened
-    key = rows.key("learned", id_component(chat.name, "conversation", "name"))
+    place = "learned", id_component(chat.name, "conversation", "name")
     learned: dict[str, MemoryRecord] = {}
     while True:
-        row = await caller.step(rows.read(key))
+        await caller.step(rows.meet_owner())
+        row = await caller.step(rows.read(rows.key(*place)))
         noted = None if row is None else row.value
         last, shown = _shown(await _unread(opened, chat, noted))
         if last is None:
@@ -106,7 +107,7 @@ async def learn(
             answer = await caller.call("model", model, _prompt(rows.owner, known, shown))
             lessons = await _lessons(opened, _facts_in(answer), known, keep_ms)
         note = msgspec.msgpack.encode(_note_of(last))
-        learned |= {each.id: each for each in await caller.step(_store(rows, lessons, key, noted, note))}
+        learned |= {each.id: each for each in await caller.step(_store(rows, lessons, place, noted, note))}
 
 
 def _note_of(message: Message) -> _Note:
@@ -183,13 +184,14 @@ async def _lessons(
 
 
 async def _store(
-    rows: MemoryRows, lessons: list[_Lesson], key: bytes, noted: bytes | None, note: bytes
+    rows: MemoryRows, lessons: list[_Lesson], place: ListRow, noted: bytes | None, note: bytes
 ) -> list[MemoryRecord]:
-    """Store lessons, and change the note under `key` from `noted` to `note`. Stop if another worker has."""
+    """Store lessons, and change the note at `place` from `noted` to `note`. Stop if another worker has."""
     stored: list[MemoryRecord] = []
 
     async def store_some(draft: Draft) -> tuple[list[MemoryRecord], bool]:
         some: list[MemoryRecord] = []
+        key = rows.key(*place)
         if await draft.read(key) != noted:
             return some, True
         for lesson in lessons[len(stored) :]:

@@ -13,6 +13,9 @@
 
 Each commit compares the head and moves it (`memory_writes`). So an owner's commits form a chain, and a
 process that keeps an index learns from one read whether it is up to date (`memory_index`).
+
+On an encrypted store, the owner in the keys is a keyed hash, which is known only after `find_place`. The hash
+of a fact is keyed with the head's `birth`, so it tells nothing once the owner is forgotten.
 """
 
 from __future__ import annotations
@@ -23,11 +26,13 @@ from collections.abc import AsyncIterator
 import msgspec
 
 from raftstate.models.arguments import owner_component, text_component
+from raftstate.models.change import Change
 from raftstate.models.codec import decode_row
 from raftstate.models.filters import Period, microseconds
 from raftstate.models.names import asked, names
 from raftstate.models.records import ListRow, Record, Records, id_component
-from raftstate.models.store import Row, Store
+from raftstate.models.store import Row, Store, encryption_of, is_moving
+from raftstate.models.tuples import pack
 
 KIND = "memory"
 CHANGES_KEPT = 1_000
@@ -103,7 +108,62 @@ class MemoryRows(Records[MemoryRecord]):
         self.store = store
         self.owner = owner
         self.timeout = timeout
-        self.head_key = self.key("about")
+        self.is_hashed = False
+        """Whether the place is that of the hashed owner."""
+        self._met: str | None = None
+        """The `Owner` whose rows this has read or written; see `owning`."""
+
+    @property
+    def head_key(self) -> bytes:
+        """The key of the head."""
+        return self.key("about")
+
+    async def find_place(self) -> None:
+        """Choose where the rows are. While a store moves, they stay where they were until they are copied."""
+        if (encryption := encryption_of(self.store)) is None:
+            return
+        phase, in_clear = await encryption.phase(self.timeout), (KIND, owner_component(self.owner, KIND))
+        is_there = phase == "moving" and await self.read(pack((*in_clear, "about"))) is not None
+        if phase != "announced" and not is_there:
+            self.use_hashed_place()
+        elif self.is_hashed:
+            self.is_hashed = False
+            self.move_to(in_clear)
+
+    def use_hashed_place(self) -> None:
+        """Use the place of an encrypted store."""
+        self.is_hashed = True
+        self.move_to((KIND, owner_component(self.owner, KIND, self.store)))
+
+    async def head_row(self) -> Row | None:
+        """Find the place, and return the row of the head."""
+        while True:
+            await self.find_place()
+            row = await self.read(self.head_key)
+            if row is not None or self.is_hashed or not await is_moving(self.store, self.timeout):
+                self._met = self._met or (row.owner if row else None)
+                return row
+
+    async def meet_owner(self) -> None:
+        """Find the place, and keep to the owner's present key. So what is read next is not stored after a
+        forget.
+        """
+        await self.find_place()
+        if self.is_hashed and (encryption := encryption_of(self.store)) is not None:
+            self._met = await encryption.owner(self._met or self.owner, self.timeout)
+
+    async def with_owner(self, change: Change) -> Change:
+        """Return a change under the owner's key, if the store is encrypted."""
+        encryption = encryption_of(self.store)
+        if encryption is None or not change.operations or await encryption.phase(self.timeout) == "announced":
+            return change
+        self._met = await encryption.owner(self._met or self.owner, self.timeout)
+        return change.owned_by(self._met)
+
+    async def get(self, id: str, *, timeout: float | None = None) -> MemoryRecord | None:
+        """See `Records.get`."""
+        await self.find_place()
+        return await super().get(id, timeout=timeout)
 
     async def read(self, key: bytes) -> Row | None:
         """Return a row; None: there is none."""
@@ -111,15 +171,18 @@ class MemoryRows(Records[MemoryRecord]):
 
     async def head(self) -> Head | None:
         """Return the head; None: the owner has no memories."""
-        return head_of(await self.read(self.head_key))
+        return head_of(await self.head_row())
 
-    def same_key(self, record: MemoryRecord) -> bytes:
+    def same_key(self, record: MemoryRecord, head: Head) -> bytes:
         """Return a key that is the same for all memories that state the same fact."""
         fact = msgspec.json.encode([record.kind, _plain(record.text), _plain(record.because or "")])
-        return self.key("same", text_component(fact.decode(), self.owner))
+        return self.key(
+            "same", text_component(fact.decode(), self.owner, head.birth if self.is_hashed else b"")
+        )
 
     async def newest(self, limit: int, kind: str | None, period: Period) -> list[MemoryRecord]:
         """Return the memories that were written last, the newest first."""
+        await self.find_place()
         place: ListRow = ("newest",) if kind is None else ("kind", id_component(kind, KIND, "kind"))
         start, end = self.span(*place)
         if period.until is not None:

@@ -81,6 +81,10 @@ class Draft:
         self._operations[key] = Delete(key) if value is None else Put(key, value)
         self._size_bytes += len(value or b"")
 
+    def key_of(self, id: str) -> bytes:
+        """Return the key of a memory."""
+        return self.rows.key_of(id)
+
     async def stored(self, id: str) -> MemoryRecord | None:
         """Return a memory, even if it has expired; None: there is none."""
         raw = await self.read(self.rows.key_of(id))
@@ -91,9 +95,13 @@ class Draft:
         record = await self.stored(id)
         return None if record is None or record.has_expired else record
 
+    def same_key(self, record: MemoryRecord) -> bytes:
+        """Return the key that leads to the memory with the same fact."""
+        return self.rows.same_key(record, self._head)
+
     async def same_as(self, record: MemoryRecord) -> MemoryRecord | None:
         """Return the memory that states the same fact; None: there is none. An expired one is deleted."""
-        id = await self.read(self.rows.same_key(record))
+        id = await self.read(self.same_key(record))
         same = None if id is None else await self.stored(id.decode())
         if same is not None and same.has_expired:
             self._put(same, None)
@@ -186,7 +194,7 @@ class Draft:
             check_size(new)
         for each in self.rows.change(old, new).operations:
             self.write(each.key, each.value if isinstance(each, Put) else None)
-        before, after = (None if each is None else self.rows.same_key(each) for each in (old, new))
+        before, after = (None if each is None else self.same_key(each) for each in (old, new))
         if before not in (None, after):
             self.write(before, None)
         if after not in (None, before):
@@ -219,9 +227,9 @@ async def write(rows: MemoryRows, edit: Callable[[Draft], Awaitable[T]]) -> T:
 
     async def prepare() -> Change:
         nonlocal result
-        draft = Draft(rows, await rows.read(rows.head_key))
+        draft = Draft(rows, await rows.head_row())
         result = await edit(draft)
-        return draft.change()
+        return await rows.with_owner(draft.change())
 
     turn = id(asyncio.get_running_loop()), id(rows.store), rows.owner  # a forked child has another loop
     async with _turns.setdefault(turn, asyncio.Lock()):
@@ -233,7 +241,7 @@ async def write_each(
     rows: MemoryRows,
     edit: Callable[[Draft, E], Awaitable[T]],
     items: Sequence[E],
-    key_of: Callable[[E], bytes],
+    key_of: Callable[[Draft, E], bytes],
 ) -> list[T]:
     """Call `edit` for each item, in as few commits as possible, and return the results. `key_of` returns the
     row that the edit reads first.
@@ -242,7 +250,7 @@ async def write_each(
 
     async def edit_some(draft: Draft) -> list[T]:
         some, done = items[len(results) : len(results) + _READ_AHEAD], list[T]()
-        await asyncio.gather(*map(draft.read, set(map(key_of, some))))
+        await asyncio.gather(*map(draft.read, {key_of(draft, each) for each in some}))
         while len(done) < len(some) and not draft.is_full:
             done.append(await edit(draft, some[len(done)]))
         return done
@@ -256,11 +264,12 @@ async def add_all(rows: MemoryRows, facts: Sequence[Fact]) -> list[MemoryRecord]
     """Add memories, and return them. If they expire, first delete a few that have."""
     if any(fact.keep_ms for fact in facts) and not is_together(rows.store):
         await clear_expired(rows, _CLEARED_PER_NEW * len(facts))
-    return await write_each(rows, Draft.add, facts, lambda fact: rows.same_key(fact.record))
+    return await write_each(rows, Draft.add, facts, lambda draft, fact: draft.same_key(fact.record))
 
 
 async def clear_expired(rows: MemoryRows, limit: int | None = None) -> int:
     """Delete an owner's expired memories, or the first `limit`. Return their number."""
+    await rows.find_place()
     due = rows.span("until")[0], rows.key("until", records.now_ms() + 1)
     return await _each_listed(rows, Draft.clear, *due, limit)
 
@@ -279,7 +288,7 @@ async def _each_listed(
             start, end, limit=size, keys_only=True, skip_count=True, timeout=rows.timeout
         )
         ids = [str(rows.elements(row.key)[-1]) for row in page.kvs]
-        count += sum(await write_each(rows, edit, ids, rows.key_of))
+        count += sum(await write_each(rows, edit, ids, Draft.key_of))
         if limit is not None or not page.more:
             return count
         start = page.kvs[-1].key + b"\x00"
@@ -287,6 +296,7 @@ async def _each_listed(
 
 async def erase(rows: MemoryRows) -> int:
     """Delete all rows of an owner, and the store's history. Return the number of memories."""
+    await rows.find_place()
     count = await _each_listed(rows, Draft.forget, *rows.span("record"), None)
     await delete_in_portions(rows.store, *rows.span("learned"), rows.timeout)
     await _retire(rows)
@@ -299,7 +309,7 @@ async def _retire(rows: MemoryRows) -> None:
     """Delete the last rows of an owner without memories. What `learn_from` has read stays noted, so that it
     does not bring forgotten memories back.
     """
-    row = await rows.read(rows.head_key)
+    row = await rows.head_row()
     head = head_of(row)
     if head is not None and not head.count:
         learned = await rows.store.range(

@@ -90,11 +90,15 @@ class Records(Generic[R]):
         copied: Collection[str] = (),
     ) -> None:
         self._store = store
-        self._place = pack(place)
         self._kind = kind
         self._lists = lists
         self._what = what
         self._copied = copied
+        self.move_to(place)
+
+    def move_to(self, place: tuple[Element, ...]) -> None:
+        """Use another place from now on."""
+        self._place = pack(place)
         self._records = self.key("record")
 
     def key(self, *elements: Element) -> bytes:

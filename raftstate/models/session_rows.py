@@ -18,6 +18,7 @@ import hashlib
 import re
 from base64 import b32encode
 from collections.abc import AsyncIterator
+from functools import partial
 from secrets import token_bytes
 from typing import NamedTuple
 
@@ -28,7 +29,7 @@ from raftstate.models.change import Change, commit
 from raftstate.models.expiring import Expiring
 from raftstate.models.records import ListRow, Record
 from raftstate.models.scan import scan
-from raftstate.models.store import Row, Store
+from raftstate.models.store import Row, Store, is_moving
 from raftstate.models.tuples import unpack
 
 HANDLE_LENGTH, SECRET_LENGTH = 14, 26
@@ -71,15 +72,15 @@ def hashed(secret: str) -> bytes:
     return hashlib.blake2b(secret.encode(), digest_size=20).digest()
 
 
-def _lists(record: SessionRecord) -> list[ListRow]:
-    return [("owner", owner_component(record.owner, "session"))] if record.owner else []
+def _lists(store: Store, record: SessionRecord) -> list[ListRow]:
+    return [("owner", owner_component(record.owner, "session", store))] if record.owner else []
 
 
 class SessionRows(Expiring[SessionRecord]):
     """All sessions of a store. `timeout` is for each request."""
 
     def __init__(self, store: Store, timeout: float | None) -> None:
-        super().__init__(store, "web session", SessionRecord, timeout, _lists)
+        super().__init__(store, "web session", SessionRecord, timeout, partial(_lists, store))
 
     async def read(self, handle: str) -> Found | None:
         """Return a session, even if it has expired; None: there is none."""
@@ -92,13 +93,13 @@ class SessionRows(Expiring[SessionRecord]):
 
     async def living(self, owner: str | None) -> AsyncIterator[SessionRecord]:
         """Yield the sessions of an owner; None: all, those that end soonest first."""
-        if owner is None:
+        if await is_moving(self.store, self.timeout) or owner is None:
             span = self.key("until", records.now_ms()), self.span("until")[1]
         else:
-            span = self.span("owner", owner_component(owner, "session"))
+            span = self.span("owner", owner_component(owner, "session", self.store))
         seen: set[str] = set()  # a session that is used meanwhile moves down the list
         async for record in self.listed(*span, timeout=self.timeout):
-            if not record.has_expired and record.id not in seen:
+            if not record.has_expired and record.id not in seen and owner in (None, record.owner):
                 seen.add(record.id)
                 yield record
 

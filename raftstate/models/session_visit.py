@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from hmac import compare_digest
 from typing import Any
 
@@ -10,9 +10,10 @@ from msgspec.structs import replace
 
 from raftstate.calls.compare import where
 from raftstate.calls.operations import Delete, Get, Put
-from raftstate.errors import FailedPreconditionError, InvalidArgumentError
+from raftstate.errors import FailedPreconditionError, InvalidArgumentError, NeededKeyMissingError
 from raftstate.models import codec, records
 from raftstate.models.change import Change, commit, unmoved
+from raftstate.models.hooked import send
 from raftstate.models.migrations import Migrations
 from raftstate.models.session_contents import Contents, Write
 from raftstate.models.session_rows import (
@@ -25,7 +26,7 @@ from raftstate.models.session_rows import (
     hashed,
     random_letters,
 )
-from raftstate.models.store import Row
+from raftstate.models.store import Row, encryption_of
 from raftstate.models.tuples import pack
 
 _SLACK_MS_MAX = 3_600_000
@@ -149,14 +150,17 @@ class Visit:
                 change = Change((where(key).mod_revision == old.revision,))
             else:
                 change = self.rows.change(old, new)
-            txn = self.rows.store.txn().when(*change.compares).then(*change.operations)
-            txn.when(*(unmoved(keys[name], self._seen.get(name)) for name in merged))
+            change += Change(tuple(unmoved(keys[name], self._seen.get(name)) for name in merged))
             for name, write in writes.items():
                 row = self._seen.get(name)
                 raw = write.onto(row.value if row else None) if old else write.raw
-                txn.then(Delete(keys[name]) if raw is None else Put(keys[name], raw))
-            txn.otherwise(Get(key), *(Get(keys[name]) for name in merged))
-            done = await txn.commit(timeout=self.rows.timeout)
+                change += Change((), (Delete(keys[name]) if raw is None else Put(keys[name], raw),))
+            try:
+                change = await self._with_owner(change, old, new, writes)
+                reads = Get(key), *(Get(keys[name]) for name in merged)
+                done = await send(self.rows.store, change, self.rows.timeout, reads)
+            except NeededKeyMissingError:
+                return False  # its owner was forgotten
             if done.succeeded:
                 self.record = old if new is old else replace(new, revision=done.revision)
                 self.owner, self._has_new_secret = new.owner, False
@@ -172,6 +176,28 @@ class Visit:
             self.record = fresh
             self._seen = {name: row for name, row in self._seen.items() if name not in merged}
             self._seen |= {name: row for name, row in zip(merged, rows, strict=True) if row is not None}
+
+    async def _with_owner(
+        self, change: Change, old: SessionRecord | None, new: SessionRecord, written: Collection[str]
+    ) -> Change:
+        """Return a change under the key of the session's owner. A login takes the earlier values along."""
+        encryption, timeout = encryption_of(self.rows.store), self.rows.timeout
+        if encryption is None or await encryption.phase(timeout) == "announced":
+            return change
+        is_same = old is not None and old.owner == new.owner
+        if old is not None and not is_same and (found := await self.rows.read(self.handle)) is not None:
+            puts = [Put(row.key, row.value) for name, row in found.rows.items() if name not in written]
+            changed = {each.key for each in change.operations}
+            puts += (each for each in self.rows.change(None, new).operations if each.key not in changed)
+            change += Change(self._unchanged(found), tuple(puts))
+        return change.owned_by(await encryption.owner(new.owner, timeout, returns=not is_same))
+
+    def _unchanged(self, found: Found) -> tuple[Any, ...]:
+        """Return compares that hold while the values of a session are as they were read."""
+        key = self.rows.key_of(self.handle)
+        newest = max([found.record.revision, *(row.mod_revision for row in found.rows.values())])
+        none_added = where(key, range_end=key + b"\xff").mod_revision < newest + 1
+        return none_added, *(unmoved(row.key, row) for row in found.rows.values())
 
     def _next_record(self, old: SessionRecord | None, changes_owner: bool) -> SessionRecord:
         """Return the record to write, or `old` if that will do."""
@@ -219,13 +245,11 @@ class Visit:
         if found is None or found.record.schema >= schema:
             return Change()
         raws, key = self._migrated(found), self.rows.key_of(self.handle)
-        newest = max([found.record.revision, *(row.mod_revision for row in found.rows.values())])
-        none_added = where(key, range_end=key + b"\xff").mod_revision < newest + 1
-        compares = none_added, *(unmoved(row.key, row) for row in found.rows.values())
         deletes = (Delete(row.key) for name, row in found.rows.items() if name not in raws)
         puts = (Put(key + pack((name,)), raw) for name, raw in raws.items())
         record = self.rows.change(found.record, replace(found.record, schema=schema))
-        return record + Change(compares, (*deletes, *puts))
+        change = record + Change(self._unchanged(found), (*deletes, *puts))
+        return await self._with_owner(change, found.record, found.record, ())
 
     @staticmethod
     def _check_schema(record: SessionRecord, known: int) -> None:

@@ -187,13 +187,13 @@ async def list_steps(rows: CheckpointRows, timeout: float | None) -> list[Step]:
 def step_of(row: Row) -> Step:
     """Return the step in a row. Raises DataLossError."""
     record = _decode(row.value)
-    return Step(record.name, row.mod_revision, record.done_at, record.size, record.error)
+    return Step(record.name, row.create_revision, record.done_at, record.size, record.error)
 
 
 async def last_done_at(rows: CheckpointRows) -> datetime | None:
     """Return when the workflow's last step was done; None: none has a result."""
     keys = [row async for row in scan(rows.store, *prefix_range((*rows.prefix, "step")), keys_only=True)]
-    row = await rows.store.get(max(keys, key=lambda each: each.mod_revision).key) if keys else None
+    row = await rows.store.get(max(keys, key=lambda each: each.create_revision).key) if keys else None
     return None if row is None else _decode(row.value).done_at
 
 
@@ -202,7 +202,7 @@ async def copy_steps(
 ) -> None:
     """Copy the results of all steps done up to this revision of the store to another workflow."""
     async for row in scan(source.store, *prefix_range((*source.prefix, "step")), timeout=timeout):
-        if row.mod_revision <= revision:
+        if row.create_revision <= revision:
             record: StepRecord | None = _decode(row.value)
             if record is not None and bytes_in_pieces(record.payload):
                 record = await get_step(source, row.key, timeout)

@@ -175,6 +175,52 @@ class Store(Protocol):
         ...
 
 
+class Encryption(Protocol):
+    """What the models need from a client with keys."""
+
+    async def phase(self, timeout: float | None) -> Literal["announced", "moving", "encrypted"]:
+        """Return whether values are still written in clear, are still read in clear, or neither."""
+        ...
+
+    async def owner(self, name: str | None, timeout: float | None, *, returns: bool = True) -> str:
+        """Return the `Owner` for a name, who gets a key if there is none; for None, that of the store.
+
+        Raises `NeededKeyMissingError` for an `Owner` who was forgotten. Without `returns`, also for a name
+        that was forgotten and has no new key.
+        """
+        ...
+
+    async def hash_key(self, owner: str | None, timeout: float | None) -> bytes:
+        """Return a key for hashing an owner's texts. It is destroyed with the owner's key."""
+        ...
+
+    def hashed(self, owner: str) -> bytes | None:
+        """Return what stands for an owner's name in keys; None: the store still writes in clear. This needs
+        an earlier call to the store, or to `phase`.
+        """
+        ...
+
+    @property
+    def has_forgotten(self) -> bool:
+        """Whether an owner was ever forgotten, as of the last read."""
+        ...
+
+
+HASHED_OWNER_BYTES = 16
+"""The size of `Encryption.hashed`. The hash that stands for a long name has another."""
+
+
+def encryption_of(store: Store) -> Encryption | None:
+    """Return the keys of a store's client; None: it has none."""
+    return getattr(store, "encryption", None)
+
+
+async def is_moving(store: Store, timeout: float | None) -> bool:
+    """Return whether keys may have owners' names both in clear and hashed."""
+    encryption = encryption_of(store)
+    return encryption is not None and await encryption.phase(timeout) == "moving"
+
+
 def is_together(store: Store) -> bool:
     """Return whether this is the store of a function of `together`. That has no leases, and all that it
     writes must fit into one commit.

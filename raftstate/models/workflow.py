@@ -34,6 +34,7 @@ from raftstate.models.events import AsyncEvents, NewEvent
 from raftstate.models.filters import Period, wanted_metadata
 from raftstate.models.following import AsyncFollower
 from raftstate.models.migrations import Migrations, state_in
+from raftstate.models.owning import owner_in
 from raftstate.models.pruning import Retention, prune
 from raftstate.models.reports import Listener, Reporter
 from raftstate.models.rows import CheckpointRows, Damaged, Loaded
@@ -42,7 +43,7 @@ from raftstate.models.steps import Step, copy_steps, list_steps
 from raftstate.models.store import Store
 from raftstate.models.tuples import pack
 from raftstate.models.workflow_following import follow
-from raftstate.models.workflow_life import WorkflowLife
+from raftstate.models.workflow_life import WorkflowLife, owned_workflow
 from raftstate.models.workflow_lists import checkpoints, find
 
 if TYPE_CHECKING:
@@ -457,14 +458,16 @@ class AsyncWorkflow:
         return Merged(state, tuple(undecided))
 
     def _open(self, name: str, store: Store | None = None) -> AsyncWorkflow:
-        """Return another workflow, in the same store unless another is given."""
+        """Return another workflow of the same owner, in the same store unless another is given."""
+        store = store or self._store
+        store = owned_workflow(store, name, owner_in(store))
         return AsyncWorkflow(
-            store or self._store,
+            store,
             name,
             now=self._now,
             migrations=self._migrations,
             on_checkpoint=self._reporter.listener,
-            life=WorkflowLife(store or self._store, name, self._life.keep_ms),
+            life=WorkflowLife(store, name, self._life.keep_ms),
         )
 
     async def _id_of(self, choice: Choice, timeout: float | None) -> str:

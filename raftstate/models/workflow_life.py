@@ -19,6 +19,7 @@ from raftstate.models.events import AsyncEvents
 from raftstate.models.hooked import HookedStore, send
 from raftstate.models.keeping import Interval, Life, Stamp, clear_all, clear_few
 from raftstate.models.names import names
+from raftstate.models.owning import owned
 from raftstate.models.rows import CheckpointRows
 from raftstate.models.store import Committed, Store
 from raftstate.models.tuples import pack, prefix_range
@@ -127,6 +128,11 @@ class WorkflowLife(Life):
 
     async def _delete(self, store: Store, timeout: float | None) -> None:
         await delete_workflow(CheckpointRows(store, self._name), _events(store, self._name), timeout)
+
+
+def owned_workflow(store: Store, name: str, owner: str | None) -> Store:
+    """Return the store through which a workflow is written; see `owning`."""
+    return owned(store, prefix_range(("workflow", name_component(name))), owner, what=f"workflow {name!r}")
 
 
 async def clear_workflows(store: Store, timeout: float | None) -> int:

@@ -1,0 +1,87 @@
+"""What `raftstate keys` does to the keys of a store: makes, lists and rotates them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from secrets import token_bytes
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from raftstate.calls.compare import where
+from raftstate.calls.limits import prefix_interval
+from raftstate.calls.operations import Put
+from raftstate.calls.types import KeyValue
+from raftstate.encryption import key_rows
+from raftstate.encryption.forgetting import pages
+from raftstate.encryption.key_rows import FORGOTTEN, KEYS, ROOT, Phase, StoredKey, Tombstone
+from raftstate.encryption.keyring import KEY_BYTES, checked_name
+from raftstate.encryption.keys import Keys
+
+
+class Listed(NamedTuple):
+    """A key of a store. `owner`: empty for the store's own; None: forgotten. `at_ms`: when it was made, or
+    forgotten.
+    """
+
+    id: str
+    owner: str | None
+    master: str | None
+    generations: int
+    at_ms: int
+
+
+async def init(keys: Keys) -> Phase:
+    """Give a store keys, unless it has some. Return how far it is."""
+    if await keys.raw.get(ROOT) is None:
+        await keys.begin("encrypted" if await keys.is_empty(None) else "announced", None)
+    return (await keys.look(None)).root.phase
+
+
+async def listed(keys: Keys, owner: str | None = None) -> AsyncIterator[Listed]:
+    """Yield all keys, or those of an owner; the forgotten ones come last."""
+    await keys.look(None)
+    start = b"" if owner is None else keys.id_start(owner)
+    async for row in keys.raw.scan(prefix=KEYS + start):
+        stored, master = await key_rows.unwrap(keys.keyring, row, StoredKey)
+        id = row.key.removeprefix(KEYS).hex()
+        yield Listed(id, stored.owner, master, len(stored.secrets), stored.created_ms)
+    async for row in keys.raw.scan(prefix=FORGOTTEN + start):
+        at_ms = key_rows.decode(row, Tombstone).forgotten_ms
+        yield Listed(row.key.removeprefix(FORGOTTEN).hex(), None, None, 0, at_ms)
+
+
+async def rotate(keys: Keys, master: str, tell: Callable[[int], None]) -> int:
+    """Wrap all keys by a master key, and give each a new secret for the values from now on. Return their
+    number; `tell` gets it as it grows.
+
+    No value is written, so no revision of the data changes. The old secrets stay, for the values and the
+    backups that need them.
+    """
+    await _write_root(keys, checked_name(master))  # from now on, new keys are wrapped by it
+    count = 0
+    async for rows in pages(keys.raw, *prefix_interval(KEYS), None):
+        count += sum(await asyncio.gather(*(_renew(keys, row, master) for row in rows)))
+        tell(count)
+    await _write_root(keys, master)  # all clients now drop the keys that they hold
+    await keys.outlast_trust()
+    return count
+
+
+async def _write_root(keys: Keys, master: str) -> None:
+    while not await keys.replace_root(known := await keys.look(None), known.root, master=master):
+        pass
+
+
+async def _renew(keys: Keys, row: KeyValue | None, master: str) -> bool:
+    """Return False if the key was forgotten meanwhile. The compare keeps it from coming back."""
+    while row is not None:
+        stored, _ = await key_rows.unwrap(keys.keyring, row, StoredKey)
+        stored = replace(stored, secrets=(*stored.secrets, token_bytes(KEY_BYTES)))
+        put = Put(row.key, await key_rows.wrap(keys.keyring, master, row.key, stored))
+        txn = keys.raw.txn().when(where(row.key).mod_revision == row.mod_revision).then(put)
+        if (await txn.commit()).succeeded:
+            return True
+        row = await keys.raw.get(row.key)
+    return False

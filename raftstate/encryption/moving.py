@@ -1,0 +1,103 @@
+"""Moves a store that has values in clear to encryption, while it serves.
+
+1. The store becomes "moving". Clients with keys now write sealed values, and still read both kinds.
+2. Nodes begin to refuse values in clear.
+3. Each row in clear is written again, unless somebody was faster. It keeps its lease and its create revision,
+   so locks and fencing tokens stay. This is repeated until a whole pass finds nothing to do.
+4. The store becomes "encrypted", and an erase removes the old values from the history and the nodes' files.
+
+If this is interrupted, the store goes on serving, and the next call continues.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import NamedTuple, cast
+
+from msgspec.structs import replace
+
+from raftstate.calls.operations import Put
+from raftstate.calls.types import KeyValue
+from raftstate.encryption.client import EncryptingClient
+from raftstate.encryption.forgetting import pages
+from raftstate.encryption.key_rows import Phase
+from raftstate.encryption.keys import Keys, is_unsealed
+from raftstate.encryption.sealing import is_sealed
+from raftstate.errors import InvalidArgumentError, LeaseNotFoundError
+from raftstate.models.hooked import send
+from raftstate.models.moving import Mover
+from raftstate.models.store import Store
+from raftstate.wrapped_keys import REQUIRED
+
+_LOCK, _NOBODYS = "raftstate/keys/move", "raftstate/keys/erased"
+_AT_ONCE = 100
+_PAUSE_S = 0.5
+
+
+class Progress(NamedTuple):
+    """How far a move is. `read` and `waiting` are of this pass; rows wait while their job runs."""
+
+    passes: int
+    read: int
+    written: int
+    waiting: int
+
+
+async def move(client: EncryptingClient, tell: Callable[[Progress], None]) -> tuple[int, int]:
+    """Encrypt all values. Return how many writes that took, and the index for `erase_progress`."""
+    keys = client.encryption
+    await _enter(keys, "moving")
+    async with client.lock(_LOCK) as lock:
+        await _enter(keys, "moving")  # another move may have ended meanwhile
+        await keys.outlast_trust()
+        await keys.outlast_trust()  # for the writes in clear that are still on their way
+        await keys.raw._execute(Put(REQUIRED, b""), None)
+        await client.upkeep()  # what has expired would otherwise look as if it was just written
+        done = Progress(0, 0, 0, 0)
+        while True:
+            before = done.written
+            done = await _one_pass(client, Mover(cast(Store, client), lock.held()), done, tell)
+            if done.written == before and not done.waiting:
+                break
+            if done.written == before:
+                await asyncio.sleep(_PAUSE_S)
+        await _enter(keys, "encrypted")
+    # Erasing any key erases the history of all keys. Nobody writes this one.
+    return done.written, (await client.erase(_NOBODYS)).index
+
+
+async def _enter(keys: Keys, phase: Phase) -> None:
+    while (known := await keys.look(None)).root.phase != phase:
+        await keys.replace_root(known, replace(known.root, phase=phase))
+
+
+async def _one_pass(
+    client: EncryptingClient, mover: Mover, before: Progress, tell: Callable[[Progress], None]
+) -> Progress:
+    async def write(stored: KeyValue) -> bool | None:
+        """Return whether a row was written; None: it must wait for the next pass."""
+        for row in await client.encryption.opened((stored,), None):
+            change = await mover.prepare(row, not is_sealed(stored.value))
+            if change is None or not change.operations:
+                return None if change is None else False
+            try:
+                return (await send(cast(Store, client), change, None)).succeeded or None
+            except LeaseNotFoundError:
+                return None
+            except InvalidArgumentError as error:
+                raise InvalidArgumentError(f"can't encrypt {row.key!r:.200}: {error.message}") from error
+        return False
+
+    done = Progress(before.passes + 1, 0, before.written, 0)
+    async for page in pages(client.encryption.raw, None, None, None):
+        rows = [row for row in page if not is_unsealed(row.key)]
+        # A model's rows come before those of its log, and the mover relies on that.
+        for kind in dict.fromkeys(row.key[:4] for row in rows):
+            some = [row for row in rows if row.key[:4] == kind]
+            for first in range(0, len(some), _AT_ONCE):
+                results = await asyncio.gather(*map(write, some[first : first + _AT_ONCE]))
+                counts = len(results), results.count(True), results.count(None)
+                done = Progress(done.passes, *(a + b for a, b in zip(done[1:], counts, strict=True)))
+        tell(done)
+    return done

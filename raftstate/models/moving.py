@@ -1,0 +1,184 @@
+"""Says how the rows of the models are written when a store moves to encryption; see `encryption.moving`.
+
+Most rows are only written again. Those of conversations, sessions, agents and memories get their owner's key,
+and lists by owner get the owner's hash in place of the name.
+"""
+
+from __future__ import annotations
+
+from secrets import token_bytes
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from raftstate.calls.compare import where
+from raftstate.calls.operations import Delete, Put
+from raftstate.errors import ConflictError, InvalidArgumentError
+from raftstate.models.agent_rows import AgentRows
+from raftstate.models.arguments import owner_component
+from raftstate.models.cards import CARDS, OWNED, PENDING, RECENT, Card, Cards, owner_named_in
+from raftstate.models.change import Change, commit_all, unmoved
+from raftstate.models.codec import decode_row
+from raftstate.models.conversation_notes import NOTES
+from raftstate.models.job_rows import JobRows
+from raftstate.models.log_rows import Head
+from raftstate.models.memory_rows import KIND as MEMORY
+from raftstate.models.memory_rows import MemoryRows, head_of
+from raftstate.models.records import Records
+from raftstate.models.scan import delete_in_portions, scan
+from raftstate.models.session_rows import SessionRows
+from raftstate.models.store import HASHED_OWNER_BYTES, Row, Store
+from raftstate.models.tuples import Element, pack, prefix_range, unpack
+
+_COPIED_AT_ONCE = 10
+"""So many memories fit into a transaction of an etcd."""
+
+
+class Mover:
+    """One pass over all rows, in the order of their keys.
+
+    Args:
+        store: a store with keys that is moving.
+        alone: a compare that holds while nobody else moves it.
+    """
+
+    def __init__(self, store: Store, alone: Any) -> None:
+        self._store = store
+        self._alone = alone
+        self._agents, self._sessions = AgentRows(store), SessionRows(store, None)
+        self._of_agents: dict[Element, str | None] = {}
+        """The owners of the branches that hold the histories of agents."""
+
+    async def prepare(self, row: Row, is_clear: bool) -> Change | None:
+        """Return what is to be done for a row. None: that must wait for a later pass."""
+        try:
+            names = (*unpack(row.key), None, None, None)
+        except (InvalidArgumentError, IndexError):
+            names = (None,)  # no key of a model
+        kind = names[0]
+        if kind in (OWNED, RECENT) and _is_name(names[1]):
+            return await self._conversation_list(row)
+        if names[:2] == ("web session", "owner") and _is_name(names[2]):
+            return await self._record_list(self._sessions, row)
+        if names[:2] == ("agent", "by") and _is_name(names[2]):
+            return await self._record_list(self._agents, row)
+        if kind == MEMORY and _is_name(names[1]):
+            return await self._memory(row, names[1])
+        if kind == "queue" and names[2] in ("record", "waiting", "with") and is_clear:
+            return None if names[2] == "with" else await self._job(row, names[1])
+        owner = await self._owner(row, names) if row.owner is None or kind == "agent" else None
+        if row.owner is None and (is_clear or owner is not None):
+            return Change((unmoved(row.key, row),), (Put(row.key, row.value, lease=row.lease, owner=owner),))
+        return Change()
+
+    async def _owner(self, row: Row, names: tuple[Element, ...]) -> str | None:
+        kind, second, third = (*names, None, None)[:3]
+        if kind in ("conversation", CARDS, PENDING, NOTES):
+            head = await self._store.get(pack(("conversation", second, "head")))
+            return None if head is None else owner_named_in(head)
+        if kind == "log" and third in ("entry", "id", "reads"):
+            return await self._of_branch(second, names[3])
+        if (kind, second) in (("web session", "record"), ("agent", "record"), ("agent", "history")):
+            rows: Records[Any] = self._agents if kind == "agent" else self._sessions
+            return self._noted(await self._store.get(rows.key("record", third)), rows, row, names)
+        if (kind, second) in (("web session", "until"), ("agent", "until"), ("agent", "by")):
+            rows = self._agents if kind == "agent" else self._sessions
+            return self._noted(
+                await self._store.get(rows.key("record", unpack(row.key)[-1])), rows, row, names
+            )
+        return None
+
+    def _noted(
+        self, record: Row | None, rows: Records[Any], row: Row, names: tuple[Element, ...]
+    ) -> str | None:
+        owner: str | None = None if record is None else rows.decode(record.value, 0).owner
+        if names[1] == "history" and names[3] == "head":
+            self._of_agents[decode_row(row.value, Head, "the history of an agent").branch] = owner
+        return owner
+
+    async def _of_branch(self, family: Element, branch: Element) -> str | None:
+        if branch in self._of_agents:
+            return self._of_agents[branch]
+        reads = await self._store.get(pack(("log", family, "reads", branch)))
+        if reads is None:  # the conversation was erased, and a fork has kept these messages
+            async for each in scan(self._store, *prefix_range(("log", family, "reads"))):
+                if branch in dict(decode_row(each.value, Head, "a fork").past):
+                    reads = each
+        has_label = reads is not None and decode_row(reads.value, Head, "a log").label
+        return owner_named_in(reads) if reads is not None and has_label else None
+
+    async def _conversation_list(self, row: Row) -> Change:
+        """Replace a row that lists a conversation by the row that lists it now."""
+        kind, *_, name = unpack(row.key)
+        key = pack((CARDS, name) if kind == RECENT else ("conversation", name, "head"))
+        found = await self._store.get(key)
+        puts = []
+        if found is not None and kind == RECENT:
+            card = decode_row(found.value, Card, "the card of a conversation")
+            if listed := Cards(self._store, card.name).list_key(card):
+                puts.append(Put(listed, card.name.encode(), owner=card.owner))
+        elif found is not None and (owner := owner_named_in(found)) is not None:
+            listed = pack((OWNED, owner_component(owner, "conversation", self._store), name))
+            label = msgspec.msgpack.decode(decode_row(found.value, Head, "a conversation").label)[:2]
+            puts.append(Put(listed, msgspec.msgpack.encode(label), owner=owner))
+        return Change((unmoved(key, found),), (Delete(row.key), *puts))
+
+    async def _record_list(self, rows: Records[Any], row: Row) -> Change:
+        """Replace a row that lists a record by its owner with the rows that list the record now."""
+        key = rows.key("record", unpack(row.key)[-1])
+        found = await self._store.get(key)
+        change = Change((unmoved(key, found),), (Delete(row.key),))
+        if found is None:
+            return change
+        record = rows.decode(found.value, 0)
+        lists = tuple(each for each in rows.change(None, record).operations if each.key != key)
+        return change + Change((), lists).owned_by(record.owner)
+
+    async def _job(self, row: Row, queue: Element) -> Change | None:
+        """Write a job together with its copy in a list: workers take the revision of one for the other's."""
+        rows = JobRows(self._store, queue)
+        job = await rows.stored(rows.decode(row.value, 0).id)
+        if job is None or job.status == "running":
+            return None  # its worker would take the new revision for the loss of the job
+        return rows.change(job, job)
+
+    async def _memory(self, row: Row, name: Element) -> Change | None:
+        """Copy an owner's memories to their hashed place, and return the change that switches over."""
+        head_key = pack((MEMORY, name, "about"))
+        if row.key != head_key:
+            is_copied = await self._store.get(head_key) is None
+            return Change((where(head_key).missing(),), (Delete(row.key),)) if is_copied else None
+        found = await self._store.get(head_key)
+        if (head := head_of(found)) is None:
+            return None
+        # With a new birth, processes drop their indexes, and old backups don't have the key of the hashes.
+        head = replace(head, birth=token_bytes(16))
+        old, new = MemoryRows(self._store, head.owner, None), MemoryRows(self._store, head.owner, None)
+        new.use_hashed_place()
+        if await self._store.get(new.head_key) is not None:
+            raise ConflictError(
+                f"{head.owner!r:.80} has memories both in clear and encrypted; erase the memory once, which"
+                " deletes those in clear"
+            )
+        guards = self._alone, unmoved(head_key, found)
+        await delete_in_portions(self._store, *new.span())  # what an earlier attempt has left
+        copies: list[Change] = []
+        async for each in scan(self._store, *old.span()):
+            names = old.elements(each.key)
+            puts = [] if names[0] in ("about", "same") else [Put(new.key(*names), each.value)]
+            if names[0] == "record":
+                record = old.decode(each.value, 0)
+                puts.append(Put(new.same_key(record, head), record.id.encode()))
+            copies.append(Change((), tuple(puts)).owned_by(head.owner))
+            if len(copies) == _COPIED_AT_ONCE:
+                if not await commit_all(self._store, copies, *guards):
+                    return None
+                copies = []
+        switch = Put(new.head_key, msgspec.msgpack.encode(head), owner=head.owner), Delete(head_key)
+        return sum(copies, Change(guards, switch))
+
+
+def _is_name(element: Element) -> bool:
+    """Return whether an owner stands in a key as in a store without encryption."""
+    return isinstance(element, str) or (isinstance(element, bytes) and len(element) != HASHED_OWNER_BYTES)

@@ -1,0 +1,187 @@
+"""Tests `forget` on all models."""
+
+from __future__ import annotations
+
+import pytest
+
+import raftstate
+from raftstate.encryption import forgetting, keys
+from raftstate.encryption.key_rows import KEYS
+from tests.encryption.conftest import data_keys, stored
+from tests.encryption.things import STATES, add_without_owner, fill, seen
+
+ANN, BOB = "ann@example.org", "bob@example.org"
+
+
+@pytest.mark.parametrize("sweep", [True, False])
+def test_all_things_of_an_owner_go_and_nothing_else(store, other, raw, sweep):
+    add_without_owner(other, "his", fill(store, "his", BOB))
+    his, rows, revision = seen(other, "his", BOB), data_keys(raw), store.get("his").mod_revision
+    store.put("his", b"secret of his", owner=BOB)
+    add_without_owner(other, "hers", fill(store, "hers", ANN))
+    hers = seen(other, "hers", ANN)
+    assert all(hers.values())
+    assert b"secret" not in stored(raw)
+    assert b"example.org" not in stored(raw)
+
+    assert store.forget(ANN, sweep=sweep).had_key
+    assert [kind for kind, found in seen(other, "hers", ANN).items() if found] == []
+    assert seen(other, "his", BOB) == his
+    assert other.get("his", revision=revision).value == b"secret of his"
+    if sweep:
+        assert data_keys(raw) == rows
+
+    add_without_owner(other, "hers", fill(other, "hers", ANN))
+    assert seen(store, "hers", ANN) == hers
+    store.forget(ANN, sweep=False)
+    assert other.upkeep()["rows of forgotten owners"] > 0
+    assert data_keys(raw) == rows
+
+
+def test_nodes_refuse_a_client_that_still_trusts_the_key(store, other, monkeypatch):
+    other.put("a", b"1", owner=ANN)
+    flow = other.workflow("w", owner=ANN)
+    flow.checkpoint(1)
+    monkeypatch.setattr(other._async.encryption, "_renew_ns", 1 << 62)
+    store.forget(ANN)
+    with pytest.raises(raftstate.NeededKeyMissingError):
+        other.put("a", b"2", owner=ANN)
+    with pytest.raises(raftstate.NeededKeyMissingError, match=f"owner '{ANN}' was forgotten"):
+        flow.checkpoint(2)
+
+
+def test_no_read_after_a_forget_uses_a_key_from_memory(store, other, monkeypatch):
+    monkeypatch.setattr(keys, "TRUST_S", 0.5)
+    store.put("a", b"1", owner=ANN)
+    with other.watch(prefix="") as behind:
+        revision = store.put("a", b"2", owner=ANN).revision
+        store.put("b", b"3")
+        assert other.get("a").value == b"2"
+        store.forget(ANN, sweep=False)
+        assert other.get("a") is None
+        assert other.get("a", revision=revision) is None
+        assert behind.next(30).key == b"b"
+
+
+def test_objects_that_have_met_an_owner_can_not_write_it_back(store, other, raw):
+    session_id = fill(store, "hers", ANN)
+    row, chat, flow = other.get("hers"), other.conversation("hers"), other.workflow("hers")
+    memory, agent = other.memory(ANN), other.agent("hers", states=STATES)
+    messages, state = chat.messages(), flow.restore().state
+    assert (memory.count(), agent.state()) == (1, "busy")
+    with other.session(session_id) as session:
+        store.forget(ANN)
+        session["late"] = 1
+        assert not session.save()
+    for write in (
+        lambda: other.put("copy", row.value, owner=row.owner),
+        lambda: chat.append(messages[0].content),
+        lambda: flow.checkpoint(state),
+        lambda: memory.add("again"),
+        lambda: agent.send("go"),
+    ):
+        with pytest.raises(raftstate.NeededKeyMissingError, match="was forgotten"):
+            write()
+    assert not data_keys(raw)
+    assert len(raw.range(prefix=KEYS)) == 1
+
+
+def test_a_thing_has_one_owner(store, other):
+    early = other.workflow("w")
+    early.delete()
+    late = other.workflow("nobody's")
+    late.checkpoint(0)
+    late.delete()
+    store.workflow("w", owner=ANN).checkpoint(1)
+    early.checkpoint(2)
+    late.checkpoint(1)
+    with store.file("f", "w", owner=ANN) as file:
+        file.write("hers")
+    for name, whose in (("w", repr(ANN)), ("nobody's", "nobody")):
+        with pytest.raises(raftstate.InvalidArgumentError, match=f"belongs to {whose}, not to '{BOB}'"):
+            store.workflow(name, owner=BOB).checkpoint(3)
+    with pytest.raises(raftstate.InvalidArgumentError, match="file 'f' belongs to"):
+        store.file("f", "w", owner=BOB).close()
+    store.forget(ANN)
+    assert list(store.workflows()) == ["nobody's"]
+
+
+def test_a_write_that_loses_the_race_for_a_new_thing_gets_the_winners_owner(store, other):
+    chat = other.conversation("c")
+    assert chat.messages() == []
+    with other.file("f", "a") as file:
+        file.write("first")
+        file.flush()
+        store.delete_file("f")
+        with store.file("f", "w", owner=ANN) as hers:
+            hers.write("hers")
+        file.write("second")
+    store.conversation("c", owner=ANN).append("hers")
+    chat.append("more")
+    assert {row.owner for row in store.scan()} == {ANN}
+
+
+@pytest.mark.parametrize("sweep", [True, False])
+def test_forks_lose_her_words_and_keep_what_others_added(store, raw, sweep):
+    first = store.conversation("first", owner=BOB)
+    first.append("b1", id="b1")
+    hers = first.fork("hers", owner=ANN)
+    for number in range(120):
+        hers.append(f"a{number}", id=f"a{number}")
+    hers.summarize("about her", upto=5)
+    hers.edit("b1", "b1, edited")
+    his, empty = hers.fork("his", owner=BOB), hers.fork("empty", owner=BOB)
+    his.append("b2")
+    his.edit("a0", "her words, edited")
+    store.forget(ANN, sweep=sweep)
+
+    def contents(messages):
+        return [each.content for each in messages]
+
+    his = store.conversation("his")
+    assert contents(his.messages()) == contents(his.latest(2)) == his.context(1_000) == ["b1, edited", "b2"]
+    assert contents(his.messages(after=1, limit=1)) == ["b2"]
+    assert contents(first.messages()) == contents(empty.messages()) == ["b1, edited"]
+    assert his.summary() is None
+    with his.follow() as updates:
+        assert [updates.next(30).data.content for _ in range(2)] == ["b1, edited", "b2"]
+    assert {each.name: each.last.content for each in store.recent_conversations(BOB)} == {
+        "first": "b1, edited",
+        "empty": "b1, edited",
+        "his": "b2",
+    }
+    store.upkeep()
+    for name in ("first", "his", "empty"):
+        store.conversation(name).erase()
+    assert not data_keys(raw)
+
+
+def test_followers_and_mirrors_learn_of_a_forget(store, other):
+    store.conversation("c", owner=ANN).append("hers")
+    store.put("m/a", b"hers", owner=ANN)
+    with other.conversation("c").follow() as updates, other.mirror("m/") as mirror:
+        assert (updates.next(30).kind, len(mirror)) == ("message", 1)
+        store.forget(ANN)
+        mirror.sync()
+        assert (updates.next(30).kind, len(mirror)) == ("deleted", 0)
+
+
+def test_an_interrupted_forget_counts_and_upkeep_finishes_it(store, other, raw, monkeypatch):
+    async def dies(*arguments, **named):
+        raise raftstate.NoLeaderError("no leader")
+
+    store.put("a", b"1", owner=ANN)
+    row = raw.get(KEYS + store.get("a").owner.key_id)
+    with monkeypatch.context() as patched:
+        patched.setattr(forgetting, "finish_erasing", dies)
+        with pytest.raises(
+            raftstate.NoLeaderError, match="is deleted, but the rest of the forget is not done"
+        ):
+            store.forget(ANN)
+    assert other.get("a") is None
+    assert raw.get(row.key, revision=row.mod_revision) == row
+    other.upkeep()
+    assert raw.get(row.key, revision=row.mod_revision) is None
+    assert not data_keys(raw)
+    again = store.forget(ANN)
+    assert (again.had_key, again.index > 0, store.forget("nobody").index) == (False, True, 0)

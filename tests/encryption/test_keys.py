@@ -1,0 +1,134 @@
+"""Tests master keys, their messages, and `raftstate keys`."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+import raftstate
+from raftstate import Keyring
+from raftstate.encryption import managing, sealing
+from raftstate.encryption.key_rows import KEYS, ROOT
+from raftstate.encryption.keyring import new_master_key
+from tests.encryption.conftest import MASTERS, keyring
+
+
+def _read(url, keys=None):
+    with raftstate.connect(url, timeout=30, keys=keys) as store:
+        return store.get("a").value
+
+
+def test_keys_come_from_the_environment_a_file_or_a_function(url, tmp_path, monkeypatch):
+    old, new, file, asked = new_master_key("old"), new_master_key("new"), tmp_path / "keys", []
+    monkeypatch.setenv("RAFTSTATE_KEYS", f"{old}, {new}")
+    with raftstate.connect(url, timeout=30) as store:
+        store.put("a", b"1")
+        master = Keyring.from_env().master("old")
+        monkeypatch.delenv("RAFTSTATE_KEYS")
+        monkeypatch.setenv("RAFTSTATE_KEYS_FILE", str(file))
+        file.write_text(f"# a comment\n{new}\n")
+        early = Keyring.from_file(file)
+        file.write_text(f"{new}\n{old}\n")
+        assert _read(url) == _read(url, early) == b"1"
+        assert _read(url, Keyring(lambda name: asked.append(name) or master, "any")) == b"1"
+    assert asked == ["old"]
+
+
+def test_a_wrong_missing_or_damaged_master_key_is_named_with_its_source(url, store, tmp_path, monkeypatch):
+    def unreachable(name):
+        raise ConnectionError("no route")
+
+    store.put("a", b"1")
+    key, file = new_master_key("first"), tmp_path / "keys"
+    mistyped = key[:10] + ("A" if key[10] != "A" else "B") + key[11:]
+    for text, says in (
+        (
+            new_master_key("another"),
+            "master key 'first' is needed, and the file .*keys has no key of that name",
+        ),
+        (key, "master key 'first' from the file .*keys is not this store's key of that name"),
+        (mistyped, "master key 'first' in the file .*keys is damaged"),
+        (key[:-1], "master key 'first' in the file .*keys is damaged"),
+        (key[6:], "master key number 1 in the file .*keys is not NAME:TEXT"),
+        (f"{key} {new_master_key('first')}", "has two different master keys named 'first'"),
+        ("", "the file .*keys has no master key"),
+    ):
+        file.write_text(text)
+        with pytest.raises(raftstate.ConfigError, match=says) as raised:
+            _read(url, Keyring.from_file(file))
+        assert key[12:30] not in str(raised.value)
+    for make, says in (
+        (lambda: Keyring.from_file(tmp_path / "none"), "can't read the master keys in the file .*none"),
+        (Keyring.from_env, "set RAFTSTATE_KEYS or RAFTSTATE_KEYS_FILE"),
+        (
+            lambda: Keyring(unreachable, "x"),
+            "master key 'first': the function .*unreachable raised .*no route",
+        ),
+        (lambda: Keyring(lambda _: b"short", "x"), "master key 'first' from the function .* got 5 bytes"),
+    ):
+        with pytest.raises(raftstate.ConfigError, match=says):
+            _read(url, make())
+
+
+def test_a_damaged_or_deleted_row_of_a_key_is_never_taken_for_a_forget(url, store, raw):
+    store.put("a", b"1", owner="ann")
+    row = raw.get(KEYS + store.get("a").owner.key_id)
+    raw.put(row.key, row.value[:-1] + bytes([row.value[-1] ^ 1]))
+    with pytest.raises(raftstate.DataLossError, match=r"b'a': the store's row of keys key/\w+ is damaged"):
+        _read(url, keyring())
+    raw.delete(row.key)
+    with pytest.raises(raftstate.DataLossError, match="nobody has forgotten it"):
+        _read(url, keyring())
+    with pytest.raises(raftstate.NeededKeyMissingError):
+        store.put("b", b"would be lost", owner="ann")
+    raw.delete(ROOT)
+    with pytest.raises(raftstate.FailedPreconditionError, match="root row of its keys was deleted"):
+        _read(url, keyring())
+
+
+def test_a_rotation_changes_the_master_key_and_the_secrets_but_no_value(url, raw):
+    with raftstate.connect(url, timeout=30, keys=keyring("first", "second")) as store:
+        store.put("a", b"1", owner="ann")
+        store.conversation("c", owner="bob").append("hello")
+        store.memory("bob").add("likes tea")
+        before = raw.get("a")
+        assert store._run(managing.rotate(store._async.encryption, "second", lambda _: None)) == 3
+        store.put("b", b"2", owner="ann")
+        store.put("new", b"3", owner="cy")
+    assert raw.get("a") == before
+    generation = slice(sealing.ID.stop, sealing.ID.stop + 2)
+    assert (before.value[generation], raw.get("b").value[generation]) == (b"\0\0", b"\0\1")
+    with raftstate.connect(url, timeout=30, keys=keyring("second")) as store:
+        assert [store.get(key).value for key in ("a", "b", "new")] == [b"1", b"2", b"3"]
+        assert list(store.conversations(owner="bob")) == ["c"]
+        assert not store.memory("bob").add("likes tea").new
+    with pytest.raises(raftstate.ConfigError, match="master key 'second' is needed"):
+        _read(url, keyring("first"))
+    assert not any(master in row.value for row in raw.scan() for master in MASTERS.values())
+
+
+def test_the_commands_take_a_plain_store_to_a_forget(url, run, monkeypatch):
+    def told(*arguments):
+        done = run(*arguments, "--url", url, "--json")
+        assert done.code == 0, done.err
+        return [json.loads(line) for line in done.out.splitlines()]
+
+    told("put", "a", "in clear")
+    assert "RAFTSTATE_KEYS" in run("keys", "init", "--url", url).err
+    one, two = (run("keys", "new", name).out.decode().strip() for name in ("one", "two"))
+    monkeypatch.setenv("RAFTSTATE_KEYS", one)
+    assert "`raftstate keys init`" in run("get", "a", "--url", url).err
+    assert told("keys", "init") == [{"phase": "announced"}]
+    assert "keys init --move" in run("keys", "forget", "ann", "--url", url).err
+    assert told("keys", "init", "--move")[0]["written"] == 1
+    told("put", "b", "hers", "--owner", "ann")
+    monkeypatch.setenv("RAFTSTATE_KEYS", f"{two},{one}")
+    assert told("keys", "rotate") == [{"master": "two", "keys": 2}]
+    assert {(key["owner"], key["master"]) for key in told("keys", "list")} == {("", "two"), ("ann", "two")}
+    [forgotten] = told("keys", "forget", "ann", "--wait")
+    assert (forgotten["rows"], [each["state"] for each in forgotten["members"]]) == (1, ["done"])
+    assert [key["forgotten"] for key in told("keys", "list", "--owner", "ann")] == [True]
+    assert b"(forgotten)" in run("keys", "list", "--url", url).out
+    assert run("keys", "forget", "anne", "--url", url).code == 1
+    assert run("get", "a", "--url", url).out.strip() == b"in clear"
