@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import threading
 import tracemalloc
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
@@ -200,8 +200,11 @@ class Counted:
     def __init__(self) -> None:
         self.keys = 0
 
-    async def put_many(self, pairs: Iterable[tuple[bytes, bytes]]) -> None:
-        self.keys += len(list(pairs))
+    async def get(self, key: bytes) -> None:
+        return None
+
+    async def put(self, key: bytes, value: bytes, *, needs: None) -> None:
+        self.keys += 1
 
 
 async def test_copying_keys_into_a_cluster_needs_little_memory(catalog: Catalog) -> None:

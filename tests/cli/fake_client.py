@@ -223,6 +223,7 @@ class FakeClient:
         return FakeLock(self)
 
     def erase(self, key: bytes, *, keep_other_history: bool) -> EraseResult:
+        self.kept_other_history = keep_other_history
         deleted = self.delete(key).deleted
         return EraseResult(self.revision + 1, bool(deleted), 77)
 

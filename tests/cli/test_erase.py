@@ -27,6 +27,12 @@ def test_an_erase_prints_the_index_that_progress_needs(run: Run, client: FakeCli
     assert json.loads(run("erase", "k", "--json").out) == {"revision": 6, "deleted": False, "index": 77}
 
 
+def test_an_erase_keeps_the_history_of_others_only_if_asked(run: Run, client: FakeClient) -> None:
+    assert (run("erase", "k")[0], client.kept_other_history) == (0, False)
+    assert (run("erase", "k", "--keep-other-history")[0], client.kept_other_history) == (0, True)
+    assert "needs KEY" in run("erase", "--progress", "5", "--keep-other-history")[2]
+
+
 def test_progress_prints_one_line_per_member_and_fails_until_all_are_done(
     run: Run, client: FakeClient
 ) -> None:

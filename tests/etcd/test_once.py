@@ -63,6 +63,20 @@ async def test_a_delayed_copy_of_a_write_changes_nothing(
     assert (found.value, found.version) == (b"2", 3)
 
 
+async def test_a_put_that_lacked_its_key_stays_refused(
+    store: raftstate.AsyncClient, network: Network
+) -> None:
+    await store.put("a", b"0")
+    network.lose_requests, network.lose_answers = 1, 1
+    with pytest.raises(raftstate.NeededKeyMissingError):
+        await store.put("a", b"1", needs="key")
+    await store.put("key", b"")
+    [late] = network.lost
+    await late()
+    network.lose_answers = 1
+    assert (await store.put("a", b"2", needs="key", prev_kv=True)).prev_kv.value == b"0"
+
+
 async def test_a_cancelled_write_is_not_done_after_a_later_one(
     store: raftstate.AsyncClient, network: Network
 ) -> None:

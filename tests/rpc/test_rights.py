@@ -74,6 +74,23 @@ async def test_a_stream_whose_user_is_removed_as_it_begins_is_ended(guarded: Gua
         await stream()
 
 
+@pytest.mark.parametrize(
+    ("right", "needs", "code"),
+    [
+        ("rw a/", b"a/key", "NEEDED_KEY_MISSING"),
+        ("rw a/", b"b/key", "PERMISSION_DENIED"),
+        ("w a/", b"a/key", "PERMISSION_DENIED"),
+    ],
+)
+async def test_a_put_takes_the_right_to_read_the_key_that_it_needs(
+    guarded: Guarded, right: str, needs: bytes, code: str
+) -> None:
+    batch = pipeline_pb2.CommandBatch(commands=[{"serial": 1, "put": {"key": KEY, "needs": needs}}])
+    for name, request in (("KV/Put", kv_pb2.PutRequest(key=KEY, needs=needs)), ("Pipeline/Write", batch)):
+        refused = await guarded.ask(name, request, token_of(right))
+        assert common_pb2.ErrorCode.Name(refused.code) == f"ERROR_CODE_{code}"
+
+
 async def test_the_log_does_not_name_a_key_that_a_user_may_not_erase(
     guarded: Guarded, caplog: pytest.LogCaptureFixture
 ) -> None:
