@@ -12,7 +12,7 @@ from raftstate.backup.layout import Record
 from raftstate.backup.reading import Selection, read_parts
 from raftstate.backup_note import PREFIX
 from raftstate.client import AsyncClient, Put, where
-from raftstate.errors import UnimplementedError
+from raftstate.errors import PermissionDeniedError, UnimplementedError
 
 _BATCH_KEYS = 500
 _BATCH_BYTES = 8 << 20
@@ -22,7 +22,7 @@ _BATCH_BYTES = 8 << 20
 class GivenBack:
     """Counts of keys: `written`, skipped because they are `present` in the cluster or were `leased`.
 
-    `encryption_keys_left_out`: the rows of the key file that the cluster lacks, and did not get.
+    `encryption_keys_left_out`: the rows of the key file that another cluster did not get.
     """
 
     written: int = 0
@@ -61,8 +61,7 @@ async def give_back(
         }
     done = GivenBack()
     await _give_keys(client, selection, prefix, done)
-    # An encrypted store refuses puts that need no key. These values are as encrypted as they were.
-    needs = None if await client.get(wrapped_keys.REQUIRED) is None else wrapped_keys.REQUIRED
+    needs = await _needed_key(client)
     for part in read_parts(catalog, selection):
         wanted = [
             record
@@ -75,21 +74,29 @@ async def give_back(
     return done
 
 
+async def _needed_key(client: AsyncClient) -> bytes | None:
+    """Return a key for the puts to need, if the store is encrypted. It refuses all other puts then."""
+    try:
+        return None if await client.get(wrapped_keys.REQUIRED) is None else wrapped_keys.REQUIRED
+    except PermissionDeniedError:
+        return None  # users of a plain store have no reason to have this right
+
+
 async def _give_keys(client: AsyncClient, selection: Selection, prefix: bytes, done: GivenBack) -> None:
     """Copy the key file's rows, if the prefix covers them, into another cluster that has no other keys.
 
     Anywhere else, they could bring back a key that was forgotten since, or mix the keys of two stores.
     """
-    if selection.keys is None:
+    keys = selection.keys
+    if keys is None or await _is_cluster(client, keys.cluster_id):
+        return  # it has all keys that were not forgotten
+    if not wrapped_keys.PREFIX.startswith(prefix):
+        done.encryption_keys_left_out = len(keys.records)
         return
-    saved = {record.key: record.value for record in selection.keys.records}
+    saved = {record.key: record.value for record in keys.records}
     present = {pair.key: pair.value async for pair in client.scan(prefix=wrapped_keys.PREFIX)}
-    lacking = [record for record in selection.keys.records if record.key not in present]
-    if (
-        not wrapped_keys.PREFIX.startswith(prefix)
-        or not present.items() <= saved.items()
-        or await _is_cluster(client, selection.keys.cluster_id)
-    ):
+    lacking = [record for record in keys.records if record.key not in present]
+    if not present.items() <= saved.items():
         done.encryption_keys_left_out = len(lacking)
         return
     for records in _batches(lacking):

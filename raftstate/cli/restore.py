@@ -140,8 +140,9 @@ def _give_back(
         typer.echo(f"left out {done.leased:,} keys that had a lease: their owners have to put them again")
     if done.encryption_keys_left_out:
         typer.echo(
-            f"left out {done.encryption_keys_left_out:,} encryption keys, so values under them can't be read"
-            ' there. They are copied only with --prefix "", into another cluster that has none of its own'
+            f"left out {done.encryption_keys_left_out:,} encryption keys, which the cluster needs to read"
+            ' encrypted values. They are copied only with --prefix "", into another cluster that has none'
+            " of its own"
         )
 
 

@@ -34,9 +34,9 @@ from raftstate.rpc.refusals import RefusedError, refusal_of_fault
 from raftstate.rpc.validation import check_cluster
 
 SERIAL_WITHOUT_SESSION = 1
-MOVE_WAIT_S = 1.0
+MOVE_WAIT_S = 3.0
 """How long a command that is too new waits for the cluster to move to its machine version. A new cluster
-begins with an old version, and moves within a second of electing a leader.
+begins with an old version, and moves soon after it has elected a leader.
 """
 _MOVE_LOOK_S = 0.02
 

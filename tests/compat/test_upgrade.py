@@ -38,6 +38,7 @@ def test_new_features_work_only_after_the_last_node_is_upgraded(
     cluster = LocalCluster(tmp_path / "cluster", command=released)
     with cluster, raftstate.connect(cluster.url, timeout=30) as client:
         client.put("k", b"old")
+        wait_until(lambda: versions(client) == {version})  # a new cluster begins with an older one
         for name in ("n1", "n2"):
             cluster.kill(name)
             cluster.restart(name, command=SERVE_COMMAND)

@@ -206,7 +206,7 @@ async def test_keys_erased_among_many_share_one_rewrite_and_all_other_history_st
 
 
 def generation(cluster: LocalCluster, name: str) -> int:
-    return max(int(path.name.removeprefix("state-")) for path in data(cluster, name).glob("state-*"))
+    return max(int(path.name.removeprefix("state-")) for path in data(cluster, name).rglob("state-*"))
 
 
 @pytest.mark.slow
