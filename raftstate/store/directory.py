@@ -36,11 +36,12 @@ from raftstate.store.files import (
     remove,
 )
 
-FORMAT_VERSION = 2
-"""The newest format of a data directory that this release supports. Format 2 differs from 1 only in its
-number: its data are of machine version 5 or later, and releases that would misread them refuse the number.
+FORMAT_VERSION = 3
+"""The newest format of a data directory that this release supports. The formats differ only in their number.
+It says which machine version the data may have, so that releases that would misread them refuse it.
 """
-_FORMAT_2_SINCE = 5
+_FORMATS_SINCE = (5, 6)
+"""The machine versions from which on the data have format 2, and format 3."""
 
 _IDENTITY, _LOCK, _CREATING, _EIO = "identity", "lock", "creating", "eio"
 RECOVERING = "recovering"
@@ -277,11 +278,12 @@ def raise_format(path: Path, machine_version: int) -> None:
     Raises the errors of `decode_identity`, and `StorageError` if the disk failed.
     """
     file = path / _IDENTITY
-    if machine_version < _FORMAT_2_SINCE or not file.exists():  # without an identity, no release opens it
+    needed = 1 + sum(machine_version >= since for since in _FORMATS_SINCE)
+    if needed == 1 or not file.exists():  # without an identity, no release opens it
         return
     identity = decode_identity(file)
-    if identity.format_version < FORMAT_VERSION:
-        durable_write(file, encode_identity(msgspec.structs.replace(identity, format_version=FORMAT_VERSION)))
+    if identity.format_version < needed:
+        durable_write(file, encode_identity(msgspec.structs.replace(identity, format_version=needed)))
 
 
 def decode_identity(path: Path) -> Identity:

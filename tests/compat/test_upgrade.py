@@ -67,8 +67,9 @@ def test_new_features_work_only_after_the_last_node_is_upgraded(
         assert client.erase("k", keep_other_history=True).deleted
 
         cluster.kill("n3")
-        why = "machine version 6" if version == 5 else r"newer raftstate \(format 2, this one knows 1\)"
-        with pytest.raises(FailedPreconditionError, match=why):
+        with pytest.raises(
+            FailedPreconditionError, match=r"newer raftstate \(format 3, this one knows [12]\)"
+        ):
             cluster.restart("n3", command=released)
         cluster.restart("n3", command=SERVE_COMMAND)
         client.put("k", b"newer")

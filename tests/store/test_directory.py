@@ -63,10 +63,10 @@ def test_another_nodes_directory_is_refused(tmp_path: Path, change: dict[str, in
 @pytest.mark.case(60)
 def test_a_newer_format_is_refused_even_if_the_rest_can_t_be_read(tmp_path: Path) -> None:
     DataDirectory.create(tmp_path, MINE).close()
-    body = msgspec.json.encode({"format_version": 3, "node": {"id": 7}})
+    body = msgspec.json.encode({"format_version": 4, "node": {"id": 7}})
     sealed = {"identity": msgspec.Raw(body), "checksum": xxhash.xxh3_64_hexdigest(body)}
     durable_write(tmp_path / "identity", msgspec.json.encode(sealed))
-    with pytest.raises(FailedPreconditionError, match=r"newer raftstate \(format 3, this one knows 2\)"):
+    with pytest.raises(FailedPreconditionError, match=r"newer raftstate \(format 4, this one knows 3\)"):
         DataDirectory.open(tmp_path, MINE)
 
 
@@ -77,6 +77,8 @@ def test_the_format_is_raised_before_data_that_earlier_releases_would_misread(tm
     assert decode_identity(tmp_path / "identity").format_version == 1
     raise_format(tmp_path, 5)
     assert decode_identity(tmp_path / "identity") == msgspec.structs.replace(MINE, format_version=2)
+    raise_format(tmp_path, 6)
+    assert decode_identity(tmp_path / "identity").format_version == 3
     DataDirectory.open(tmp_path, MINE).close()
 
 
