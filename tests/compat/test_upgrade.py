@@ -38,6 +38,7 @@ def test_new_features_work_only_after_the_last_node_is_upgraded(
     cluster = LocalCluster(tmp_path / "cluster", command=released)
     with cluster, raftstate.connect(cluster.url, timeout=30) as client:
         client.put("k", b"old")
+        wait_until(lambda: versions(client) == {version})  # a new cluster begins with an older one
         for name in ("n1", "n2"):
             cluster.kill(name)
             cluster.restart(name, command=SERVE_COMMAND)
@@ -66,8 +67,9 @@ def test_new_features_work_only_after_the_last_node_is_upgraded(
         assert client.erase("k", keep_other_history=True).deleted
 
         cluster.kill("n3")
-        why = "machine version 6" if version == 5 else r"newer raftstate \(format 2, this one knows 1\)"
-        with pytest.raises(FailedPreconditionError, match=why):
+        with pytest.raises(
+            FailedPreconditionError, match=r"newer raftstate \(format 3, this one knows [12]\)"
+        ):
             cluster.restart("n3", command=released)
         cluster.restart("n3", command=SERVE_COMMAND)
         client.put("k", b"newer")
