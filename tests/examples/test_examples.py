@@ -40,6 +40,14 @@ PRINTED = {
         "eve: 6 books, 6 answers, each once and in order: True",
         "ann is logged out everywhere: True",
     ],
+    "support_desk.py": [
+        "the browser reloads after",
+        "killed the worker",
+        "(the conversation is now with human of case-7)",
+        "Bob: Invoice 7 is refunded.",
+        "billing of case-7: invoice, unsure, hand over, approved",
+        "the browser shows each message once: True",
+    ],
     "grow.py": [
         "n2 has caught up, and votes",
         "n3 has caught up, and votes",
