@@ -8,6 +8,7 @@
     python -m bench sessions
     python -m bench jobs --peers dramatiq
     python -m bench follow
+    python -m bench memory --memories 100000 --alone
     python -m bench lag
     python -m bench failover --times 25 --peers etcd
     python -m bench growth
@@ -26,7 +27,20 @@ from typing import Any
 
 from rich.console import Console
 
-from bench import agents, compare, failover, follow, growth, idle, jobs, lag, recovery, sessions, suite
+from bench import (
+    agents,
+    compare,
+    failover,
+    follow,
+    growth,
+    idle,
+    jobs,
+    lag,
+    memory,
+    recovery,
+    sessions,
+    suite,
+)
 from bench.output import commit, describe_machine, progress, write_json
 from bench.systems import UnavailableError
 
@@ -37,6 +51,7 @@ ALONE = {
     "sessions": sessions,
     "jobs": jobs,
     "follow": follow,
+    "memory": memory,
     "lag": lag,
     "failover": failover,
     "growth": growth,

@@ -38,6 +38,8 @@ _COMMANDS = {
     "conversation": _Source("conversation", "app"),
     "queue": _Source("queue", "app"),
     "session": _Source("session", "app"),
+    "memory": _Source("memory", "app"),
+    "mcp": _Source("mcp", "mcp"),
     "upkeep": _Source("upkeep", "upkeep"),
     "compact": _Source("txn", "compact"),
     "erase": _Source("erase", "erase"),

@@ -3,13 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import difflib
-import importlib
 import inspect
 import json as jsonlib
 import logging
-import os
-import sys
 from collections.abc import Callable
 from datetime import datetime
 from itertools import islice
@@ -20,6 +16,7 @@ import typer
 from rich.text import Text
 
 from raftstate.cli.common import group, new_table, print_json, print_table, print_text, printable
+from raftstate.cli.functions import imported
 from raftstate.cli.queue_metrics import metrics
 from raftstate.cli.remote import ClusterOptions
 from raftstate.connecting import connect_async
@@ -186,7 +183,7 @@ def work(
         grace: Seconds that jobs may still run after Ctrl-C or SIGTERM.
         until_empty: End when no job waits or runs.
     """
-    do, name = _imported(function), queue or function.rpartition(":")[2]
+    do, name = _job_function(function), queue or function.rpartition(":")[2]
     given = {"retries": retries, "wait": wait, "timeout": job_timeout, "keep": keep, "keep_dead": keep_dead}
     rules: dict[str, Any] = {each: value for each, value in given.items() if value is not None}
     how: dict[str, Any] = {"ttl": ttl, "grace": grace, "until_empty": until_empty}
@@ -208,26 +205,8 @@ def work(
 app.command()(metrics)
 
 
-def _imported(path: str) -> Callable[..., Any]:
-    module, _, name = path.partition(":")
-    if not module or not name or module.startswith("."):
-        raise InvalidArgumentError(f"give MODULE:FUNCTION, such as shop:send_mail; got {path!r}")
-    sys.path.insert(0, os.getcwd())
-    try:
-        loaded = importlib.import_module(module)
-    except ModuleNotFoundError as error:
-        if not f"{module}.".startswith(f"{error.name}."):
-            raise  # the module itself imports something that is missing
-        dotted = module.removesuffix(".py").replace("/", ".")
-        advice = "check the name" if dotted == module else f"write it as in an import: {dotted}:{name}"
-        raise InvalidArgumentError(
-            f"there is no module {module!r} in {os.getcwd()} or on Python's path; {advice}"
-        ) from None
-    found: Callable[..., Any] | None = getattr(loaded, name, None)
-    if not callable(found):
-        like = difflib.get_close_matches(name, [key for key, each in vars(loaded).items() if callable(each)])
-        advice = f"; did you mean {like[0]!r}?" if like else ""
-        raise InvalidArgumentError(f"module {module!r} has no function {name!r}{advice}")
+def _job_function(path: str) -> Callable[..., Any]:
+    found, name = imported(path, "shop:send_mail"), path.partition(":")[2]
     if not _takes_a_job(found):  # a worker would fail with every job, until the whole queue is dead
         raise InvalidArgumentError(
             f"{path} must take one argument, as in `def {name}(job)`; what was added is `job.data`"

@@ -24,6 +24,8 @@ Embed = Callable[[list[str]], Any]
 
 EMBEDDED_TOGETHER = 100
 _NUMBERS_MAX = 16_384
+_LETTERS_MAX = 8_000
+"""Models refuse long texts. One such memory without an embedding would make every search fail."""
 
 
 class Caller:
@@ -45,7 +47,7 @@ class Caller:
         """Return the packed embeddings of texts. Raises InvalidArgumentError, and whatever `embed` raises."""
         vectors: list[bytes] = []
         for first in range(0, len(texts), EMBEDDED_TOGETHER):
-            some = list(texts[first : first + EMBEDDED_TOGETHER])
+            some = [text[:_LETTERS_MAX] for text in texts[first : first + EMBEDDED_TOGETHER]]
             vectors += _checked(await self.call("embed", embed, some.copy()), len(some))
         return vectors
 

@@ -16,6 +16,7 @@ import math
 import os
 import sys
 from collections.abc import Callable, Iterable, Mapping
+from functools import cache
 from heapq import nlargest
 from itertools import chain, zip_longest
 from typing import Any, NamedTuple, TypeVar
@@ -51,6 +52,11 @@ class Query(NamedTuple):
     limit: int
     kind: str | None
     metadata: Mapping[str, Any]
+
+    @property
+    def filters(self) -> bool:
+        """Whether it has a filter."""
+        return self.kind is not None or bool(self.metadata)
 
     def admits(self, record: MemoryRecord) -> bool:
         """Return whether a memory passes the filters."""
@@ -182,8 +188,7 @@ class Index:
         self, query: Query, vector: bytes
     ) -> tuple[list[tuple[MemoryRecord, float]], list[MemoryRecord]]:
         ids, vectors, others = [*self._vectors], [*self._vectors.values()], []
-        is_filtered = query.kind is not None or query.metadata
-        if is_filtered or len(ids) < len(self._records) or set(map(len, vectors)) != {len(vector)}:
+        if query.filters or len(ids) < len(self._records) or set(map(len, vectors)) != {len(vector)}:
             ids, vectors = [], []
             for record in filter(query.admits, self._records.values()):
                 if len(its := self._vectors.get(record.id, b"")) == len(vector):
@@ -202,11 +207,11 @@ class Index:
     def _rank_words(
         self, words: WordIndex, query: Query, among: set[str] | None
     ) -> list[tuple[MemoryRecord, float]]:
-        scores = words.scores(query.text)
-        if among is not None:
-            scores = {id: score for id, score in scores.items() if id in among}
-        elif query.kind is not None or query.metadata:
-            scores = {id: score for id, score in scores.items() if query.admits(self._records[id])}
+        @cache
+        def admits(id: str) -> bool:
+            return query.admits(self._records[id]) if among is None else id in among
+
+        scores = words.scores(query.text, query.limit, admits if query.filters or among else None)
         least = min(nlargest(query.limit, scores.values()), default=0)
         return self._best((each for each in scores.items() if each[1] >= least), query.limit)
 

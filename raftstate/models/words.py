@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import re
 import unicodedata
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Mapping
+from heapq import nlargest
 from math import log
 
 _SYLLABLES = "\u3005\u3400-\u4dbf\u4e00-\u9fff\uac00-\ud7a3\U00020000-\U0003ffff"
@@ -92,23 +93,38 @@ class WordIndex:
                 if not self._forms[stem]:
                     del self._forms[stem]
 
-    def scores(self, query: str) -> dict[str, float]:
-        """Return a score above 0 for each text that has a word of the query. Rare words count most. Another
-        form of a word counts half.
+    def scores(self, query: str, limit: int, admits: Callable[[str], bool] | None = None) -> dict[str, float]:
+        """Return scores above 0 for texts that have words of a query. Rare words count most. Another form of
+        a word counts half.
+
+        The result has the `limit` best texts and all that tie with them. It may have others, too. `admits`:
+        returns whether the text with an id may be among them.
         """
         scores: dict[str, float] = {}
         lengths, least = self._lengths, _SATURATION * (1 - _LENGTH_WEIGHT)
         per_word = _SATURATION * _LENGTH_WEIGHT * len(lengths) / (self._length or 1)
-        for word in dict.fromkeys(words_of(query)):
-            counts = self._counts_of_forms(word)
-            weight = (_SATURATION + 1) * log(1 + (len(lengths) - len(counts) + 0.5) / (len(counts) + 0.5))
-            for id, count in counts.items():
+        words = sorted(map(self._counts_of_forms, dict.fromkeys(words_of(query))), key=len)
+        rarities = (log(1 + (len(lengths) - len(each) + 0.5) / (len(each) + 0.5)) for each in words)
+        weights = [(_SATURATION + 1) * each for each in rarities]
+        for at, (counts, weight) in enumerate(zip(words, weights, strict=True)):
+            ids: Iterable[str] = counts if admits is None else filter(admits, counts)
+            # A word adds less than its weight. If the remaining, common words can't lift a further text among
+            # the best, then their long lists need not be read.
+            if limit <= len(scores) < len(counts) and nlargest(limit, scores.values())[-1] > sum(
+                weights[at:]
+            ):
+                ids = scores.keys() & counts.keys()
+            for id in ids:
+                count = counts[id]
                 scores[id] = scores.get(id, 0) + weight * count / (count + least + per_word * lengths[id])
         return scores
 
-    def _counts_of_forms(self, word: str) -> dict[str, float]:
+    def _counts_of_forms(self, word: str) -> Mapping[str, float]:
+        others = self._forms.get(stem_of(word), set()) - {word}
+        if not others:
+            return self._counts.get(word, {})
         counts: dict[str, float] = dict(self._counts.get(word, {}))
-        for form in self._forms.get(stem_of(word), set()) - {word}:
+        for form in others:
             for id, count in self._counts[form].items():
                 counts[id] = counts.get(id, 0) + _SIMILAR_WEIGHT * count
         return counts

@@ -25,6 +25,7 @@ READ_LOGS, WRITE_LOGS = r"r \x07log\x00", r"w \x07log\x00"
 READ_MAIL, WRITE_MAIL = r"r \x07queue\x00\x07mail\x00", r"w \x07queue\x00\x07mail\x00"
 READ_QUEUES = r"r \x07queue\x00"
 READ_SESSIONS, WRITE_SESSIONS = r"r \x07web session\x00", r"w \x07web session\x00"
+READ_ANN, WRITE_ANN = r"r \x07memory\x00\x07ann\x00", r"w \x07memory\x00\x07ann\x00"
 OTHERS = frozenset({READ, WRITE, "rw other/", *OPERATIONS})
 
 
@@ -73,9 +74,17 @@ ROWS = (
     Row("queue work builtins:repr --queue mail --ttl 60 --until-empty", (READ_MAIL, WRITE_MAIL)),
     Row("session list", (READ_SESSIONS,)),
     Row("session end --owner ann", (READ_SESSIONS, WRITE_SESSIONS)),
+    Row("memory list", (r"r \x07memory\x00",)),
+    Row("memory add ann tea", (READ_ANN, WRITE_ANN)),
+    Row("memory show ann", (READ_ANN,)),
+    Row("memory search ann tea", (READ_ANN,)),
+    Row("memory history ann MEMORY", (READ_ANN,)),
+    Row("memory update ann MEMORY milk", (READ_ANN, WRITE_ANN)),
+    Row("memory forget ann MEMORY", (READ_ANN, WRITE_ANN)),
     Row("upkeep", (r"r \x07",)),  # nothing has expired, so nothing is written
     Row("compact 2", ("compact",)),
     Row("conversation erase c", (READ_CHATS, WRITE_CHATS, READ_LOGS, WRITE_LOGS, "erase")),
+    Row("memory erase ann", (READ_ANN, WRITE_ANN, "erase")),
     Row("status"),
     Row("doctor"),
     Row("member list", ("status",)),
@@ -110,6 +119,7 @@ def commands(command: Any, *path: str) -> Iterator[tuple[str, ...]]:
 
 def test_every_command_that_talks_to_a_cluster_has_a_row() -> None:
     tried = [tuple(shlex.split(row.arguments)) for row in ROWS]
+    tried.append(("mcp",))  # it needs an extra; tests/integrations/test_fastmcp_server.py tests its rights
     for path in commands(typer.main.get_command(app)):
         assert [words for words in tried if words[: len(path)] == path], f"no row for {' '.join(path)}"
 
@@ -129,8 +139,9 @@ def test_a_command_needs_exactly_the_rights_in_its_row(
         monkeypatch.setenv("RAFTSTATE_URL", cluster.url)
         with raftstate.connect(cluster.url, token=owner) as root:
             token = fill(root, cluster.url)
+            memory = root.memory("ann").add("likes tea").id
             for row in ROWS:
-                arguments = shlex.split(row.arguments.replace("URL", cluster.url))
+                arguments = shlex.split(row.arguments.replace("URL", cluster.url).replace("MEMORY", memory))
                 monkeypatch.setenv("RAFTSTATE_TOKEN", token)
                 for need in row.needs:
                     root.set_role("bob", sorted({*OTHERS, *row.needs} - allowing(need)))

@@ -55,7 +55,7 @@ FRAMEWORKS = {
         suite=(str(Path(__file__).with_name("suite_django.py")), "-c", os.devnull, "--rootdir", "."),
         packages=("fastapi", "httpx2"),  # for the middleware, which has no extra
     ),
-    "fastmcp": Framework("tests/integrations/test_fastmcp.py"),
+    "fastmcp": Framework("tests/integrations/test_fastmcp*.py"),
     "langgraph": Framework(
         "tests/integrations/test_langgraph*.py",
         suite=("suite_langgraph.py",),

@@ -67,6 +67,15 @@ async def one_queue(store: raftstate.Client, _: raftstate.AsyncClient) -> None:
     assert mail.stats().dead == 0
 
 
+async def one_memory(store: raftstate.Client, _: raftstate.AsyncClient) -> None:
+    memory = store.memory("ann", keep=600)
+    memory.add("likes tea").update("likes green tea")
+    assert [len(each.history()) for each in memory.search("green")] == [2]
+    with pytest.raises(PermissionDeniedError):
+        store.memory("anna").search("green")
+    assert memory.erase() == 1
+
+
 async def together(store: raftstate.Client, _: raftstate.AsyncClient) -> None:
     store.together(lambda t: t.put(b"\x07together\x00own key", b""))
 
@@ -174,6 +183,7 @@ USES: dict[str, Use] = {
     "`together`, besides the keys that its function uses": together,
     "all files": files,
     "all web sessions, also those of Django": web_sessions,
+    "the memories of `ann`, also through `raftstate mcp`, and `erase` to erase them": one_memory,
     "Django's cache": django_cache,
     "LangGraph: threads, store and cache": langgraph,
     "FastMCP": fastmcp,

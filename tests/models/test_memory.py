@@ -196,6 +196,13 @@ async def test_memories_without_a_fitting_embedding_are_still_found() -> None:
         await AsyncMemory(store, "ann").reembed()
 
 
+async def test_embed_gets_100_texts_at_a_time_and_the_beginning_of_a_long_one() -> None:
+    calls = []
+    memory = AsyncMemory(MemoryStore(), "ann", embed=lambda them: calls.append(them) or embed(them))
+    await memory.add_many([*map(str, range(100)), "x" * 9_000])
+    assert (len(calls[0]), calls[1:]) == (100, [["x" * 8_000]])
+
+
 async def test_the_text_for_a_prompt_keeps_to_its_size() -> None:
     memory = AsyncMemory(MemoryStore(), "ann")
     await memory.add_many(["first", "two\nlines", "long " * 20, "last"])

@@ -1,0 +1,164 @@
+"""`raftstate mcp` as a process, with FastMCP's client over stdio and HTTP."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from http.client import HTTPConnection
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import pytest
+
+import raftstate
+from raftstate.owner import read_owner_token
+from raftstate.supervisor import LocalCluster
+
+pytest.importorskip("fastmcp", reason="pip install '.[fastmcp]'")
+
+from fastmcp import Client
+from fastmcp.client.transports import StdioTransport
+from fastmcp.exceptions import ToolError
+
+pytestmark = pytest.mark.processes
+
+COMMAND = ["-m", "raftstate", "mcp", "--timeout", "60"]
+
+
+def over_stdio(folder: Path, *arguments: str, **environment: str) -> Client:
+    transport = StdioTransport(
+        sys.executable,
+        [*COMMAND, *arguments],
+        env=os.environ | environment,
+        cwd=str(folder),
+        keep_alive=False,
+        log_file=folder / "stderr",
+    )
+    return Client(transport)
+
+
+@contextmanager
+def over_http(*arguments: str, **environment: str) -> Iterator[str]:
+    """Run a server on a free port, and return its URL. SIGTERM must end it tidily."""
+    command = [sys.executable, *COMMAND, "--http", "--port", "0", "--json", *arguments]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, env=os.environ | environment) as server:
+        try:
+            yield json.loads(server.stdout.readline())["url"]
+        finally:
+            server.terminate()
+    assert server.returncode == 0
+
+
+async def call(client: Client, tool: str, **arguments: object):
+    content = (await client.call_tool(tool, arguments)).structured_content
+    return content["result"] if tool in ("recall", "recent") else content
+
+
+def status_of(url: str, **headers: str) -> int:
+    """Return the HTTP status of a request for the list of tools."""
+    with closing(HTTPConnection(urlsplit(url).netloc, timeout=60)) as connection:
+        body = json.dumps({"jsonrpc": "2.0", "id": 1, "method": "tools/list"})
+        usual = {"Content-Type": "application/json", "Accept": "application/json, text/event-stream"}
+        connection.request("POST", "/mcp", body, usual | headers)
+        with connection.getresponse() as response:
+            response.read()
+            return response.status
+
+
+async def test_what_one_session_notes_over_stdio_the_next_finds_over_http(url: str, tmp_path: Path) -> None:
+    with raftstate.connect(url, timeout=60) as store:
+        store.delete("", prefix=True)
+    async with over_stdio(tmp_path, "--url", url) as client:
+        tools = {tool.name: tool for tool in await client.list_tools()}
+        assert sorted(tools) == ["decide", "forget", "outcome", "read", "recall", "recent", "remember"]
+        assert tools["decide"].input_schema["properties"]["because"]["description"] == "why."
+        tea = await call(client, "remember", text="likes tea", kind="preference")
+        await call(client, "remember", text="likes green tea", replaces=tea["id"])
+        long = await call(client, "remember", text="diary " * 200)
+        made = await call(client, "decide", decision="10 % off", because="loyal since 2019")
+        await call(client, "outcome", id=made["id"], result="accepted", score=0)
+
+    with over_http("--url", url) as address:
+        async with Client(address) as client:
+            [found] = await call(client, "recall", query="who is loyal?")
+            assert (found["text"], found["result"], found["score"]) == ("10 % off", "accepted", 0)
+            first, second = await call(client, "recent", limit=2)
+            assert (first, len(second["text"]), second["cut"]) == (found, 500, True)
+            [third] = await call(client, "recent", before=second["updated_at"])
+            read = await call(client, "read", id=third["id"])
+            assert (read["text"], [each["text"] for each in read["earlier"]]) == (
+                "likes green tea",
+                ["likes tea"],
+            )
+            assert (await call(client, "read", id=long["id"]))["text"] == "diary " * 200
+            await call(client, "forget", id=long["id"])
+            with pytest.raises(ToolError, match="'default' has no memory"):
+                await call(client, "read", id=long["id"])
+            with pytest.raises(ToolError, match="text must be a str that is not empty"):
+                await call(client, "remember", text="")
+        assert status_of(address) == 200
+        assert status_of(address, Host="other.example") == 421
+        assert status_of(address, Origin="https://other.example") == 403
+
+    with raftstate.connect(url, timeout=60) as store:
+        assert [each.text for each in store.memory("default").recent()] == ["10 % off", "likes green tea"]
+
+
+async def test_the_server_searches_with_the_embedding_that_it_is_given(url: str, tmp_path: Path) -> None:
+    (tmp_path / "letters.py").write_text(
+        'print("loading")\ndef embed(texts):\n    return [[it.count("a"), it.count("b")] for it in texts]\n'
+    )
+    async with over_stdio(
+        tmp_path, "--url", url, "--owner", tmp_path.name, "--embed", "letters:embed"
+    ) as client:
+        for text in ("aaa", "bbb"):
+            await call(client, "remember", text=text)
+        assert [each["text"] for each in await call(client, "recall", query="a")] == ["aaa", "bbb"]
+
+
+async def test_the_rights_of_the_callers_token_decide(tmp_path: Path) -> None:
+    with LocalCluster(tmp_path / "cluster", nodes=1, port=0) as cluster:
+        cluster.wait_for_leader()
+        owner = read_owner_token(cluster.nodes[0].data / "data")
+        with raftstate.connect(cluster.url, token=owner, timeout=60) as root:
+            tokens = {"root": root.add_user("root", ["admin"])}
+            for user, right in {"ann": "rw", "bob": "r"}.items():
+                root.set_role(user, [rf"{right} \x07memory\x00\x07{user}\x00"])
+                tokens[user] = root.add_user(user, [user])
+            root.memory("bob").add("likes coffee")
+            async with over_stdio(tmp_path, "--url", cluster.url, RAFTSTATE_TOKEN=tokens["ann"]) as client:
+                await call(client, "remember", text="likes tea")
+
+            with over_http("--url", cluster.url, RAFTSTATE_TOKEN=tokens["root"]) as address:
+                async with (
+                    Client(address, auth=tokens["ann"]) as ann,
+                    Client(address, auth=tokens["bob"]) as bob,
+                ):
+                    assert [each["text"] for each in await call(ann, "recall", query="likes")] == [
+                        "likes tea"
+                    ]
+                    assert [each["text"] for each in await call(bob, "recall", query="likes")] == [
+                        "likes coffee"
+                    ]
+                    with pytest.raises(ToolError, match="user bob lacks the right"):
+                        await call(bob, "remember", text="likes milk")
+                assert status_of(address) == status_of(address, Authorization="Bearer wrong") == 401
+                assert status_of(address, Authorization=f"Bearer {tokens['bob']}") == 200
+                root.remove_user("bob")
+                assert status_of(address, Authorization=f"Bearer {tokens['bob']}") == 401
+                root.remove_user("root", last=True)
+                assert status_of(address, Authorization="Bearer wrong") == 401
+                cluster.kill(cluster.nodes[0].name)
+                assert status_of(address, Authorization=f"Bearer {tokens['ann']}") == 503
+
+
+def test_a_store_without_users_is_not_served_beyond_loopback(
+    url: str, monkeypatch: pytest.MonkeyPatch, run
+) -> None:
+    monkeypatch.setattr("raftstate.cli.mcp._listener", lambda *_: pytest.fail("it was about to listen"))
+    refused = run("mcp", "--url", url, "--timeout", 60, "--http", "--host", "0.0.0.0")
+    assert (refused.code, "this store has no users" in refused.err) == (2, True)
