@@ -36,6 +36,7 @@ _COMMANDS = {
     "lock": _Source("lock", "lock"),
     "workflow": _Source("workflow", "app"),
     "conversation": _Source("conversation", "app"),
+    "agent": _Source("agent", "app"),
     "queue": _Source("queue", "app"),
     "session": _Source("session", "app"),
     "memory": _Source("memory", "app"),

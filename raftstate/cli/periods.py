@@ -27,12 +27,18 @@ def period_of(since: str | None, until: str | None) -> Period:
     return Period(_moment(since, "since"), _moment(until, "until"))
 
 
+def seconds_of(text: str) -> float | None:
+    """Return an age such as 90m in seconds; None: this is no age."""
+    age = re.fullmatch(r"(\d+(?:\.\d+)?)([smhd])", text)
+    return None if age is None else float(age[1]) * _UNITS_S[age[2]]
+
+
 def _moment(text: str | None, field: str) -> datetime | None:
     if text is None:
         return None
     try:
-        if age := re.fullmatch(r"(\d+(?:\.\d+)?)([smhd])", text):
-            return datetime.now(UTC) - timedelta(seconds=float(age[1]) * _UNITS_S[age[2]])
+        if (seconds := seconds_of(text)) is not None:
+            return datetime.now(UTC) - timedelta(seconds=seconds)
         moment = datetime.fromisoformat(text)
     except (ValueError, OverflowError):
         raise InvalidArgumentError(f"--{field} takes {_FORMS}; got {text!r:.80}", field=field) from None

@@ -99,9 +99,10 @@ def show(
         )
         return
     print_text(f"claimed by {owner}" if owner else "claimed by nobody")
-    table = new_table("step", "done", "result")
+    table = new_table("step", "done", "took", "result", right=["took"])
     for step in steps:
-        table.add_row(_text(step.name), f"{step.done_at:{_TIME}}", _result(step))
+        took = "" if step.seconds is None else f"{step.seconds:,.3f} s"
+        table.add_row(_text(step.name), f"{step.done_at:{_TIME}}", took, _result(step))
     print_table(table)
     table = new_table("checkpoint", "saved", "state", "stored", "tag")
     for each in checkpoints:

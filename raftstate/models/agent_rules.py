@@ -220,8 +220,8 @@ def _newer(
     old, new = _hash(stored), _hash(declared)
     if new == old or (new in former and not insists):
         return stored, former
-    others = tuple(each for each in former if each != new)
-    return declared, (*others, old)[-_FORMER_MAX:] if stored else others
+    former = tuple(each for each in former if each != new)
+    return declared, (*former, old)[-_FORMER_MAX:] if stored else former
 
 
 def _hash(declared: Table | bytes) -> bytes:

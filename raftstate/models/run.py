@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import copy
 import inspect
+import time
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from functools import partial
@@ -94,7 +95,7 @@ class AsyncWorkflowRun(AsyncWorkflow):
         self.task: asyncio.Task[Any] | None = None
         """The task that has claimed the workflow."""
         self._strict = strict
-        self._begun: set[str] = set()
+        self._begun: dict[str, float] = {}
         self._results: list[set[str]] = []
         """One set of the steps that already had a result before this run; empty: not read yet. Copies of the
         run share the list.
@@ -275,12 +276,15 @@ class AsyncWorkflowRun(AsyncWorkflow):
         if not isinstance(error, self.options.keep_errors):
             raise error
         kept = Kept(name, str(error), type(error).__qualname__)
-        await put_step(self._rows, await step_record(self.name, self._now(), kept), None)
+        await put_step(self._rows, await step_record(self.name, self._now(), kept, self._took_s(name)), None)
         raise kept.failure() from error
 
     def forget_step(self, name: str) -> None:
         """Allow this run to repeat a failed step."""
-        self._begun.discard(name)
+        self._begun.pop(name, None)
+
+    def _took_s(self, name: str) -> float | None:
+        return time.monotonic() - self._begun[name] if name in self._begun else None
 
     async def begin_step(self, name: str, function: object) -> Kept | None:
         """Return the step's stored result. None: call the function now."""
@@ -297,7 +301,7 @@ class AsyncWorkflowRun(AsyncWorkflow):
                 " name of its own",
                 field="name",
             )
-        self._begun.add(name)
+        self._begun[name] = time.monotonic()
         try:
             record = await get_step(self._rows, key, None)
             if record is not None:
@@ -317,7 +321,7 @@ class AsyncWorkflowRun(AsyncWorkflow):
         """
         if not self._results:
             self._results.append({step.name for step in await self.steps()})
-        unasked = sorted(self._results[0] - self._begun)
+        unasked = sorted(self._results[0] - self._begun.keys())
         if unasked:
             named = ", ".join(map(repr, unasked[:3])) + (", ..." if unasked[3:] else "")
             raise FailedPreconditionError(
@@ -328,7 +332,7 @@ class AsyncWorkflowRun(AsyncWorkflow):
 
     async def end_step(self, name: str, result: object) -> Kept:
         """Store the result of a step, and return it as it will be restored."""
-        record = await step_record(self.name, self._now(), Kept(name, result, None))
+        record = await step_record(self.name, self._now(), Kept(name, result, None), self._took_s(name))
         if self.options.with_checkpoint:
             self._waiting[step_key(self._rows, name)] = step_row(record, record.payload)
         else:

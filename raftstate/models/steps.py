@@ -37,7 +37,8 @@ class Step(msgspec.Struct, frozen=True):
     """A step with a stored result.
 
     `size`: the size of the encoded result in bytes. `error`: the type of the exception that was stored as its
-    result, or None.
+    result, or None. `seconds`: how long it took in the run that finished it, with all retries; None if an
+    older release ran it.
     """
 
     name: str
@@ -45,6 +46,7 @@ class Step(msgspec.Struct, frozen=True):
     done_at: datetime
     size: int
     error: str | None = None
+    seconds: float | None = None
 
 
 class StepRecord(msgspec.Struct, array_like=True, frozen=True, tag=1):
@@ -60,6 +62,7 @@ class StepRecord(msgspec.Struct, array_like=True, frozen=True, tag=1):
     checksum: bytes
     payload: bytes
     error: str | None = None
+    seconds: float | None = None
 
 
 class Kept(NamedTuple):
@@ -105,7 +108,9 @@ def step_key(rows: CheckpointRows, name: str) -> bytes:
     return pack((*rows.prefix, "step", name_component(name, "step", NAME_BYTES_MAX)))
 
 
-async def step_record(workflow: str, done_at: datetime, kept: Kept) -> StepRecord:
+async def step_record(
+    workflow: str, done_at: datetime, kept: Kept, seconds: float | None = None
+) -> StepRecord:
     """Return the record of a step."""
     result = codec.encode(kept.value, "result")
     return StepRecord(
@@ -116,6 +121,7 @@ async def step_record(workflow: str, done_at: datetime, kept: Kept) -> StepRecor
         checksum=checksum(result),
         payload=await delta.in_thread(len(result), delta.compress, result),
         error=kept.error,
+        seconds=seconds,
     )
 
 
@@ -187,7 +193,7 @@ async def list_steps(rows: CheckpointRows, timeout: float | None) -> list[Step]:
 def step_of(row: Row) -> Step:
     """Return the step in a row. Raises DataLossError."""
     record = _decode(row.value)
-    return Step(record.name, row.mod_revision, record.done_at, record.size, record.error)
+    return Step(record.name, row.mod_revision, record.done_at, record.size, record.error, record.seconds)
 
 
 async def last_done_at(rows: CheckpointRows) -> datetime | None:

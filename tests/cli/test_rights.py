@@ -23,6 +23,8 @@ READ_WORKFLOWS, WRITE_WORKFLOWS = r"r \x07workflow", r"w \x07workflow"
 READ_CHATS, WRITE_CHATS = r"r \x07conversation", r"w \x07conversation"
 READ_LOGS, WRITE_LOGS = r"r \x07log\x00", r"w \x07log\x00"
 READ_MAIL, WRITE_MAIL = r"r \x07queue\x00\x07mail\x00", r"w \x07queue\x00\x07mail\x00"
+READ_AGENTS, WRITE_AGENTS = r"r \x07agent\x00", r"w \x07agent\x00"
+CHANGE_AGENTS = READ_AGENTS, WRITE_AGENTS, READ_LOGS, WRITE_LOGS
 READ_QUEUES = r"r \x07queue\x00"
 READ_SESSIONS, WRITE_SESSIONS = r"r \x07web session\x00", r"w \x07web session\x00"
 READ_ANN, WRITE_ANN = r"r \x07memory\x00\x07ann\x00", r"w \x07memory\x00\x07ann\x00"
@@ -66,6 +68,16 @@ ROWS = (
     Row("workflow delete a", (READ_WORKFLOWS, WRITE_WORKFLOWS, READ_LOGS, WRITE_LOGS)),
     Row("conversation list", (READ_CHATS, READ_LOGS)),
     Row("conversation show c", (READ_CHATS, READ_LOGS)),
+    Row("agent list", (READ_AGENTS,)),
+    Row("agent show a", (READ_AGENTS,)),
+    Row("agent draw a", (READ_AGENTS,)),
+    Row("agent stats", (READ_AGENTS,)),
+    Row("agent metrics", (READ_AGENTS,)),
+    Row("agent history a", (READ_AGENTS, READ_LOGS)),
+    Row("agent send a go --id 1", CHANGE_AGENTS),
+    Row("agent back a", CHANGE_AGENTS),
+    Row("agent hand-over a b --id 2", CHANGE_AGENTS),
+    Row("agent delete b", (READ_AGENTS, WRITE_AGENTS, READ_LOGS, WRITE_LOGS)),
     Row("queue list", (READ_QUEUES,)),
     Row("queue metrics", (READ_QUEUES,)),
     Row("queue show mail --status dead", (READ_MAIL,)),
@@ -175,6 +187,8 @@ def fill(root: raftstate.Client, url: str) -> str:
     workflow.checkpoint(2)
     workflow.events.append("started")
     root.conversation("c").append("hello")
+    for name in "ab":
+        root.agent(name, states={"on": {"go": "on"}}).send("go")
     root.queue("mail").add("hello", id="first")
     with root.session(None) as session:
         session.log_in("ann")

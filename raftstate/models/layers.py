@@ -1,0 +1,173 @@
+"""Lays out a directed graph in layers, from the top down.
+
+Nodes stand in every second layer. An edge has a box of its own in each layer that it crosses, and one of
+these holds its label. Boxes never overlap, so no edge runs through a node or a label.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import pairwise
+from math import inf
+from statistics import fmean
+
+Size = tuple[float, float]
+Edge = tuple[str, str]
+
+GAP_X, GAP_Y = 22, 20
+_SWEEPS = 8
+
+
+@dataclass(eq=False)
+class Box:
+    """A node, a label, or a place where an edge passes. `x`, `y`: its centre. `room`: its layer's height."""
+
+    width: float
+    height: float
+    x: float = 0
+    y: float = 0
+    room: float = 0
+    above: list[Box] = field(default_factory=list)
+    below: list[Box] = field(default_factory=list)
+
+
+@dataclass
+class Route:
+    """An edge. `boxes`: from the upper node to the lower one. `is_upward`: the edge ends at the first."""
+
+    boxes: list[Box]
+    label: Box
+    is_upward: bool
+
+
+def lay_out(
+    sizes: Mapping[str, Size], edges: Mapping[Edge, Size]
+) -> tuple[dict[str, Box], dict[Edge, Route]]:
+    """Return where nodes and edges are. The first node is in the top layer, and the drawing begins at 0, 0.
+
+    Args:
+        sizes: the width and height of each node.
+        edges: the same for the label of each edge. No edge leads from a node to itself.
+    """
+    ranks = _ranks([*sizes], [*edges])
+    layers: list[list[Box]] = [[] for _ in range(2 * max(ranks.values()) + 1)]
+    nodes = {name: Box(*size) for name, size in sizes.items()}
+    for name, box in nodes.items():
+        layers[2 * ranks[name]].append(box)
+    routes = {}
+    for edge, size in edges.items():
+        upper, lower = sorted(edge, key=ranks.__getitem__)
+        crossed = range(2 * ranks[upper] + 1, 2 * ranks[lower])
+        is_upward, between = upper != edge[0], [Box(0, 0) for _ in crossed]
+        label = between[-1 if is_upward else 0]  # next to where the edge begins
+        label.width, label.height = size
+        for layer, box in zip(crossed, between, strict=True):
+            layers[layer].append(box)
+        routes[edge] = Route([nodes[upper], *between, nodes[lower]], label, is_upward)
+        for one, other in pairwise(routes[edge].boxes):
+            one.below.append(other)
+            other.above.append(one)
+    layers = _ordered(layers)
+    _place_across(layers)
+    _straighten(layers, [route.boxes[1:-1] for route in routes.values()])
+    _place_down(layers)
+    return nodes, routes
+
+
+def _ranks(names: Sequence[str], edges: Sequence[Edge]) -> dict[str, int]:
+    """Return the rank of each node, such that only edges which close a cycle lead upward."""
+    targets: dict[str, list[str]] = {name: [] for name in names}
+    for source, target in edges:
+        targets[source].append(target)
+    order: list[str] = []
+    seen: set[str] = set()
+    for root in (name for name in names if name not in seen):
+        seen.add(root)
+        path, finished = [root], []
+        while path:
+            if (new := next((each for each in targets[path[-1]] if each not in seen), None)) is None:
+                finished.append(path.pop())
+            else:
+                seen.add(new)
+                path.append(new)
+        order += reversed(finished)
+    places = {name: place for place, name in enumerate(order)}
+    ranks = dict.fromkeys(names, 0)
+    for upper, lower in sorted(sorted(map(places.__getitem__, edge)) for edge in edges):
+        ranks[order[lower]] = max(ranks[order[lower]], ranks[order[upper]] + 1)
+    return ranks
+
+
+def _ordered(layers: list[list[Box]]) -> list[list[Box]]:
+    """Sort each layer by where its neighbours stand, down and up in turns. Keep the fewest crossings."""
+    best, fewest = layers, None
+    for sweep in range(_SWEEPS):
+        layers = [[*layer] for layer in layers]
+        for fixed, layer in pairwise(layers[::-1] if sweep % 2 else layers):
+            places = {box: place / len(fixed) for place, box in enumerate(fixed)}
+            wanted = {
+                box: fmean(
+                    [places[each] for each in (box.below if sweep % 2 else box.above)] or [at / len(layer)]
+                )
+                for at, box in enumerate(layer)
+            }
+            layer.sort(key=wanted.__getitem__)
+        crossings = sum(_crossings(*pair) for pair in pairwise(layers))
+        if fewest is None or crossings < fewest:
+            best, fewest = layers, crossings
+    return best
+
+
+def _crossings(upper: list[Box], lower: list[Box]) -> int:
+    places = {box: place for place, box in enumerate(lower)}
+    ends = [place for box in upper for place in sorted(places[each] for each in box.below)]
+    return sum(earlier > end for at, end in enumerate(ends) for earlier in ends[:at])
+
+
+def _place_across(layers: list[list[Box]]) -> None:
+    for _ in range(4 * _SWEEPS):
+        for layer in (*layers, *reversed(layers)):
+            _spread(layer, [fmean([each.x for each in box.above + box.below] or [box.x]) for box in layer])
+
+
+def _straighten(layers: list[list[Box]], lines: list[list[Box]]) -> None:
+    """Put the boxes of each long edge below one another, if there is room. That may make room for the next."""
+    pairs = [pair for layer in layers for pair in pairwise(layer)]
+    lefts, rights = {right: left for left, right in pairs}, dict(pairs)
+    for line in lines * _SWEEPS:
+        least = max((lefts[box].x + _apart(box, lefts[box]) for box in line if box in lefts), default=-inf)
+        most = min((rights[box].x - _apart(box, rights[box]) for box in line if box in rights), default=inf)
+        if len(line) > 1 and least <= most + 0.01:
+            x = min(max(fmean([line[0].above[0].x, line[-1].below[0].x]), least), most)
+            for box in line:
+                box.x = x
+
+
+def _apart(one: Box, other: Box) -> float:
+    return (one.width + other.width) / 2 + GAP_X
+
+
+def _place_down(layers: list[list[Box]]) -> None:
+    left, top = min(box.x - box.width / 2 for layer in layers for box in layer), 0.0
+    for layer in layers:
+        room = max(box.height for box in layer)
+        for box in layer:
+            box.x, box.y, box.room = box.x - left, top + room / 2, room
+        reach = max((abs(box.x + left - each.x) for box in layer for each in box.below), default=0)
+        top += room + GAP_Y + min(reach / 5, 2 * GAP_Y)  # flat curves would run into one another
+
+
+def _spread(layer: list[Box], wanted: list[float]) -> None:
+    """Put boxes as near to these places as their order and widths allow. Those that touch move as a group."""
+    offsets = [0.0]
+    for one, other in pairwise(layer):
+        offsets.append(offsets[-1] + _apart(one, other))
+    groups: list[list[float]] = []
+    for x, offset in zip(wanted, offsets, strict=True):
+        groups.append([x - offset])
+        while len(groups) > 1 and fmean(groups[-2]) > fmean(groups[-1]):
+            groups[-2:] = [groups[-2] + groups[-1]]
+    starts = [start for group in groups for start in [fmean(group)] * len(group)]
+    for box, start, offset in zip(layer, starts, offsets, strict=True):
+        box.x = start + offset
