@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import aclosing
 from datetime import timedelta
 from typing import Any, NamedTuple
 
@@ -18,6 +17,7 @@ from msgspec.structs import replace
 
 from raftstate.errors import ConflictError, FailedPreconditionError, InvalidArgumentError, OutOfRangeError
 from raftstate.models import codec, records
+from raftstate.models.agent_back import earlier, state_in
 from raftstate.models.agent_data import instance_of, is_class
 from raftstate.models.agent_rows import (
     NO_DATA,
@@ -26,7 +26,6 @@ from raftstate.models.agent_rows import (
     AgentStatus,
     Noted,
     Transition,
-    noted_in,
     status_of,
     transition_of,
 )
@@ -45,8 +44,10 @@ from raftstate.models.agent_stats import AgentStats, stats_of
 from raftstate.models.arguments import check_seconds, check_whole
 from raftstate.models.change import Change, commit
 from raftstate.models.conversation import AsyncConversation
+from raftstate.models.following import AsyncFollower
 from raftstate.models.keeping import Keep
 from raftstate.models.log import Append, Seen
+from raftstate.models.log_following import follow_log
 from raftstate.models.log_rows import OPEN
 from raftstate.models.store import Store, is_together
 from raftstate.sync_face import SyncFace
@@ -181,6 +182,7 @@ class AsyncAgent:
             ConflictError: a state does not allow it, or somebody else has the conversation. Nothing has
                 changed, and this agent's history notes it.
             InvalidArgumentError: the data does not fit the other agent's type. The history notes this, too.
+            OutOfRangeError: the conversation has no message yet.
         """
         other, chat = self._other(to), self._conversation(context)
         about = {"context": chat and chat.name}
@@ -204,12 +206,18 @@ class AsyncAgent:
         return await self._write(giving.noted, decide, timeout)
 
     async def _passing(self, chat: AsyncConversation, to: str, timeout: float | None) -> Change:
-        return Change()
+        """Return the change that passes a conversation on. Raises ConflictError if another one has it."""
+        change = await chat.prepare_assign(to, timeout=timeout)  # first, so that it compares the next read
+        if (assigned := await chat.assigned(timeout=timeout)) not in (None, self.name):
+            raise ConflictError(
+                f"{self._what} can't hand over conversation {chat.name!r}: it is assigned to {assigned!r:.80}"
+            )
+        return change
 
-    def _other(self, to: object) -> AsyncAgent:
+    def _other(self, to: Any) -> AsyncAgent:
         given = to._async if isinstance(to, SyncFace) else to
         # Opened again, because a function of `together` may be given an agent of the client.
-        other = AsyncAgent(self._store, given.name if isinstance(given, AsyncAgent) else given)  # type: ignore[arg-type]
+        other = AsyncAgent(self._store, given.name if isinstance(given, AsyncAgent) else given)
         if isinstance(given, AsyncAgent):
             other._rules = given._rules
         if other.name == self.name:
@@ -256,8 +264,8 @@ class AsyncAgent:
 
         async def decide(found: _Found) -> tuple[Outcome, Change]:
             record = found.record
-            then = await self._earlier(found, to, timeout)
-            state = then.target or first_state(record.table, then.event)
+            then = await earlier(record, self._log, found.history.head, to, timeout)
+            state = state_in(record, then)
             if state not in record.table:
                 raise ConflictError(f"{self._what} can't go back to {state!r}: its table no longer has that")
             sending = Sending(replace(noted, sent=then.data))
@@ -266,32 +274,6 @@ class AsyncAgent:
             return done._replace(noted=replace(done.noted, previous=then.previous)), Change()
 
         return await self._write(noted, decide, timeout)
-
-    async def _earlier(self, found: _Found, to: int | str | None, timeout: float | None) -> Noted:
-        """Return the entry to which `back` leads."""
-        head, last, beginning = found.history.head, found.record.position, Noted("", previous=-1)
-
-        async def at(position: int) -> Noted:
-            if position == 0:
-                return beginning
-            if head is None or position > head.length:
-                raise OutOfRangeError(f"the history of {self._what} has no position {position}", field="to")
-            [entry] = await self._log.read(head, position, position, timeout)
-            if (noted := noted_in(entry)).error is not None:
-                raise OutOfRangeError(f"{self._what} refused the event at position {position}", field="to")
-            return noted
-
-        if not isinstance(to, str):
-            if (position := (await at(last)).previous if to is None else to) < 0:
-                raise OutOfRangeError(f"{self._what} is at its beginning, so there is nothing to undo")
-            return await at(position)
-        async with aclosing(self._log.backwards(head, timeout=timeout)) as entries:
-            async for entry in entries:
-                if entry.position < last and (noted := noted_in(entry)).error is None and noted.target == to:
-                    return noted
-        if to != first_state(found.record.table):
-            raise OutOfRangeError(f"{self._what} was never in state {to!r:.80} before", field="to")
-        return beginning
 
     async def declare(self, *, timeout: float | None = None) -> AgentStatus:
         """Store the agent with this program's table and type now, without an event. An event does that, too;
@@ -436,6 +418,23 @@ class AsyncAgent:
     async def latest(self, limit: int = PAGE, *, timeout: float | None = None) -> list[Transition]:
         """Return the last `limit` events, in order."""
         return await self.history(before=OPEN, limit=limit, timeout=timeout)
+
+    def follow(self, *, after: str | int | None = None) -> AsyncFollower:
+        """Return the history in order, and then each new entry as it is stored.
+
+        The kinds of updates: "transition" with a `Transition`, also for a refused event; and "deleted".
+
+        Args:
+            after: the id of the last update that you have, or a position; None: from the beginning.
+        """
+
+        async def has_expired() -> bool:
+            record = await self._rows.stored(self.name)
+            if record is not None and not record.has_expired:
+                self._rules.check_owner(record)
+            return record is not None and record.has_expired
+
+        return follow_log(self._store, self._log, after, "transition", transition_of, has_expired)
 
     async def stats(self, *, timeout: float | None = None) -> AgentStats:
         """Return how often it made each transition, how long it was in each state, and what it refused."""

@@ -132,15 +132,21 @@ def _place_across(layers: list[list[Box]]) -> None:
 
 
 def _straighten(layers: list[list[Box]], lines: list[list[Box]]) -> None:
-    """Put the boxes of each long edge below one another, if there is room. That may make room for the next."""
+    """Put the boxes of each long edge below one another, as far as there is room."""
     pairs = [pair for layer in layers for pair in pairwise(layer)]
     lefts, rights = {right: left for left, right in pairs}, dict(pairs)
-    for line in lines * _SWEEPS:
-        least = max((lefts[box].x + _apart(box, lefts[box]) for box in line if box in lefts), default=-inf)
-        most = min((rights[box].x - _apart(box, rights[box]) for box in line if box in rights), default=inf)
-        if len(line) > 1 and least <= most + 0.01:
-            x = min(max(fmean([line[0].above[0].x, line[-1].below[0].x]), least), most)
-            for box in line:
+    for line in [line for line in lines if len(line) > 1] * _SWEEPS:  # one may make room for another
+        runs: list[tuple[list[Box], float, float]] = []
+        for box in line:
+            least = lefts[box].x + _apart(box, lefts[box]) if box in lefts else -inf
+            most = rights[box].x - _apart(box, rights[box]) if box in rights else inf
+            if runs and max(least, runs[-1][1]) <= min(most, runs[-1][2]) + 0.01:
+                runs[-1] = [*runs[-1][0], box], max(least, runs[-1][1]), min(most, runs[-1][2])
+            else:
+                runs.append(([box], least, most))
+        for run, least, most in runs:
+            x = min(max(fmean([run[0].above[0].x, run[-1].below[0].x]), least), most)
+            for box in run:
                 box.x = x
 
 

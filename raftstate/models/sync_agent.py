@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from raftstate.models.agent import AsyncAgent
-from raftstate.sync_face import Run, SyncFace, blocking
+from raftstate.models.following import Follower
+from raftstate.sync_face import Run, SyncFace, blocking, opening
 
 
 class Agent(SyncFace[AsyncAgent]):
@@ -25,4 +26,5 @@ class Agent(SyncFace[AsyncAgent]):
     allows = blocking(AsyncAgent.allows)
     history = blocking(AsyncAgent.history)
     latest = blocking(AsyncAgent.latest)
+    follow = opening(AsyncAgent.follow, Follower)
     stats = blocking(AsyncAgent.stats)
