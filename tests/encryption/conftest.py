@@ -1,4 +1,4 @@
-"""Fixtures with an empty embedded store: a client with keys, a second one, and one that sees what is stored."""
+"""Fixtures with an empty embedded store: two clients with keys, one without, and a raw one."""
 
 from __future__ import annotations
 

@@ -67,9 +67,9 @@ def test_a_mirror_is_never_older_than_it_says_while_nodes_are_paused_and_killed(
             try:
                 until_s = time.monotonic() + 20
                 while time.monotonic() < until_s:
-                    now_ns, age_ms, shown = now_ns(), copy.staleness_ms, int(copy["n"])
-                    missed_ns = acknowledged[shown + 1] if shown + 1 < len(acknowledged) else now_ns
-                    assert (now_ns - missed_ns) / 1e6 <= age_ms
+                    read_ns, age_ms, shown = now_ns(), copy.staleness_ms, int(copy["n"])
+                    missed_ns = acknowledged[shown + 1] if shown + 1 < len(acknowledged) else read_ns
+                    assert (read_ns - missed_ns) / 1e6 <= age_ms
                     time.sleep(0.001)
             finally:
                 ends.set()
