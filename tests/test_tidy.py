@@ -165,7 +165,19 @@ ALLOWED: dict[str, set[str]] = {
         "tls",
         "models",
     },
-    "connecting": {"calls", "client", "embedded", "etcd", "errors", "tls"},
+    "encryption": {
+        "encryption",
+        "backup_note",
+        "calls",
+        "client",
+        "errors",
+        "models",
+        "pb",
+        "textfile",
+        "threads",
+        "wrapped_keys",
+    },
+    "connecting": {"calls", "client", "embedded", "encryption", "etcd", "errors", "tls"},
     "backup_note": set(),
     "wrapped_keys": set(),
     "backup": {
@@ -235,6 +247,7 @@ ALLOWED: dict[str, set[str]] = {
     },
     "__main__": {"cli"},
     "cli": {
+        "encryption",
         "__init__",
         "calls",
         "cli",

@@ -259,6 +259,8 @@ def owned_conversation(store: Store, name: str, owner: str | None = None, *, fol
     """Return the store through which a conversation is written; see `owning`."""
     if encryption_of(store) is None:
         return store
+    if owner is not None:
+        owner_component(owner, "conversation")
     key = pack(("conversation", component(name, "conversation"), "head"))
     return owned(store, key, owner, what=f"conversation {name!r}", named=owner_named_in, follows=follows)
 

@@ -54,7 +54,7 @@ _BACK_FIRST, _BACK_BYTES = 8, 256 << 10
 
 class Entry(NamedTuple):
     """An entry of a log. `key` and `revision` are those of its row in the store. `is_new`: whether the append
-    that returned it has stored it. `created`, `owner`: those of its row, if it was read.
+    that returned it has stored it. `created`: the create revision. `owner`: known if the row was read.
     """
 
     id: str
@@ -229,7 +229,7 @@ class Log:
         if append.head.length > append.length:
             self._seen = Seen(append.head, revision)
         return tuple(
-            entry if entry.revision else entry._replace(revision=revision, is_new=True)
+            entry if entry.revision else entry._replace(revision=revision, created=revision, is_new=True)
             for entry in append.entries
         )
 

@@ -105,10 +105,10 @@ class Owned(HookedStore):
         self._found: str | None = None
         """Whose that row is."""
 
-    async def get(self, key: bytes, /, *, revision: int | None = None, **named: Any) -> Row | None:
+    async def get(self, key: bytes, /, **named: Any) -> Row | None:
         """See `Store.get`."""
-        row = await self._store.get(key, revision=revision, **named)
-        if revision is None and self._covers(key):
+        row = await self._store.get(key, **named)
+        if named.get("revision") is None and self._covers(key):
             if row is not None or not self._end:
                 self._saw(row)
             elif self._row is not None and self._row[0] == key:
