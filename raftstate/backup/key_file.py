@@ -68,7 +68,8 @@ def read_key_file(files: Files, chain: Chain) -> KeyFile | None:
         problems += _outdated(files, copies, chain.keys_revision)
         raise DataLossError(
             f"no copy of the key file in {files.name}/{FOLDER} can be used, so the encrypted values can't be"
-            f" read: {'; '.join(problems) or 'both are missing'}"
+            f" read: {'; '.join(problems) or 'both are missing'}. Run a backup if the cluster still works."
+            " Otherwise `restore --without-keys` restores the rest"
         )
     return newest
 

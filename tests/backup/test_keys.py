@@ -23,6 +23,7 @@ from raftstate.connecting import connect_async
 from raftstate.errors import DataLossError, FailedPreconditionError, StorageError
 from raftstate.wrapped_keys import PREFIX, REQUIRED
 from tests.backup.conftest import everywhere, restored, take
+from tests.commands import Run
 
 ANN, BOB = PREFIX + b"ann", PREFIX + b"bob"
 ANNS, BOBS = b"7Yq-wrapped-ann" * 3, b"7Yq-wrapped-bob" * 3
@@ -161,7 +162,7 @@ async def test_a_run_removes_the_key_files_of_killed_ones_and_not_those_of_later
 
 @pytest.mark.parametrize("harm", ["is damaged", "is missing", "is of revision"])
 async def test_verify_names_a_bad_copy_and_a_restore_needs_one_good_one(
-    client: AsyncClient, files: Files, harm: str
+    client: AsyncClient, files: Files, harm: str, run: Run, tmp_path: Path
 ) -> None:
     await client.put(ANN, ANNS)
     await take(client, files)
@@ -186,7 +187,9 @@ async def test_verify_names_a_bad_copy_and_a_restore_needs_one_good_one(
     assert "No encrypted value can be restored" in verify(catalog)[1][-1]
     with pytest.raises(DataLossError, match="no copy of the key file"):
         select(catalog)
-    assert select(catalog, with_keys=False).keys is None
+    restoring = ("restore", files.name, tmp_path / "rest", "--port", "0")
+    assert "--without-keys" in run(*restoring).err
+    assert run(*restoring, "--without-keys").code == 0
 
     await take(client, files)
     assert verify(catalog)[1] == []

@@ -65,6 +65,8 @@ async def test_calls_that_an_etcd_can_t_serve_are_refused_with_the_reason(
 async def test_a_transaction_may_have_126_operations(store: raftstate.AsyncClient) -> None:
     done = await store.txn().then(*(Put(f"{number}", b"") for number in range(126))).commit()
     assert len(done.responses) == 126
+    done = await store.txn().then(*(Put(f"{number}", b"", needs="125") for number in range(125))).commit()
+    assert len(done.responses) == 125
 
 
 @needs_etcd
