@@ -331,10 +331,11 @@ class Ledger:
             return None
         del self._open[write.serial]
         # STALE: the server has forgotten the answer to a serial that is still needed. The write may well have
-        # run. A needed key is only missed when a serial runs, so that answer holds for lost copies, too.
+        # run.
+        unknown = write.lost or code == common_pb2.ERROR_CODE_STALE
+        # A needed key is only missed when a serial runs, so that answer holds for lost copies, too.
         is_final = code == common_pb2.ERROR_CODE_NEEDED_KEY_MISSING
-        unknown = (write.lost and not is_final) or code == common_pb2.ERROR_CODE_STALE
-        write.fail(as_indefinite(error) if unknown else as_error(error))
+        write.fail(as_indefinite(error) if unknown and not is_final else as_error(error))
         return None
 
     def send_crowded_out(self) -> None:

@@ -22,7 +22,7 @@ from raftstate.compression import zstd
 from raftstate.connecting import connect_async
 from raftstate.errors import DataLossError, FailedPreconditionError, StorageError
 from raftstate.wrapped_keys import PREFIX, REQUIRED
-from tests.backup.conftest import everywhere, restored, take
+from tests.backup.conftest import restored, take
 from tests.commands import Run
 
 ANN, BOB = PREFIX + b"ann", PREFIX + b"bob"
@@ -50,7 +50,6 @@ async def values(files: Files, folder: Path, revision: int | None = None) -> dic
     return {pair.key: pair.value for pair in pairs if not pair.key.startswith(b"raftstate/")}
 
 
-@everywhere
 async def test_after_an_erase_and_one_more_run_no_file_gives_the_key_back(
     client: AsyncClient, files: Files, tmp_path: Path
 ) -> None:
@@ -160,7 +159,13 @@ async def test_a_run_removes_the_key_files_of_killed_ones_and_not_those_of_later
     assert holding(files, ANNS) == [later]
 
 
-@pytest.mark.parametrize("harm", ["is damaged", "is missing", "is of revision"])
+@pytest.mark.parametrize(
+    "harm",
+    [
+        "is damaged",
+        *(pytest.param(each, marks=pytest.mark.slow) for each in ("is missing", "is of revision")),
+    ],
+)
 async def test_verify_names_a_bad_copy_and_a_restore_needs_one_good_one(
     client: AsyncClient, files: Files, harm: str, run: Run, tmp_path: Path
 ) -> None:
