@@ -59,6 +59,13 @@ async def conversations(store: raftstate.Client, _: raftstate.AsyncClient) -> No
     chat.erase()
 
 
+async def agents(store: raftstate.Client, _: raftstate.AsyncClient) -> None:
+    agent = store.agent("a", states={"on": {"go": "on"}}, keep=60)
+    agent.send("go", id="1")
+    agent.hand_over("b")
+    assert [each.delete() for each in store.agents()] == [True, True]
+
+
 async def one_queue(store: raftstate.Client, _: raftstate.AsyncClient) -> None:
     mail = store.queue("mail", keep=0)
     mail.add("x" * 2_000, group="g")
@@ -179,6 +186,7 @@ USES: dict[str, Use] = {
     "a worker of the workflow `ingest`, without events": one_workflow,
     "all workflows": workflows,
     "all conversations, and `erase` to erase one": conversations,
+    "all agents; to hand a conversation over, also the rights to conversations": agents,
     "the queue `mail`: to add jobs and to work": one_queue,
     "`together`, besides the keys that its function uses": together,
     "all files": files,

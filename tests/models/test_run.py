@@ -580,3 +580,12 @@ def test_results_never_change_even_if_workers_are_killed_repeatedly(url: str, ki
             break
     assert worker.returncode == 0
     assert sorted(results) == list(range(50))
+
+
+def test_a_step_tells_how_long_it_took(store: raftstate.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = Mock(**{"monotonic.return_value": 100.0})
+    monkeypatch.setattr("raftstate.models.run.time", clock)
+    with store.workflow("w").claim(ttl=600) as run:
+        run.step("slow", lambda: clock.configure_mock(**{"monotonic.return_value": 107.5}))
+        run.step("quick", int)
+    assert [step.seconds for step in store.workflow("w").steps()] == [7.5, 0]
