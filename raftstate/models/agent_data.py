@@ -9,14 +9,14 @@ from __future__ import annotations
 import json
 import typing
 from collections.abc import Mapping
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any
 
 import msgspec
 
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError
 from raftstate.models import codec
-from raftstate.models.pydantic_models import is_model_class
+from raftstate.models.schemas import FORMATS, from_json, schema_of_class
 from raftstate.models.typed import as_type
 
 DATA_BYTES_MAX = 256_000
@@ -43,7 +43,7 @@ def is_class(kind: Any) -> bool:
 def instance_of(data: object, kind: Any) -> Any:
     """Return plain data as an instance of a class. Raises InvalidArgumentError."""
     try:
-        return as_type(data, kind)
+        return as_type(from_json(data, kind), kind)
     except (msgspec.ValidationError, TypeError, ValueError) as error:  # also from `__post_init__`
         name = kind.__name__ if isinstance(kind, type) else kind
         raise InvalidArgumentError(f"the data is not a valid {name}: {error}", field="data") from error
@@ -102,12 +102,19 @@ def _validator(schema: bytes) -> Any:
         kind.check_schema(parsed)
     except jsonschema.SchemaError as error:
         raise InvalidArgumentError(f"type is no valid JSON Schema: {error.message}", field="type") from None
+    formats = jsonschema.FormatChecker(formats=())
+    for name, held in FORMATS.items():
+        formats.checks(name, raises=msgspec.ValidationError)(partial(_has_format, held))
     # With a registry of its own, it never fetches what a schema refers to.
-    return kind(parsed, registry=referencing.Registry())
+    return kind(parsed, registry=referencing.Registry(), format_checker=formats)
+
+
+def _has_format(kind: Any, value: object) -> bool:
+    return not isinstance(value, str) or msgspec.convert(value, kind) is not None
 
 
 def schema_of(kind: Any) -> bytes | None:
-    """Return the schema for the argument `type`, as JSON. Empty: the class has none. None: no type is given.
+    """Return the schema for the argument `type`, as JSON. None: no type is given.
 
     Raises InvalidArgumentError, or FailedPreconditionError for a schema without the package jsonschema.
     """
@@ -130,22 +137,6 @@ def schema_of(kind: Any) -> bytes | None:
 @lru_cache(maxsize=128)
 def _derived(kind: Any) -> bytes:
     try:
-        if is_model_class(kind):
-            schema = kind.model_json_schema(by_alias=False)
-        else:
-            schema = msgspec.json.schema(kind, schema_hook=lambda _: {"title": "any"})
-    except (TypeError, NameError, RuntimeError):
-        return b""  # msgspec describes no union of dataclasses, for example
-    for each in (schema, *schema.get("$defs", {}).values()):
-        _fit_to_codec(each)
-    return msgspec.json.encode(schema, order="sorted")
-
-
-def _fit_to_codec(schema: dict[str, Any]) -> None:
-    """Make the schema of a class accept what `as_type` accepts."""
-    schema.pop("description", None)
-    if "properties" in schema:
-        schema.setdefault("additionalProperties", False)
-        for name, field in schema["properties"].items():
-            if field.pop("default", ...) is None:  # `error: str = None`
-                schema["properties"][name] = {"anyOf": [field, {"type": "null"}]}
+        return msgspec.json.encode(schema_of_class(kind), order="sorted")
+    except TypeError as error:
+        raise InvalidArgumentError(f"{kind} can't be the type of an agent: {error}", field="type") from None

@@ -8,7 +8,7 @@ import itertools
 import random
 import sys
 from dataclasses import dataclass
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 
 import msgspec
@@ -176,6 +176,31 @@ async def test_a_class_brings_its_own_values_and_checks():
     with pytest.raises(InvalidArgumentError, match="not a valid Price: a price can't be negative"):
         await agent.send("on", {"amount": Decimal(-1)})
     assert await agent.data() == Price(Decimal("1.10"), Step.ON)
+
+
+@dataclass
+class Plan:
+    due: datetime | None
+    parts: list[Price | Case | CaseModel | Plan]
+
+
+@pytest.mark.parametrize("knows_type", [True, False])
+async def test_json_that_was_accepted_can_be_read_by_the_class(knows_type):
+    store = MemoryStore()
+    typed = AsyncAgent(store, "a", states={"on": {"set": "on"}}, type=Plan)
+    await typed.send("set", Plan(datetime(2029, 1, 1), [Case(1)]))
+    agent = typed if knows_type else AsyncAgent(store, "a")
+    for bad in (
+        {"due": "soon"},
+        {"parts": [{"amount": "much", "step": "on"}]},
+        {"parts": [{"amount": "1", "step": "x"}]},
+    ):
+        with pytest.raises(InvalidArgumentError, match="the data"):
+            await agent.send("set", bad)
+    await agent.send("set", {"parts": [{"due": "2030-01-01T00:00:00Z", "parts": [{"number": 2}]}]})
+    assert await typed.data() == Plan(
+        datetime(2029, 1, 1), [Plan(datetime(2030, 1, 1, tzinfo=UTC), [Case(2)])]
+    )
 
 
 async def test_a_schema_is_never_passed_over(monkeypatch):
