@@ -87,7 +87,6 @@ def run(args: argparse.Namespace) -> dict[str, Any]:
         expected = _plain_loop(texts, queries[:CHECKED], embedding)
         same = {name: [*map(search, queries[:CHECKED])] == expected for name, search in searches.items()}
         times = _in_turns(searches, queries) | _in_turns({"words": _search_of(store.memory(OWNER))}, queries)
-        searches["vectors"](queries[0])  # the index by words may have pushed this one out
         times["after-a-write"] = median(
             _timed_ms(searches["vectors"], memory.add(query).text) for query in queries
         )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import signal
 import socket
 from contextlib import suppress
 from functools import partial
@@ -75,7 +76,12 @@ def mcp(
                 options.tell({"url": url, "tokens": wants_tokens}, f"serving {url}{needs}")
                 return await service.serve_http(listener, wants_tokens, is_local=is_loopback(name))
 
-    with suppress(KeyboardInterrupt), interrupted_once():
+    if http:
+        with suppress(KeyboardInterrupt), interrupted_once():
+            asyncio.run(serve())
+    else:
+        # A tidy end would wait for the thread that reads stdin. All that was answered is on disk anyway.
+        signal.signal(signal.SIGINT, signal.SIG_DFL)
         asyncio.run(serve())
 
 

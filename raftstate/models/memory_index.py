@@ -250,7 +250,9 @@ async def search(rows: MemoryRows, query: Query) -> Found:
     head = await rows.head()
     if head is None or not head.count:
         return Found([], [])
-    key = _Key(asyncio.get_running_loop(), rows.owner, head.birth, query.vector is not None)
+    key = _Key(asyncio.get_running_loop(), rows.owner, head.birth, has_vectors=True)
+    if query.vector is None and key not in _kept:
+        key = key._replace(has_vectors=False)
     kept = _kept.pop(key, None)
     index = _kept[key] = kept or Index(key.has_vectors)
     async with index.turn:

@@ -110,9 +110,8 @@ class WordIndex:
             ids: Iterable[str] = counts if admits is None else filter(admits, counts)
             # A word adds less than its weight. If the remaining, common words can't lift a further text among
             # the best, then their long lists need not be read.
-            if limit <= len(scores) < len(counts) and nlargest(limit, scores.values())[-1] > sum(
-                weights[at:]
-            ):
+            left = sum(weights[at:])
+            if limit <= len(scores) < len(counts) and nlargest(limit, scores.values())[-1] > left:
                 ids = scores.keys() & counts.keys()
             for id in ids:
                 count = counts[id]

@@ -63,6 +63,7 @@ FRAMEWORKS = {
             "langgraph-checkpoint-conformance==0.0.2",
             "langgraph-checkpoint-postgres",
             "langgraph-checkpoint-sqlite",
+            "numpy",
             "psycopg[binary]",
         ),
     ),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import signal
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -106,6 +107,17 @@ async def test_what_one_session_notes_over_stdio_the_next_finds_over_http(url: s
 
     with raftstate.connect(url, timeout=60) as store:
         assert [each.text for each in store.memory("default").recent()] == ["10 % off", "likes green tea"]
+
+
+def test_ctrl_c_ends_a_server_whose_stdin_is_still_open(url: str) -> None:
+    hello = {"protocolVersion": "2025-06-18", "capabilities": {}, "clientInfo": {"name": "t", "version": "1"}}
+    pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
+    with subprocess.Popen([sys.executable, *COMMAND, "--url", url], text=True, **pipes) as server:
+        request = {"jsonrpc": "2.0", "id": 1, "method": "initialize", "params": hello}
+        print(json.dumps(request), file=server.stdin, flush=True)
+        assert json.loads(server.stdout.readline())["result"]["serverInfo"]["name"] == "raftstate"
+        server.send_signal(signal.SIGINT)
+        assert (server.wait(60), server.stderr.read()) == (-signal.SIGINT, "")
 
 
 async def test_the_server_searches_with_the_embedding_that_it_is_given(url: str, tmp_path: Path) -> None:

@@ -57,6 +57,21 @@ def test_many_large_items_can_be_put_at_once(store: raftstate.Client) -> None:
     assert len(memory.search(("ann",), limit=99)) == 50
 
 
+def test_the_nearest_of_many_items_with_several_texts_are_those_of_the_store_in_memory(
+    store: raftstate.Client,
+) -> None:
+    def scattered(texts: list[str]) -> list[list[float]]:
+        return [[Random(f"{text[:4]} {at}").gauss(0, 1) for at in range(4)] for text in texts]
+
+    index = {**INDEX, "dims": 4, "embed": scattered}
+    items = [{"text": f"{number:04}", "more": [f"{number:04}+", f"m{number:03}"]} for number in range(700)]
+    pages = []
+    for memory in (RaftStore(store, index=index), InMemoryStore(index=index)):
+        memory.batch([PutOp(("ann",), item["text"], item) for item in items])
+        pages.append([item.key for item in memory.search(("ann",), query="cat", offset=5, limit=30)])
+    assert pages[0] == pages[1]
+
+
 def test_results_equal_those_of_the_store_in_memory(store: raftstate.Client) -> None:
     draw = Random(3)
     ours, theirs = RaftStore(store), InMemoryStore()

@@ -17,7 +17,7 @@ import pytest
 
 import raftstate
 from raftstate.errors import ConflictError, OutOfRangeError
-from raftstate.models import memory_index, memory_writes
+from raftstate.models import memory_index, memory_writes, search
 from tests.etcd_server import needs_etcd
 from tests.models import memories, test_queue_programs
 from tests.models.memories import Clock
@@ -226,8 +226,10 @@ async def test_a_memory_does_what_its_twin_does(
 ) -> None:
     monkeypatch.setattr(memory_writes, "CHANGES_KEPT", 8)
     monkeypatch.setattr(memory_index, "_ON_THE_LOOP_MAX", 40)
+    numpy = search._numpy
     async with raftstate.connect_async(url, timeout=60) as store:
         for seed in seeds:
+            monkeypatch.setattr(search, "_numpy", numpy if seed % 2 else lambda: None)
             program = Program(store, clock, seed)
             for _ in range(150):
                 await program.step()
