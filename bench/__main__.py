@@ -9,6 +9,7 @@
     python -m bench jobs --peers dramatiq
     python -m bench follow
     python -m bench memory --memories 100000 --alone
+    python -m bench keys
     python -m bench lag
     python -m bench failover --times 25 --peers etcd
     python -m bench growth
@@ -35,6 +36,7 @@ from bench import (
     growth,
     idle,
     jobs,
+    keys,
     lag,
     memory,
     recovery,
@@ -52,6 +54,7 @@ ALONE = {
     "jobs": jobs,
     "follow": follow,
     "memory": memory,
+    "keys": keys,
     "lag": lag,
     "failover": failover,
     "growth": growth,

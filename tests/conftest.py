@@ -52,6 +52,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         config.hook.pytest_deselected(items=[item for item in items if item not in drawn])
         items[:] = drawn
     items.sort(key=lambda item: item.get_closest_marker("processes") is None)
+    for item in items if config.getoption("with_keys") else ():
+        if item.get_closest_marker("in_clear"):
+            item.add_marker(pytest.mark.skip(reason="it depends on a store without encryption"))
     if os.geteuid() == 0:
         return
     for item in items:

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import shlex
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime
-from typing import Annotated
+from typing import Annotated, cast
 
 import msgspec
 import typer
 from rich.text import Text
 
+from raftstate.calls.escapes import escaped
+from raftstate.calls.sealed import checked_owner
 from raftstate.cli.common import JsonOption, group, new_table, print_json, print_table, print_text, printable
 from raftstate.cli.erase import members_after_erase
 from raftstate.cli.remote import ClusterOptions
@@ -20,6 +23,10 @@ from raftstate.client.url import ETCD
 from raftstate.encryption import managing, moving
 from raftstate.encryption.client import EncryptingClient
 from raftstate.encryption.keyring import Keyring, new_master_key
+from raftstate.models.arguments import owner_component
+from raftstate.models.memory_rows import KIND as MEMORY
+from raftstate.models.store import Store
+from raftstate.models.tuples import pack
 from raftstate.sync_face import SyncIterator
 
 app = group(
@@ -100,6 +107,21 @@ def init(options: ClusterOptions, move: bool = False, wait: bool = False) -> Non
             options.tell(fields, f"{text}, and so does the etcd until you compact and defragment it")
         else:
             _tell_with_members(options, client, fields, text, index, wait)
+
+
+@app.command()
+def add(options: ClusterOptions, owner: Annotated[str, typer.Argument(show_default=False)]) -> None:
+    """Give OWNER a key now, and print the right that covers the owner's memories.
+
+    Programs make a key with an owner's first write. This is for those whose role may not.
+    """
+    with _with_keys(options) as (client, inner):
+        key = client._run(inner.encryption.owner(checked_owner(owner), None))
+        right = "rw " + escaped(pack((MEMORY, owner_component(owner, MEMORY, cast(Store, inner)))))
+    options.tell(
+        {"id": key.key_id.hex(), "memory_right": right},
+        f"{owner!r} has the key {key.key_id.hex()}. The right to the owner's memories: {shlex.quote(right)}",
+    )
 
 
 @app.command()

@@ -31,7 +31,8 @@ def for_asyncio(store: raftstate.AsyncClient) -> Store:
 
 def _check(store: object, other: type, wanted: str) -> None:
     if isinstance(store, other) or not hasattr(store, "txn"):
-        raise InvalidArgumentError(f"store must be {wanted}; got {type(store).__name__}", field="store")
+        got = (other if isinstance(store, other) else type(store)).__name__
+        raise InvalidArgumentError(f"store must be {wanted}; got {got}", field="store")
 
 
 class WithClient:

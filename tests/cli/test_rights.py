@@ -132,6 +132,8 @@ def commands(command: Any, *path: str) -> Iterator[tuple[str, ...]]:
 def test_every_command_that_talks_to_a_cluster_has_a_row() -> None:
     tried = [tuple(shlex.split(row.arguments)) for row in ROWS]
     tried.append(("mcp",))  # it needs an extra; tests/integrations/test_fastmcp_server.py tests its rights
+    # These need an encrypted store; tests/processes/test_encryption.py tests their rights.
+    tried += [("keys", each) for each in ("init", "add", "list", "rotate", "forget")]
     for path in commands(typer.main.get_command(app)):
         assert [words for words in tried if words[: len(path)] == path], f"no row for {' '.join(path)}"
 

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from hashlib import sha256
+
 import pytest
 
 import raftstate
 from raftstate.encryption import keys
 from raftstate.encryption.keyring import KEYS_VARIABLE
 
-MASTERS = {"first": bytes(range(32)), "second": bytes(range(1, 33))}
+MASTERS = {name: sha256(name.encode()).digest() for name in ("first", "second")}
 
 
 def keyring(*names: str) -> raftstate.Keyring:

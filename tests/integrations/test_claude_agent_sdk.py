@@ -78,7 +78,7 @@ async def test_deleting_a_session_also_deletes_parts_of_an_interrupted_append(
     async_store: raftstate.AsyncClient,
 ) -> None:
     store = RaftSessionStore(async_store)
-    await store._put_parts(KEY, b"x" * 1_500_000)
+    await store._put_parts(store._store, KEY, b"x" * 1_500_000)
     await store.delete(KEY)
     assert (await async_store.range(prefix="")).count == 0
 

@@ -132,6 +132,7 @@ async def test_the_server_searches_with_the_embedding_that_it_is_given(url: str,
         assert [each["text"] for each in await call(client, "recall", query="a")] == ["aaa", "bbb"]
 
 
+@pytest.mark.in_clear
 async def test_the_rights_of_the_callers_token_decide(tmp_path: Path) -> None:
     with LocalCluster(tmp_path / "cluster", nodes=1, port=0) as cluster:
         cluster.wait_for_leader()

@@ -373,6 +373,7 @@ def test_large_files_and_checkpoints_fit_into_every_store(engine: raftstate.Clie
 
 
 @pytest.mark.processes
+@pytest.mark.in_clear
 def test_the_documented_roles_are_enough(tmp_path: Path) -> None:
     with LocalCluster(tmp_path / "cluster", nodes=1, port=0) as cluster:
         cluster.wait_for_leader()

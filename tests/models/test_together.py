@@ -22,6 +22,7 @@ store = queues.store
 MARKS = b"\x07together"
 
 
+@pytest.mark.in_clear
 async def test_all_models_write_in_one_revision_and_see_each_other(store: raftstate.AsyncClient) -> None:
     async def save(t: AsyncTogether) -> object:
         for text in ("hi", "anybody?"):
@@ -207,6 +208,7 @@ async def test_a_new_mark_deletes_those_of_past_days(store: raftstate.AsyncClien
 
 
 @pytest.mark.parametrize("seed", range(5))
+@pytest.mark.in_clear
 async def test_calls_for_keys_give_what_they_give_on_the_store(
     store: raftstate.AsyncClient, seed: int
 ) -> None:

@@ -1,0 +1,127 @@
+"""Owners in the integrations. `pytest --with-keys` runs all their other tests on encrypted stores, too."""
+
+from __future__ import annotations
+
+import operator
+from typing import Annotated, TypedDict
+
+import pytest
+
+import raftstate
+from raftstate.encryption import keys
+from tests.encryption.conftest import data_keys, keyring, stored
+
+TEXT = "her secret, which is long enough to be a piece of its own. " * 20
+
+
+class State(TypedDict):
+    said: Annotated[list[str], operator.add]
+
+
+@pytest.fixture
+def url(tmp_path, monkeypatch):
+    monkeypatch.setattr(keys, "TRUST_S", 0.1)
+    return f"embedded:{tmp_path / 'encrypted'}"
+
+
+@pytest.fixture
+def store(url):
+    with raftstate.connect(url, timeout=30, keys=keyring()) as store:
+        yield store
+
+
+@pytest.fixture
+def raw(url):
+    with raftstate.connect(url, timeout=30, keys=False) as store:
+        yield store
+
+
+def _graph(saver, node):
+    from langgraph.graph import START, StateGraph
+
+    builder = StateGraph(State)
+    builder.add_node("node", node)
+    builder.add_edge(START, "node")
+    return builder.compile(checkpointer=saver)
+
+
+def _config(thread, **more):
+    return {"configurable": {"thread_id": thread, **more}}
+
+
+def test_a_thread_of_langgraph_keeps_its_owner_and_goes_with_her(store, raw):
+    pytest.importorskip("langgraph.graph")
+    from raftstate.integrations.langgraph import RaftSaver
+
+    graph, other = (_graph(RaftSaver(store, keep=3600), lambda _: {"said": [TEXT]}) for _ in range(2))
+    graph.invoke({"said": []}, _config("his", owner="bob"))
+    rows = data_keys(raw)
+    graph.invoke({"said": []}, _config("hers", owner="ann"))
+    other.invoke({"said": []}, _config("hers"))
+    other.checkpointer.copy_thread("hers", "copy")
+    other.checkpointer.prune(["hers"])
+    with pytest.raises(raftstate.InvalidArgumentError, match="thread 'hers' belongs to 'ann', not to 'bob'"):
+        other.invoke({"said": []}, _config("hers", owner="bob"))
+    assert b"secret" not in stored(raw)
+    his, hers = (
+        {row.key[-16:] for row in raw.range(prefix=b"\x07graph\0\x07%s\0\x07p" % it)}
+        for it in (b"his", b"hers")
+    )
+    assert his
+    assert not his & hers  # equal pieces have different names
+
+    store.forget("ann")
+    assert {key for key in data_keys(raw) if not key.startswith(b"\x07langgraph-ended")} == rows
+    assert graph.get_state(_config("his")).values == {"said": [TEXT]}
+    assert graph.invoke({"said": ["new"]}, _config("hers", owner="ann")) == {"said": ["new", TEXT]}
+
+
+def test_a_run_whose_owner_is_forgotten_stores_nothing_more(store, raw):
+    pytest.importorskip("langgraph.graph")
+    from raftstate.integrations.langgraph import RaftSaver
+
+    def forget(_):
+        store.forget("ann")
+        return {"said": [TEXT]}
+
+    with pytest.raises(raftstate.NeededKeyMissingError, match="'ann' was forgotten"):
+        _graph(RaftSaver(store), forget).invoke(
+            {"said": [TEXT]}, _config("t", owner="ann"), durability="sync"
+        )
+    assert not data_keys(raw)
+
+
+def test_items_of_langgraphs_store_get_their_owner_from_their_namespace(store):
+    pytest.importorskip("langgraph.graph")
+    from raftstate.integrations.langgraph_store import RaftStore
+
+    items = RaftStore(store, owner=lambda namespace: namespace[1])
+    for owner in ("ann", "bob"):
+        items.put(("users", owner), "food", {"likes": "tea"})
+    RaftStore(store).put(("users", "ann"), "food", {"likes": "green tea"})
+    store.forget("ann", sweep=False)
+    assert (
+        items.list_namespaces() == [item.namespace for item in items.search(("users",))] == [("users", "bob")]
+    )
+
+
+async def test_a_session_of_openais_sdk_goes_with_its_owner(store, raw):
+    pytest.importorskip("agents")
+    from raftstate.integrations.openai_agents import RaftSession
+
+    await RaftSession("s", store, owner="ann").add_items([{"role": "user", "content": TEXT}])
+    await RaftSession("s", store).add_items([{"role": "user", "content": "more"}])
+    store.forget("ann")
+    assert not data_keys(raw)
+
+
+async def test_a_session_of_claudes_sdk_goes_with_its_owner(url, raw):
+    pytest.importorskip("claude_agent_sdk")
+    from raftstate.integrations.claude_agent_sdk import RaftSessionStore
+
+    key = {"project_key": "p", "session_id": "s"}
+    async with raftstate.connect_async(url, timeout=30, keys=keyring()) as store:
+        await RaftSessionStore(store, owner="ann").append(key, [{"type": "user", "text": TEXT * 1_000}])
+        await RaftSessionStore(store).append({**key, "subpath": "helper"}, [{"type": "user", "text": TEXT}])
+        await store.forget("ann")
+    assert not data_keys(raw)
