@@ -127,7 +127,7 @@ class Browser:
 
     def __init__(self, port: int, case: str) -> None:
         self.port, self.case = port, case
-        self.last_id = ""
+        self.last_id = self.assigned = ""
         self.lines: list[str] = []
         self.growing = ""
         self.is_cut_off = False
@@ -161,7 +161,8 @@ class Browser:
             self.growing = ""
             print(f"    {self.lines[-1]}")
         if kind == "details":
-            print(f"    (the conversation is now with {data['assigned']})")
+            self.assigned = data["assigned"]
+            print(f"    (the conversation is now with {self.assigned})")
 
 
 def show(store: raftstate.Client, start: Callable[..., subprocess.Popen[bytes]]) -> bool:
@@ -190,8 +191,8 @@ def show(store: raftstate.Client, start: Callable[..., subprocess.Popen[bytes]])
     browser.read(until=lambda: len(browser.lines) == 4)
 
     ask("Can I have a refund?")
-    billing = agents_of(store, case)[1]
-    next(each for each in billing.follow() if each.kind == "transition" and each.data.event == "unsure")
+    _, billing, human = agents_of(store, case)
+    browser.read(until=lambda: browser.assigned == human.name and len(browser.lines) == 5)
     print("waits for a human:", *(agent.name for agent in store.agents(state="asks a human")))
     store.together(lambda t: approve(t, case))
     browser.read(until=lambda: len(browser.lines) == 6)
