@@ -177,7 +177,7 @@ def list_keys(
 def forget(
     options: ClusterOptions,
     owner: Annotated[str, typer.Argument(show_default=False)],
-    sweep: bool = True,
+    no_sweep: bool = False,
     wait: bool = False,
 ) -> None:
     """Destroy the key of OWNER, and with it all that was encrypted under it. This can't be undone.
@@ -186,11 +186,11 @@ def forget(
     with its next run. Everybody else keeps their history. If this is interrupted, repeat it.
 
     Args:
-        sweep: Delete the owner's rows now, which reads the whole store. Otherwise the next upkeep does.
+        no_sweep: Leave the owner's rows to the next upkeep. Deleting them reads the whole store.
         wait: Wait until every member has removed the key from its files, also those that are down.
     """
     with _with_keys(options) as (client, _):
-        done = client.forget(owner, sweep=sweep)
+        done = client.forget(owner, sweep=not no_sweep)
         fields = msgspec.to_builtins(done)
         if not done.index:
             options.tell(fields, f"{owner!r} never had a key; `raftstate keys list` shows all owners")

@@ -86,6 +86,13 @@ class Keyring:
         first = read()
         return cls(lambda name: first.get(name) or read().get(name), next(iter(first)), source=source)
 
+    @staticmethod
+    def text_of(name: str, key: bytes) -> str:
+        """Return a master key as NAME:TEXT, for the environment or a file. Raises `InvalidArgumentError`."""
+        if not isinstance(key, bytes) or len(key) != KEY_BYTES:
+            raise InvalidArgumentError(f"a master key must be {KEY_BYTES} bytes", field="key")
+        return f"{checked_name(name)}:{urlsafe_b64encode(key + _checksum(key)).decode()}"
+
     def has_fetched(self, name: str) -> bool:
         """Return whether `master` answers at once."""
         return name in self._fetched
@@ -118,8 +125,7 @@ class Keyring:
 
 def new_master_key(name: str) -> str:
     """Return a new master key as NAME:TEXT."""
-    key = secrets.token_bytes(KEY_BYTES)
-    return f"{checked_name(name)}:{urlsafe_b64encode(key + _checksum(key)).decode()}"
+    return Keyring.text_of(name, secrets.token_bytes(KEY_BYTES))
 
 
 def checked_name(name: str) -> str:

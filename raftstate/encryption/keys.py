@@ -311,14 +311,19 @@ class Keys:
         known = await self.for_rows(rows, timeout)
         return [row for row in map(known.open, rows) if row is not None]
 
+    def trusted_for(self, rows: Sequence[KeyValue]) -> Known | None:
+        """Return what is known, if it may be used for these rows. Any thread may call this.
+
+        The store's own key is never forgotten. So local reads of its values need no leader.
+        """
+        known = self.trusted()
+        if known is None and (known := self.known) is not None:
+            return known if all(row.value[ID] == known.root.store_key_id for row in rows) else None
+        return known
+
     async def for_rows(self, rows: Sequence[KeyValue], timeout: float | None) -> Known:
         """Return what opens these rows."""
-        known = self.trusted()
-        if known is None:
-            known = self.known
-            # The store's own key is never forgotten. So local reads of its values need no leader.
-            if known is None or any(row.value[ID] != known.root.store_key_id for row in rows):
-                known = await self.fresh(timeout)
+        known = self.trusted_for(rows) or await self.fresh(timeout)
         unknown = {row.value[:HEADER_BYTES]: row.key for row in rows if not known.can_open(row)}
         if unknown:
             await asyncio.gather(*(self._learn(known, *each, timeout) for each in unknown.items()))

@@ -31,7 +31,7 @@ class OpeningWatch(AsyncWatch):
 
     def take(self) -> WatchEvent | None:
         """See `AsyncWatch.take`. It also returns None if the next event's key must be read first."""
-        known, self._prepared = self._keys.trusted() or self._prepared, None
+        prepared, self._prepared = self._prepared, None
         events = self._inbox.events
         while True:
             try:
@@ -42,7 +42,9 @@ class OpeningWatch(AsyncWatch):
                     return super().take()
                 self._refill()
                 return None
-            if known is None or not all(map(known.can_open, _sealed_rows(event))):
+            rows = _sealed_rows(event)
+            known = prepared or self._keys.trusted_for(rows)
+            if known is None or not all(map(known.can_open, rows)):
                 return None
             super().take()
             if (opened := _opened(known, event)) is not None:

@@ -36,7 +36,8 @@ import raftstate
 from raftstate.integrations.clients import for_asyncio
 from raftstate.integrations.portions import ITEM_BYTES_MAX, parts
 from raftstate.models.arguments import name_component
-from raftstate.models.change import unmoved
+from raftstate.models.change import Change, unmoved
+from raftstate.models.hooked import send
 from raftstate.models.scan import scan
 from raftstate.models.store import Row
 from raftstate.models.tuples import Element, pack, prefix_range
@@ -78,10 +79,13 @@ class RaftConversationStore(ConversationStore):
 
     Args:
         store: an asyncio client, as `raftstate.connect_async` returns it. Its errors are raised unchanged.
+        owner: encrypt new conversations under this owner's key, so that `forget` takes them along. This needs
+            a client with keys. None: a conversation keeps its owner, and a fork gets that of its messages.
     """
 
-    def __init__(self, store: raftstate.AsyncClient) -> None:
+    def __init__(self, store: raftstate.AsyncClient, *, owner: str | None = None) -> None:
         self._store = for_asyncio(store)
+        self._owner = owner
 
     async def read_record(self, conversation_id: str) -> Any:
         """Return the record of a conversation, or None."""
@@ -136,7 +140,7 @@ class RaftConversationStore(ConversationStore):
             if record is None or any(getattr(record, name) != value for name, value in wanted.items()):
                 raise ConversationConflict(conversation_id)
             record = replace(record, **details)
-            put = raftstate.Put(key, _RECORD.dump_json([record]))
+            put = raftstate.Put(key, _RECORD.dump_json([record]), owner=None if row is None else row.owner)
             if (await self._store.txn().when(unmoved(key, row)).then(put).commit()).succeeded:
                 return record
 
@@ -157,6 +161,7 @@ class RaftConversationStore(ConversationStore):
             compares = [unmoved(key, row)]
             operations: list[Any] = []
             lists: dict[str, tuple[str, ...]] = {}
+            stands_on = [] if row is None else [row]
             references = Counter([*_tips(record), *(entry.parent_id for entry in entries)])
             references.subtract(_tips(old))
             for entry_id in references.keys() - {None, *(entry.id for entry in entries)}:
@@ -164,6 +169,7 @@ class RaftConversationStore(ConversationStore):
                 found = await self._store.get(there)
                 if found is None:
                     raise ConversationConflict(id)
+                stands_on.append(found)
                 lists[entry_id] = _carried(_entry(found).earlier, found.value)
                 compares.append(raftstate.where(there).exists())
                 if references[entry_id]:
@@ -171,6 +177,7 @@ class RaftConversationStore(ConversationStore):
                     count = await self._store.get(shared)
                     compares.append(unmoved(shared, count))
                     operations.append(_count(entry_id, _number(count) + references[entry_id], str(revision)))
+            owner = self._owner_of(id, stands_on)
             new = list(_puts(entries, lists))
             groups = list(parts(new, lambda each: each[1].size_bytes))
             operations += [put for _, put in new] if len(groups) == 1 else []
@@ -178,7 +185,7 @@ class RaftConversationStore(ConversationStore):
                 ids, puts = zip(*group, strict=True)
                 note = raftstate.Put(_key("unsaved", ids[0]), json.dumps(ids).encode())
                 # Only while the record can still be written: a note of saved entries would delete them.
-                await self._store.txn().when(unmoved(key, row)).then(note, *puts).commit()
+                await send(self._store, Change((unmoved(key, row),), (note, *puts)).owned_by(owner), None)
                 compares.append(raftstate.where(note.key).exists())
                 operations.append(raftstate.Delete(note.key))
             if record is None:
@@ -187,8 +194,21 @@ class RaftConversationStore(ConversationStore):
                 if old is not None:
                     record = replace(record, title=old.title, metadata=old.metadata)
                 operations.append(raftstate.Put(key, _RECORD.dump_json([record])))
-            if (await self._store.txn().when(*compares).then(*operations).commit()).succeeded:
+            change = Change(tuple(compares), tuple(operations)).owned_by(owner)
+            if (await send(self._store, change, None)).succeeded:
                 return
+
+    def _owner_of(self, id: str, rows: Sequence[Row]) -> str | None:
+        """Return the owner of a conversation with this record and these entries. Forks count their references
+        in shared rows, so all of them must have one owner.
+        """
+        owners = [row.owner for row in rows] + ([] if self._owner is None else [self._owner])
+        if len(set(owners)) > 1:
+            names = " and ".join(sorted("nobody" if each is None else repr(each) for each in set(owners)))
+            raise raftstate.InvalidArgumentError(
+                f"conversation {id!r:.80} can't belong to both {names}; nothing was stored", field="owner"
+            )
+        return owners[0] if owners else None
 
     async def _delete_left(self) -> None:
         """Delete entries without references, and those before them, up to one that is still shared. Delete
@@ -222,7 +242,7 @@ class RaftConversationStore(ConversationStore):
                 # If the row is gone, another client has deleted the entry and moved the note on.
                 ids = () if last is None else _entry(last).before()
         rest = raftstate.Put(note.key, ids[0].encode()) if ids else raftstate.Delete(note.key)
-        await self._store.txn().when(*compares).then(*operations, rest).commit()
+        await send(self._store, Change(tuple(compares), (*operations, rest)).owned_by(note.owner), None)
 
 
 def _puts(entries: Sequence[Any], lists: dict[str, tuple[str, ...]]) -> Iterator[tuple[str, raftstate.Put]]:

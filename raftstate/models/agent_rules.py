@@ -18,7 +18,7 @@ from raftstate.errors import ConflictError, FailedPreconditionError, InvalidArgu
 from raftstate.models import codec
 from raftstate.models.agent_data import checked, encode_data, is_class, schema_of
 from raftstate.models.agent_rows import NO_DATA, AgentRecord, Noted, Table
-from raftstate.models.arguments import name_component, owner_component
+from raftstate.models.arguments import name_component, owner_component, plain_owner
 from raftstate.models.keeping import FOR_EVER, Keep, keep_ms_of
 
 T = TypeVar("T", Table, bytes)
@@ -108,7 +108,7 @@ class Rules:
         self._name = name
         self._what = f"agent {name!r}"
         self._schema = schema_of(kind)
-        self.owner = owner
+        self.owner = plain_owner(owner)
         if owner is not None:
             owner_component(owner, "agent")
 

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import hashlib
 from datetime import datetime
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar, cast
 
+from raftstate.calls.sealed import Owner
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.instants import is_datetime
 from raftstate.models.store import Store, encryption_of
 from raftstate.models.tuples import Element, pack
+
+T = TypeVar("T")
 
 NAME_BYTES_MAX = 256
 """In keys, a longer name is replaced by its hash. The row holds the full name."""
@@ -42,6 +45,11 @@ def owner_component(owner: str, what: str, store: Store | None = None) -> Elemen
     in_clear = name_component(owner, what, OWNER_BYTES_MAX, field="owner")
     encryption = None if store is None else encryption_of(store)
     return (encryption and encryption.hashed(owner)) or in_clear
+
+
+def plain_owner(owner: T) -> T:
+    """Return an owner's name as it can be stored. `KeyValue.owner` is of a subclass of str."""
+    return cast(T, str(owner)) if isinstance(owner, Owner) else owner
 
 
 def text_component(text: str, owner: str, secret: bytes = b"") -> Element:

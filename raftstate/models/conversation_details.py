@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from raftstate.errors import InvalidArgumentError, OutOfRangeError
 from raftstate.models import codec
-from raftstate.models.arguments import owner_component
+from raftstate.models.arguments import owner_component, plain_owner
 from raftstate.models.cards import Cards, Label, Titled, component, owned_conversation
 from raftstate.models.change import Change, commit
 from raftstate.models.codec import decode_row
@@ -70,7 +70,7 @@ class ConversationDetails:
     ) -> None:
         self.name = name
         self._store = store = owned_conversation(store, name, owner)
-        self._owner = owner
+        self._owner = owner = plain_owner(owner)
         self._now = now
         self._migrations = migrations
         self._cards = Cards(store, name, keep_ms_of(keep))

@@ -25,7 +25,8 @@ from collections.abc import AsyncIterator
 
 import msgspec
 
-from raftstate.models.arguments import owner_component, text_component
+from raftstate.calls.sealed import Owner
+from raftstate.models.arguments import owner_component, plain_owner, text_component
 from raftstate.models.change import Change
 from raftstate.models.codec import decode_row
 from raftstate.models.filters import Period, microseconds
@@ -106,11 +107,11 @@ class MemoryRows(Records[MemoryRecord]):
     def __init__(self, store: Store, owner: str, timeout: float | None) -> None:
         super().__init__(store, (KIND, owner_component(owner, KIND)), MemoryRecord, _lists, what=KIND)
         self.store = store
-        self.owner = owner
+        self.owner = plain_owner(owner)
         self.timeout = timeout
         self.is_hashed = False
         """Whether the place is that of the hashed owner."""
-        self._met: str | None = None
+        self._met: str | None = owner if isinstance(owner, Owner) else None
         """The `Owner` whose rows this has read or written; see `owning`."""
 
     @property

@@ -11,7 +11,7 @@ from types import EllipsisType, TracebackType
 from typing import Self
 
 from raftstate.errors import InvalidArgumentError
-from raftstate.models.arguments import owner_component
+from raftstate.models.arguments import owner_component, plain_owner
 from raftstate.models.migrations import Migrations
 from raftstate.models.session_contents import Contents
 from raftstate.models.session_rows import SessionRows
@@ -84,7 +84,7 @@ class _Session(Contents):
             InvalidArgumentError: the owner is empty or not a str.
         """
         owner_component(owner, "session")
-        self._opened.log_in(owner, self)
+        self._opened.log_in(plain_owner(owner), self)
 
 
 class AsyncWebSession(_Session):

@@ -9,6 +9,7 @@ import asyncio
 from functools import partial
 from itertools import groupby
 
+from raftstate.errors import ConflictError
 from raftstate.models.following import AsyncFollower, Found, News, numbers_in, position_of
 from raftstate.models.log_following import DELETED, PAGE
 from raftstate.models.rows import CheckpointRows
@@ -29,7 +30,8 @@ def follow(rows: CheckpointRows, life: WorkflowLife, after: str | int | None) ->
 
     async def found(id: str, key: bytes, revision: int) -> Found:
         row = await rows.store.get(key, revision=revision)
-        assert row is not None
+        if row is None:
+            raise ConflictError("its owner was forgotten while it was read")
         if unpack(key)[2] == "step":
             return Found(id, "step", partial(step_of, row))
         return Found(id, "checkpoint", lambda: rows.read(row)[0])

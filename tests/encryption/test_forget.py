@@ -86,6 +86,26 @@ def test_objects_that_have_met_an_owner_can_not_write_it_back(store, other, raw)
     assert len(raw.range(prefix=KEYS)) == 1
 
 
+def test_a_hand_over_leaves_each_thing_under_its_own_key(store):
+    store.put("k", b"", owner=ANN)
+    ann = store.get("k").owner
+    chat, giver = store.conversation("c", owner=ann), store.agent("hers", states=STATES, owner=ann)
+    chat.append("hello")
+    store.memory(ann).add("tea")
+    giver.send("go")
+    giver.hand_over(store.agent("his", states=STATES, owner=BOB), context=chat)
+    store.agent("his").hand_over("nobody's", context=chat)
+    with pytest.raises(raftstate.InvalidArgumentError, match="belongs to nobody"):
+        store.agent("nobody's", states=STATES, owner=ANN).declare()
+    store.forget(BOB)
+    assert (chat.assigned(), len(giver.history())) == ("nobody's", 2)
+    store.forget(ANN)
+    assert [each.name for each in store.agents()] == ["nobody's"]
+    assert {row.owner for row in store.scan()} == {None}
+    assert store.agent("nobody's").delete()
+    assert list(store.scan()) == []
+
+
 def test_a_thing_has_one_owner(store, other):
     early = other.workflow("w")
     early.delete()

@@ -76,6 +76,18 @@ def test_a_client_without_keys_neither_writes_nor_returns_sealed_values(store, p
             write()
 
 
+def test_a_watch_that_is_behind_opens_all_events_with_their_previous_values(store, other):
+    first = store.put("k", b"0", owner="ann").revision
+    for number in range(1, 40):
+        store.put("k", b"%d" % number, owner=f"owner {number % 3}" if number % 2 else None)
+    store.delete("k")
+    with other.watch(prefix="", start_revision=first, prev_kv=True) as watch:
+        events = [watch.next(30) for _ in range(41)]
+    values = [b"%d" % number for number in range(40)]
+    assert [each.value for each in events] == [*values, b""]
+    assert [each.prev_kv and each.prev_kv.value for each in events] == [None, *values]
+
+
 def test_the_rows_of_the_keys_are_neither_shown_nor_deleted(store, raw):
     store.put_many((key, b"v") for key in (b"\x01", b"z"))
     for number in range(5):

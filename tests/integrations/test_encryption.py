@@ -115,6 +115,25 @@ async def test_a_session_of_openais_sdk_goes_with_its_owner(store, raw):
     assert not data_keys(raw)
 
 
+async def test_conversations_of_pydantic_ai_go_with_their_owner(url, raw):
+    pytest.importorskip("pydantic_ai")
+    from pydantic_ai import Agent
+    from pydantic_ai.conversation import Conversation
+    from pydantic_ai.models.test import TestModel
+
+    from raftstate.integrations.pydantic_ai_conversations import RaftConversationStore
+
+    agent = Agent(TestModel())
+    async with raftstate.connect_async(url, timeout=30, keys=keyring()) as store:
+        hers, his, anybodys = (RaftConversationStore(store, owner=each) for each in ("ann", "bob", None))
+        await hers.save(await agent.run(TEXT, conversation=Conversation(conversation_id="c")))
+        await anybodys.save(await agent.run("more", conversation=await anybodys.load("c")))
+        with pytest.raises(raftstate.InvalidArgumentError, match="can't belong to both 'ann' and 'bob'"):
+            await his.save(await agent.run("his", conversation=await his.load("c")))
+        await store.forget("ann")
+    assert not data_keys(raw)
+
+
 async def test_a_session_of_claudes_sdk_goes_with_its_owner(url, raw):
     pytest.importorskip("claude_agent_sdk")
     from raftstate.integrations.claude_agent_sdk import RaftSessionStore

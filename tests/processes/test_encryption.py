@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import re
+import subprocess
 import sys
 import time
 from contextlib import suppress
@@ -210,6 +212,27 @@ async def test_a_forget_whose_leader_is_killed_is_done_or_not_done(cluster, monk
     with raftstate.connect(cluster.url, timeout=60) as plain:
         await asyncio.to_thread(until_erased, plain, index)
     assert not any(files_with(node.data, key) for node in cluster.nodes)
+
+
+FORKS = """
+import os, raftstate
+store = raftstate.connect(timeout=60)  # gRPC must not have been used before a fork
+for name in ("a", "b"):
+    if not os.fork():
+        store.put(name, name.encode(), owner="ann")
+        store.close()
+        os._exit(0)
+assert [os.wait()[1], os.wait()[1]] == [0, 0]
+print([(row.value, row.owner) for row in store.range()], len({row.owner.key_id for row in store.range()}))
+"""
+
+
+def test_forked_workers_of_a_new_store_agree_on_its_keys(cluster):
+    environment = os.environ | {"RAFTSTATE_URL": cluster.url, "RAFTSTATE_KEYS": new_master_key("one")}
+    done = subprocess.run(
+        [sys.executable, "-c", FORKS], env=environment, capture_output=True, text=True, timeout=60
+    )
+    assert (done.stdout, done.stderr) == ("[(b'a', 'ann'), (b'b', 'ann')] 1\n", "")
 
 
 @needs_etcd
