@@ -40,6 +40,7 @@ class Chat:
         self.past = past
         self.messages = list(past)
         self.pending: set[str] = set()
+        self.edited: set[str] = set()
 
     def find(self, id: str) -> Any:
         found = [message for message in self.messages if message[0] == id]
@@ -67,6 +68,7 @@ class Twin:
         versions = self.of(name).find(id)[1]
         if versions[-1] != content:
             versions.append(content)
+            self.of(name).edited.add(id)
 
     def acknowledge(self, name: str, id: str) -> None:
         self.of(name).find(id)
@@ -160,7 +162,9 @@ def test_conversations_match_the_model_even_if_programs_die_at_any_request(
             waiting = [name async for name in conversations(store, None, True)]
             assert sorted(waiting) == sorted(name for name, chat in chats.items() if chat.pending)
             messages = {id(message) for chat in chats.values() for message in chat.messages}
-            notes = sum(len(chat.pending) + 3 * (chat.owner is not None) for chat in chats.values())
+            notes = sum(
+                len(chat.pending) + len(chat.edited) + 3 * (chat.owner is not None) for chat in chats.values()
+            )
             assert len(store.rows) == 2 * len(messages) + 2 * len(chats) + notes
 
     asyncio.run(run())
