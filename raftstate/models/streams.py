@@ -27,8 +27,10 @@ class Streamed:
     """The message of one stream."""
 
     def __init__(self) -> None:
-        self._calls: dict[Any, dict[str, str]] = {}
-        """Tool calls by their index, for OpenAI's form."""
+        self._calls: list[dict[str, str]] = []
+        """Tool calls, for OpenAI's form."""
+        self._last_calls: dict[int | None, dict[str, str]] = {}
+        """The last of them for each index. Some providers give all calls the same index, or none."""
         self._blocks: dict[int, dict[str, Any]] = {}
         """Anthropic's content blocks by their index."""
         self._inputs: dict[int, str] = {}
@@ -52,9 +54,7 @@ class Streamed:
         if kind in _ANTHROPIC_OTHERS:
             return ""
         if kind in _LANGCHAIN_ANSWERS:
-            for call in _get(chunk, "tool_call_chunks") or ():
-                self._call(_get(call, "index"), _get(call, "id"), _get(call, "name"), _get(call, "args"))
-            return _langchain_text(chunk)
+            return self._of_langchain(chunk)
         raise InvalidArgumentError(
             "a part must be a str, or a chunk of a stream of OpenAI, Anthropic, LangChain or LangGraph"
             f' (stream_mode="messages"); got {chunk!r:.200}',
@@ -71,17 +71,28 @@ class Streamed:
             {
                 "id": call["id"],
                 "type": "function",
-                "function": {"name": call["name"], "arguments": call["args"]},
+                "function": {"name": call["name"], "arguments": call["args"] or "{}"},
             }
-            for call in self._calls.values()
+            for call in self._calls
         ]
         return {"role": "assistant", "content": text or None, "tool_calls": calls}
 
     def _call(self, index: int | None, id: str | None, name: str | None, arguments: str | None) -> None:
-        key = len(self._calls) if index is None else index
-        call = self._calls.setdefault(key, {"id": "", "name": "", "args": ""})
+        call = self._last_calls.get(index)
+        if call is None or (index is None and name) or (id and name and call["id"] not in ("", id)):
+            call = self._last_calls[index] = {"id": "", "name": "", "args": ""}
+            self._calls.append(call)
         call["id"], call["name"] = id or call["id"], name or call["name"]
         call["args"] += arguments or ""
+
+    def _of_langchain(self, chunk: Any) -> str:
+        if pieces := _get(chunk, "tool_call_chunks"):
+            for call in pieces:
+                self._call(_get(call, "index"), _get(call, "id"), _get(call, "name"), _get(call, "args"))
+        else:  # a model that can't stream sends one whole message
+            for call in _get(chunk, "tool_calls") or ():
+                self._call(None, _get(call, "id"), _get(call, "name"), json.dumps(_get(call, "args")))
+        return _langchain_text(chunk)
 
     def _of_completion(self, chunk: Any) -> str:
         for choice in _get(chunk, "choices"):

@@ -121,3 +121,22 @@ def test_chunks_of_langchain_and_langgraph(made):
 def test_other_things_are_refused_and_not_taken_for_an_empty_answer(chunk, told):
     with pytest.raises(InvalidArgumentError, match=told):
         Streamed().add(chunk)
+
+
+def test_tool_calls_that_share_an_index_are_told_apart_by_their_ids():
+    calls = [CALL, {**CALL, "id": "c2"}]
+    chunks = [{"choices": [{"delta": {"tool_calls": [{"index": 0, **call}]}}]} for call in calls]
+    assert content_of(chunks)["tool_calls"] == calls
+
+
+def test_a_model_of_langchain_that_cannot_stream_keeps_its_tool_calls():
+    call = {"id": "c1", "name": "add", "args": {"a": 1}}
+    assert content_of([{"type": "ai", "content": "Let me add", "tool_calls": [call]}]) == WITH_CALL
+
+
+def test_a_tool_call_without_arguments_has_an_empty_object():
+    call = {"index": 1, "id": "c1", "name": "now", "args": ""}
+    [stored] = content_of([{"type": "AIMessageChunk", "content": "", "tool_call_chunks": [call]}])[
+        "tool_calls"
+    ]
+    assert stored["function"] == {"name": "now", "arguments": "{}"}
