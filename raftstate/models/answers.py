@@ -7,7 +7,7 @@ import logging
 import os
 import secrets
 import socket
-from collections.abc import Callable
+from collections.abc import Coroutine
 from contextlib import AsyncExitStack, suppress
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
@@ -20,13 +20,13 @@ from raftstate.errors import (
     FailedPreconditionError,
     IndefiniteError,
     InvalidArgumentError,
-    LeaseNotFoundError,
+    OutOfRangeError,
     RaftstateError,
 )
 from raftstate.models.change import Change, commit, unmoved
-from raftstate.models.conversation_notes import Begun, Notes, Unfinished
+from raftstate.models.conversation_notes import Begun, Unfinished
 from raftstate.models.following import PASSING
-from raftstate.models.log import ENTRY_BYTES_MAX
+from raftstate.models.log import ENTRY_BYTES_MAX, Seen
 from raftstate.models.log_rows import Head
 from raftstate.models.messages import Message
 from raftstate.models.store import Lease
@@ -53,10 +53,14 @@ def check_free(what: str, question: str, begun: Unfinished | None, attempt: int 
             writer = begun.claim.value.decode(errors="replace")
             raise ConflictError(f"{writer} is answering message {question!r:.80} of {what}")
     elif attempt:
-        raise ConflictError(
-            f"this writer has lost message {question!r:.80} of {what}: the message no longer waits, or the"
-            " writer was out of touch for too long"
-        )
+        raise _lost(what, question)
+
+
+def _lost(what: str, question: str) -> ConflictError:
+    return ConflictError(
+        f"this writer has lost message {question!r:.80} of {what}: the message no longer waits, or the"
+        " writer was out of touch for too long"
+    )
 
 
 class AsyncAnswer:
@@ -109,7 +113,7 @@ class AsyncAnswer:
     ) -> None:
         async with self._leaving:
             try:
-                if error is None and self.message is None:
+                if error is None and self._is_open:
                     await self.finish()
             finally:
                 if self.message is None:
@@ -132,14 +136,15 @@ class AsyncAnswer:
             self._flushing.result()
         text = self._streamed.add(part)
         try:
-            self._size_bytes += len(text.encode())
+            size_bytes = self._size_bytes + len(text.encode())
         except UnicodeEncodeError:
             raise InvalidArgumentError(
                 f"a part must be text that UTF-8 can hold, got {text!r:.80}", field="part"
             ) from None
-        if self._size_bytes > ENTRY_BYTES_MAX:
+        if size_bytes > ENTRY_BYTES_MAX:
             raise InvalidArgumentError(f"a message has at most {ENTRY_BYTES_MAX:,} bytes", field="part")
         if text:
+            self._size_bytes = size_bytes
             self._waiting.append(text)
             self._has_more.set()
         await asyncio.sleep(0)  # a stream that never waits must not keep the parts from being stored
@@ -174,8 +179,16 @@ class AsyncAnswer:
         check_free(self._chat._what, self._question, begun.get(self._question))
         return waits
 
+    async def _head_moved(self) -> tuple[Seen, Change]:
+        """Return the head, and the change that goes with each write of the answer."""
+        try:
+            seen, renewal = await self._chat._begin_write(self._timeout)
+        except OutOfRangeError:  # the conversation was erased
+            raise _lost(self._chat._what, self._question) from None
+        return seen, renewal + self._chat._relabel(seen)
+
     async def _begin(self, lease: Lease) -> Change:
-        seen, change = await self._chat._begin_write(self._timeout)
+        seen, change = await self._head_moved()
         notes, question = self._chat._notes(seen.head), self._question
         writer = self._by or f"process {os.getpid()} on {socket.gethostname()}"
         rows = (
@@ -183,7 +196,7 @@ class AsyncAnswer:
             Put(notes.key("claim", question), writer.encode(), lease=lease.id),
             notes.drop_text(question),
         )
-        return change + await self._free(seen.head) + self._chat._relabel(seen) + Change((), rows)
+        return change + await self._free(seen.head) + Change((), rows)
 
     async def _keep_flushing(self) -> None:
         while True:
@@ -200,26 +213,21 @@ class AsyncAnswer:
         self._waiting = [waiting[:_PART_LETTERS_MAX], waiting[_PART_LETTERS_MAX:]]
         text = self._waiting[0]
 
-        def operations(notes: Notes) -> list[Any]:
-            puts = [notes.put_text(question, self._offset, text)] if text else []
-            return puts + ([Delete(notes.key("claim", question))] if is_last else [])
+        async def prepare() -> Change:
+            seen, change = await self._head_moved()
+            found = await self._chat._unfinished(seen.head, None, self._timeout)
+            check_free(self._chat._what, question, found.get(question), self._attempt)
+            notes = self._chat._notes(seen.head)
+            claim = notes.key("claim", question)
+            puts = (notes.put_text(question, self._offset, text),) if text else ()
+            deletes = (Delete(claim),) if is_last else ()
+            return change + Change((unmoved(claim, found[question].claim),), puts + deletes)
 
-        await commit(self._chat._store, lambda: self._held(operations), timeout=self._timeout)
+        await commit(self._chat._store, prepare, timeout=self._timeout)
         self._stored.append(self._waiting.pop(0))
         self._offset += len(text)
         if not any(self._waiting):
             self._has_more.clear()
-
-    async def _held(self, operations: Callable[[Notes], list[Any]]) -> Change:
-        """Return a change that is refused unless this writer has the claim."""
-        seen = await self._chat._log.stored(self._timeout)
-        found = (
-            {} if seen.head is None else await self._chat._notes(seen.head).unfinished(None, self._timeout)
-        )
-        check_free(self._chat._what, self._question, found.get(self._question), self._attempt)
-        notes = self._chat._notes(seen.head)
-        held = unmoved(notes.key("claim", self._question), found[self._question].claim)
-        return self._chat._relabel(seen) + Change((held,), tuple(operations(notes)))
 
     async def _stop(self) -> None:
         """Stop storing parts. If that has failed, the next write finds out why."""
@@ -237,10 +245,15 @@ class AsyncAnswer:
         except RaftstateError as error:
             log.warning("the last part of an answer that was cut off is not stored: %s", error)
 
+    async def _abandon(self, error: BaseException) -> None:
+        """End the block, if it is still open."""
+        if self._is_open:
+            await self.__aexit__(type(error), error, None)
+
 
 async def _give_back(lease: Lease) -> None:
     # A lease that can't be revoked ends by itself.
-    with suppress(LeaseNotFoundError, IndefiniteError, *PASSING):
+    with suppress(RaftstateError):
         await lease.__aexit__(None, None, None)
 
 
@@ -264,10 +277,21 @@ class Answer(SyncFace[AsyncAnswer]):
         return self._async.message
 
     def __enter__(self) -> Self:
-        self._run(self._async.__aenter__())
+        self._run_or_abandon(self._async.__aenter__())
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._run(self._async.__aexit__(kind, error, trace))
+        self._run_or_abandon(self._async.__aexit__(kind, error, trace))
+
+    def _run_or_abandon(self, work: Coroutine[Any, Any, object]) -> None:
+        try:
+            self._run(work)
+        except RaftstateError:
+            raise
+        except BaseException as error:
+            # After a KeyboardInterrupt here, nobody else ends the block. The claim would last as long as the
+            # process.
+            self._run(self._async._abandon(error))
+            raise

@@ -216,9 +216,8 @@ class AsyncConversation(ConversationQuestions):
             return change
 
         await commit(self._store, prepare, timeout=timeout)
-        if attempts > _EDITS_WITH_HEAD_MAX and (seen := await self._log.stored(timeout)).head is not None:
-            # Followers look when the head moves. If this is refused, somebody else has moved it.
-            await send(self._store, self._relabel(seen), timeout)
+        if attempts > _EDITS_WITH_HEAD_MAX:
+            await self._touch(timeout)
         return message_of(entry, self._migrations)
 
     async def migrate(self, *, timeout: float | None = None) -> int:
@@ -244,6 +243,8 @@ class AsyncConversation(ConversationQuestions):
             migrated += sum(each.succeeded for each in done)
             if all(each.succeeded for each in done):  # else somebody has edited one, so read them again
                 position = page[-1].position
+        if migrated:
+            await self._touch(timeout)
         return migrated
 
     async def summarize(self, text: str, *, upto: str | int, timeout: float | None = None) -> None:
@@ -344,11 +345,13 @@ class AsyncConversation(ConversationQuestions):
                 head, revision = await self._log.head_now(timeout=timeout)
                 if head is None:
                     return []
-                waiting = await self._waiting(revision, timeout)
+                waiting, summary = await asyncio.gather(
+                    self._waiting(revision, timeout), self._notes(head).summary(head.length, timeout)
+                )
                 context = Context(
                     self._log, head, waiting, asked, max_tokens, count, self._migrations, timeout
                 )
-                return await context.choose(await self._notes(head).summary(head.length, timeout))
+                return await context.choose(summary)
             except (ConflictError, OutOfRangeError):
                 continue  # erased meanwhile
 

@@ -5,6 +5,7 @@ stand in the label of its log, so each message writes them again.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any
 
@@ -18,6 +19,7 @@ from raftstate.models.cards import Cards, Label, Titled, component
 from raftstate.models.change import Change, commit
 from raftstate.models.codec import decode_row
 from raftstate.models.conversation_notes import Notes
+from raftstate.models.hooked import send
 from raftstate.models.keeping import Keep, keep_ms_of
 from raftstate.models.log import Log, Seen
 from raftstate.models.log_rows import Head
@@ -152,6 +154,12 @@ class ConversationDetails:
 
         await commit(self._store, prepare, timeout=timeout)
 
+    async def _touch(self, timeout: float | None) -> None:
+        """Wake followers, and let `keep` begin anew. If this is refused, another write has done both."""
+        with suppress(OutOfRangeError):  # erased meanwhile
+            seen, renewal = await self._begin_write(timeout)
+            await send(self._store, renewal + self._relabel(seen), timeout)
+
     async def _begin_write(self, timeout: float | None, at: datetime | None = None) -> tuple[Seen, Change]:
         """Return the head for a write that adds no message, and the change that lets `keep` begin anew. The
         write must include `_relabel`.
@@ -165,7 +173,9 @@ class ConversationDetails:
         return seen, cards.written(seen.head, at or self._now(), moves=False)
 
     def _relabel(self, seen: Seen, **changes: Any) -> Change:
-        """Return the change that writes the head again, which followers notice."""
+        """Return the change that writes the head again, which followers notice. Send it with the change of
+        `_begin_write`: a conversation does not expire while its head is newer than its card.
+        """
         assert seen.head is not None
         label = seen.head.label
         if changes:

@@ -27,7 +27,7 @@ _CLAIMS_EVERY_S = 0.5
 _Count = Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
 
 
-class _Position(msgspec.Struct, array_like=True, omit_defaults=True):
+class _Position(msgspec.Struct, array_like=True, omit_defaults=True, forbid_unknown_fields=True):
     """What a reader has seen.
 
     Attributes:
@@ -119,7 +119,7 @@ class _Look:
 
     async def _answers(self) -> bool:
         """Tell how unfinished answers have changed. Return whether one of them has a writer."""
-        unfinished, seen = await self._notes.unfinished(self._revision, None), self._at.answers
+        unfinished, seen = await self._chat._unfinished(self._head, self._revision, None), self._at.answers
         for question in [each for each in seen if each not in unfinished]:
             del seen[question]
             self._tell("dropped", partial(Part, question, ""))

@@ -19,7 +19,7 @@ from raftstate.models.cards import PENDING, Label, component
 from raftstate.models.change import Change, commit, unmoved
 from raftstate.models.codec import decode_row
 from raftstate.models.conversation_details import ConversationDetails
-from raftstate.models.conversation_notes import Part
+from raftstate.models.conversation_notes import Part, Unfinished
 from raftstate.models.log import Entry
 from raftstate.models.log_rows import Head
 from raftstate.models.messages import Message, message_of
@@ -40,9 +40,8 @@ class ConversationQuestions(ConversationDetails):
         These are the messages stored with `pending=True` that no message `answers`, nobody has acknowledged,
         and no `answer` has claimed. After a restart, a program finds here what it still has to do.
         """
-        head = await self._head(timeout)
-        waiting = set() if head is None else await self._waiting(None, timeout)
-        if waiting:
+        waiting = set() if await self._cards.has_expired(timeout) else await self._waiting(None, timeout)
+        if waiting and (head := await self._log.head(timeout=timeout)) is not None:
             unfinished = await self._notes(head).unfinished(None, timeout)
             waiting -= {question for question, each in unfinished.items() if each.claim is not None}
         found = [entry for id in waiting if (entry := await self._log.find(id, timeout=timeout))]
@@ -71,9 +70,10 @@ class ConversationQuestions(ConversationDetails):
             if seen.head is None:
                 return Change()
             notes = self._notes(seen.head)
-            if id in await notes.unfinished(None, timeout):
-                return change + self._relabel(seen) + Change((), notes.drop(id))
-            return change + Change((unmoved(notes.key("answer", id), None),))
+            if await self._store.get(notes.key("answer", id), timeout=timeout) is None:
+                return change + Change((unmoved(notes.key("answer", id), None),))
+            seen, renewal = await self._begin_write(timeout)
+            return change + renewal + self._relabel(seen) + Change((), self._notes(seen.head).drop(id))
 
         await commit(self._store, prepare, timeout=timeout)
 
@@ -87,9 +87,22 @@ class ConversationQuestions(ConversationDetails):
             with suppress(OutOfRangeError):  # compacted meanwhile
                 return [
                     Part(question, await notes.text(question, 0, revision, timeout), 0, each.claim is None)
-                    for question, each in (await notes.unfinished(revision, timeout)).items()
+                    for question, each in (await self._unfinished(head, revision, timeout)).items()
                 ]
         return []
+
+    async def _unfinished(
+        self, head: Head | None, revision: int | None, timeout: float | None
+    ) -> dict[str, Unfinished]:
+        """Return the unfinished answers to messages that still wait. An older release leaves the others
+        behind when it answers or acknowledges a message.
+        """
+        begun = await self._notes(head).unfinished(revision, timeout)
+        return {
+            question: each
+            for question, each in begun.items()
+            if await self._store.get(self._key_of_pending(question), revision=revision, timeout=timeout)
+        }
 
     def _asked(self, head: Head, id: str) -> Change:
         """Return the change that lets a message wait."""

@@ -11,12 +11,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import os
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Hashable, Sequence
 from types import TracebackType
-from typing import Any, NamedTuple, Self
+from typing import Any, NamedTuple, Self, cast
 from weakref import WeakValueDictionary
 
 import msgspec
@@ -25,6 +26,7 @@ from raftstate.errors import (
     ClosedError,
     ConflictError,
     DeadlineError,
+    FailedPreconditionError,
     InvalidArgumentError,
     NoLeaderError,
     OutOfRangeError,
@@ -32,12 +34,13 @@ from raftstate.errors import (
     ResourceExhaustedError,
 )
 from raftstate.models.arguments import check_seconds
-from raftstate.models.store import Store, Watch
+from raftstate.models.store import Store, Watch, is_together
 from raftstate.sync_face import SyncIterator, UntilClosed, blocking
 
 PASSING = (NoLeaderError, DeadlineError, ResourceExhaustedError)
 """The errors that end by themselves, when the cluster is back."""
 _PAUSE_S = 0.1
+_WARNINGS_EVERY_S = 60.0
 
 log = logging.getLogger(__name__)
 
@@ -127,10 +130,13 @@ class _Bell:
         """Changes after this revision are still to come from the watch."""
         self._listening: asyncio.Task[None] | None = None
         self._listeners = 0
+        self._warned_at = -math.inf
         self.reads: dict[Hashable, asyncio.Task[tuple[News, int]]] = {}
 
     async def now(self) -> int:
         """Return the store's revision."""
+        if is_together(self._store):
+            raise FailedPreconditionError("a function of together() can't read updates; do that after it")
         end = self._prefix + b"\x00"
         page = await self._store.range(self._prefix, end, limit=1, keys_only=True, skip_count=True)
         return page.revision
@@ -150,14 +156,20 @@ class _Bell:
             self._listening.cancel()
             self._listening = None
 
+    def warn(self, error: RaftstateError) -> None:
+        """Log why readers wait: once for all of them, and at most once a minute."""
+        if time.monotonic() >= self._warned_at + _WARNINGS_EVERY_S:
+            self._warned_at = time.monotonic()
+            log.warning("a follower waits for the store: %s", error)
+
     async def _next(self) -> None:
         try:
             if self._watch is None:
                 self._watch = self._store.watch(prefix=self._prefix, start_revision=self.revision + 1)
             self.revision = (await anext(self._watch)).revision
-        except OutOfRangeError:
-            self._watch = None
-            self.revision = await self.now()  # the history is gone, so anything may have changed
+        except OutOfRangeError as error:
+            # The history is gone, so anything may have changed up to there.
+            self._watch, self.revision = None, cast(int, error.detail["compacted_revision"])
         except RaftstateError:
             self._watch = None
             raise
@@ -272,8 +284,8 @@ class AsyncFollower:
         )
 
     def _note(self, error: RaftstateError) -> None:
-        if not self._is_failing:
-            log.warning("a follower waits for the store: %s", error)
+        for bell in self._bells[:1]:  # there is none after `close`
+            bell.warn(error)
         self._is_failing, self._again_at = True, time.monotonic() + _PAUSE_S
 
     async def _read(self, end: float | None) -> None:

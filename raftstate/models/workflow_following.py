@@ -41,6 +41,10 @@ def follow(rows: CheckpointRows, life: WorkflowLife, after: str | int | None) ->
         if created and not stored:
             return DELETED
         stored.sort(key=lambda row: row.create_revision)
+        # If no prune explains why all that the reader has seen is gone, this is a new workflow.
+        is_all_new = count and stored and stored[0].create_revision > created
+        if is_all_new and await rows.store.get(rows.pruned_key, revision=revision) is None:
+            return DELETED
         new = [
             (f"{made}-{number}", row.key)
             for made, same in groupby(stored, lambda row: row.create_revision)

@@ -4,18 +4,25 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+from contextlib import suppress
 
 import pytest
 
 import raftstate
-from raftstate import ConflictError, FailedPreconditionError, IndefiniteError, InvalidArgumentError
+from raftstate import (
+    ClosedError,
+    ConflictError,
+    FailedPreconditionError,
+    IndefiniteError,
+    InvalidArgumentError,
+)
 from raftstate.models import Part, answers
 from raftstate.models.conversation_notes import NOTES
 from raftstate.models.tuples import pack
 from tests.models import queues
 from tests.models.test_following import WAIT_S, take
 
-store = queues.store
+store, clock = queues.store, queues.clock
 
 
 @pytest.fixture
@@ -154,6 +161,94 @@ async def test_finish_stores_another_content_and_ends_the_writing(chat):
         with pytest.raises(FailedPreconditionError):
             await answer.write("late")
     assert [each.content for each in await chat.messages(after=1)] == [{"said": "text"}]
+
+
+@pytest.mark.parametrize("last", ["cut off", "acknowledge", "migrate"])
+async def test_a_conversation_expires_whatever_its_last_write_was(store, clock, last):
+    chat = store.conversation("c", keep=100)
+    await chat.append("why?", id="q", pending=True)
+    with suppress(KeyError):
+        async with chat.answer("q") as answer:
+            await answer.write("Beca")
+            raise KeyError
+    if last == "acknowledge":
+        await chat.acknowledge("q")
+    elif last == "migrate":
+        await chat.set_title("Why")
+        await store.conversation("c", migrations=[str.upper]).migrate()
+    clock.now_s += 101
+    assert (await chat.messages(), (await store.upkeep())["conversations"], await notes(store)) == ([], 1, ())
+
+
+async def test_an_answer_is_dropped_when_an_older_release_acknowledges_its_question(store, chat):
+    follower, answer = chat.follow(after=1), await chat.answer("q").__aenter__()
+    await take(follower, 1)
+    await store.delete(chat._key_of_pending("q"))  # it knows no other row
+    assert await chat.unfinished() == []
+    assert (await follower.next(WAIT_S)).kind == "dropped"
+
+    async def write_on():
+        while True:
+            await answer.write("more")
+
+    with pytest.raises(ConflictError, match="this writer has lost message 'q'"):
+        await asyncio.wait_for(write_on(), WAIT_S)
+    await answer.__aexit__(KeyError, KeyError(), None)
+
+
+async def test_an_erase_while_a_writer_begins_is_a_conflict(chat, monkeypatch):
+    commit = answers.commit
+
+    async def late(*arguments, **options):
+        await chat.erase()
+        await commit(*arguments, **options)
+
+    monkeypatch.setattr(answers, "commit", late)
+    with pytest.raises(ConflictError):
+        await chat.answer("q").__aenter__()
+
+
+async def test_a_block_may_handle_the_errors_of_write_and_finish(chat, monkeypatch):
+    monkeypatch.setattr(answers, "ENTRY_BYTES_MAX", 10)
+    async with chat.answer("q") as answer:
+        with pytest.raises(InvalidArgumentError, match="at most 10 bytes"):
+            await answer.write("far too long")
+        await answer.write("short")
+        await chat.acknowledge("q")
+        with pytest.raises(ConflictError):
+            await answer.finish()
+    assert (answer.message, await chat.length()) == (None, 1)
+
+
+async def test_a_stored_answer_is_no_error_if_its_lease_cannot_be_revoked(store, chat, monkeypatch):
+    async def closed(*_):
+        raise ClosedError("the client was closed")
+
+    monkeypatch.setattr(type(store.lease(10)), "revoke", closed)
+    async with chat.answer("q") as answer:
+        await answer.write("so")
+    assert await chat.latest(1) == [answer.message]
+
+
+@pytest.mark.parametrize("moment", ["after __aenter__", "before __aexit__"])
+def test_a_keyboard_interrupt_at_the_edge_of_the_block_frees_the_question(tmp_path, moment):
+    def interrupting(coroutine):
+        if moment == f"before {coroutine.__name__}":
+            coroutine.close()
+            raise KeyboardInterrupt
+        result = store._run(coroutine)
+        if moment == f"after {coroutine.__name__}":
+            raise KeyboardInterrupt
+        return result
+
+    with raftstate.connect(f"embedded:{tmp_path}", timeout=WAIT_S) as store:
+        chat = store.conversation("c")
+        chat.append("why?", id="q", pending=True)
+        answer = chat.answer("q", ttl=600)
+        answer._run = interrupting
+        with pytest.raises(KeyboardInterrupt), answer:
+            pass
+        assert [each.id for each in chat.pending()] == ["q"]
 
 
 def test_threads_answer_too(tmp_path):

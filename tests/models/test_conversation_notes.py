@@ -125,3 +125,11 @@ async def test_a_message_keeps_who_wrote_and_who_edited_it():
     await chat.append("teh", id="m", by="ann")
     edited = await chat.edit("m", "the", by="bob")
     assert (edited.by, edited.edits[0].by) == ("ann", "bob")
+
+
+async def test_pending_reads_the_head_only_if_a_message_waits(monkeypatch):
+    store = MemoryStore()
+    chat, keys, get = await talked(store), [], store.get
+    monkeypatch.setattr(store, "get", lambda key, **options: keys.append(key) or get(key, **options))
+    assert await chat.pending() == []
+    assert chat._log.head_key not in keys

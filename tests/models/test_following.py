@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 import gc
 import json
 import threading
@@ -10,7 +11,15 @@ import threading
 import pytest
 
 import raftstate
-from raftstate import ClosedError, DeadlineError, InvalidArgumentError, NoLeaderError, PermissionDeniedError
+from raftstate import (
+    ClosedError,
+    DeadlineError,
+    FailedPreconditionError,
+    InvalidArgumentError,
+    NoLeaderError,
+    PermissionDeniedError,
+    ResourceExhaustedError,
+)
 from raftstate.models import JobStatus, Update, following
 from raftstate.supervisor import LocalCluster
 from tests.models import queues
@@ -131,6 +140,62 @@ async def test_a_reader_that_never_waits_gets_its_updates_all_the_same(store):
     assert told.data.type == "one"
 
 
+async def test_a_reader_that_never_waits_goes_on_when_the_history_behind_it_is_gone(store, monkeypatch):
+    events, range_ = store.workflow("w").events, store.range
+    follower, told = events.follow(), None
+    await events.append("one")
+    await take(follower, 1)
+    await events.append("two")
+    await store.compact((await store.put("other", b"")).revision)
+
+    async def slow(*arguments, **options):
+        await asyncio.sleep(0.01)  # no read ends within one call of `next`
+        return await range_(*arguments, **options)
+
+    monkeypatch.setattr(store, "range", slow)
+    async with asyncio.timeout(WAIT_S):
+        while told is None:
+            try:
+                told = await follower.next(0)
+            except DeadlineError:
+                await asyncio.sleep(0.001)
+    assert told.data.type == "two"
+
+
+async def test_readers_that_get_no_watch_go_on_and_log_one_warning(store, monkeypatch, caplog):
+    def refusing(*_, **__):
+        raise ResourceExhaustedError("too many watches")
+
+    monkeypatch.setattr(store, "watch", refusing)
+    monkeypatch.setattr(following, "_PAUSE_S", 0.001)
+    events = store.workflow("w").events
+    followers = [events.follow(), events.follow()]
+    for number in range(3):
+        await events.append("event", number)
+        assert [(await each.next(WAIT_S)).data.data for each in followers] == [number, number]
+    assert len([each for each in caplog.records if each.name == following.log.name]) == 1
+
+
+async def test_a_follower_reads_only_after_the_commit_of_together(store):
+    async def begin(t):
+        await t.conversation("c").append("one")
+        follower = t.conversation("c").follow()
+        with pytest.raises(FailedPreconditionError, match="can't read updates"):
+            await follower.next(WAIT_S)
+        return follower
+
+    follower = await store.together(begin)
+    await take(follower, 1)
+    await store.conversation("c").append("two")
+    assert (await follower.next(WAIT_S)).data.content == "two"
+
+
+async def test_a_position_with_deeply_nested_data_is_refused(store):
+    nested = b"\x96\x00\x00\x00\x00\x80" + b"\x91" * 100_000 + b"\x00"
+    with pytest.raises(InvalidArgumentError, match="after must be the id of an update"):
+        store.conversation("c").follow(after="1." + base64.urlsafe_b64encode(nested).decode())
+
+
 async def test_a_position_in_something_deleted_is_told_so_even_if_the_new_one_is_longer(store):
     workflow = store.workflow("w")
     await workflow.events.append("old")
@@ -166,6 +231,20 @@ async def test_steps_and_checkpoints_come_in_order_and_a_prune_repeats_none(stor
     assert (await follower.next(WAIT_S)).data == third
     await workflow.delete()
     assert (await follower.next(WAIT_S)).kind == "deleted"
+
+
+async def test_a_reader_that_was_away_tells_a_new_workflow_from_a_pruned_one(store):
+    workflow = store.workflow("w")
+    await workflow.checkpoint(1)
+    [old] = await take(workflow.follow(), 1)
+    second = await workflow.checkpoint(2)
+    await workflow.prune(1)
+    assert (await workflow.follow(after=old.id).next(WAIT_S)).data == second
+    await workflow.delete()
+    new = await store.workflow("w").checkpoint(3)
+    follower = workflow.follow(after=old.id)
+    assert (await follower.next(WAIT_S)).kind == "deleted"
+    assert (await follower.next(WAIT_S)).data == new
 
 
 async def test_a_reader_goes_on_between_two_checkpoints_of_one_commit(store):
