@@ -138,6 +138,11 @@ def test_a_write_that_loses_the_race_for_a_new_thing_gets_the_winners_owner(stor
         file.write("second")
     store.conversation("c", owner=ANN).append("hers")
     chat.append("more")
+    late = other.workflow("w")
+    late.events.append("nobody's")
+    store.workflow("w").delete()
+    store.workflow("w", owner=ANN).checkpoint("hers")
+    late.checkpoint("more")
     assert {row.owner for row in store.scan()} == {ANN}
 
 
