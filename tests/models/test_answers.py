@@ -260,3 +260,25 @@ def test_threads_answer_too(tmp_path):
             while not (part := next(follower).data).text:
                 pass
         assert (part.text, answer.text, chat.latest(1)) == ("so", "so", [answer.message])
+
+
+@pytest.mark.slow
+async def test_a_writer_that_is_cancelled_at_any_moment_leaves_no_claim_and_no_task(store, chat):
+    async def write(question):
+        async with chat.answer(question) as answer:
+            for _ in range(20):
+                await answer.write("word ")
+
+    for turns in itertools.count():
+        question = (await chat.append("why?", pending=True)).id
+        writing = asyncio.create_task(write(question))
+        for _ in range(int(1.1**turns) + turns):
+            await asyncio.sleep(0)
+        if not writing.cancel():
+            break
+        with suppress(asyncio.CancelledError):
+            await writing
+        assert all(part.is_cut_off for part in await chat.unfinished())
+        running = {task.get_coro().__name__ for task in asyncio.all_tasks()}
+        assert not running & {"_keep_flushing", "_keep_alive"}
+    await writing

@@ -353,3 +353,47 @@ def test_a_reader_misses_and_repeats_nothing_while_all_nodes_are_killed_in_turn(
                 told.append(follower.next(WAIT_S).data.content)
                 cluster.restart(node.name)
     assert told == [*range(6)]
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_the_documented_rights_are_enough_to_answer_and_to_follow(tmp_path):
+    prefixes = r"\x07conversation", r"\x07log\x00", r"\x07workflow", r"\x07file\x00"
+    prefixes += (r"\x07queue\x00\x07q\x00",)
+    with LocalCluster(tmp_path, nodes=1, port=0) as cluster:
+        cluster.wait_for_leader()
+        owner = (cluster.nodes[0].data / "data" / "owner-token").read_text().strip()
+        with raftstate.connect(cluster.url, token=owner, timeout=WAIT_S) as store:
+            tokens = []
+            for right in "rw", "r":
+                store.set_role(right, [f"{right} {prefix}" for prefix in prefixes])
+                tokens.append(store.add_user(right, [right]))
+            store.add_user("alice", ["admin"])
+        with (
+            raftstate.connect(cluster.url, token=tokens[0], timeout=WAIT_S) as writer,
+            raftstate.connect(cluster.url, token=tokens[1], timeout=WAIT_S) as reader,
+        ):
+            chat, job = writer.conversation("c", keep=600), writer.queue("q").add()
+            chat.append("why?", id="q", pending=True)
+            followers = {
+                "message": reader.conversation("c").follow(after=1),
+                "checkpoint": reader.workflow("w").follow(),
+                "event": reader.workflow("w").events.follow(),
+                "data": reader.follow_file("f"),
+                "status": reader.queue("q").job(job.id).follow(),
+            }
+            followers["status"].next(WAIT_S)
+            for follower in followers.values():
+                with pytest.raises(DeadlineError):
+                    follower.next(0.2)  # begins its watch
+            with chat.answer("q", ttl=600) as answer:
+                answer.write("so")
+            writer.workflow("w").checkpoint(1)
+            writer.workflow("w").events.append("one")
+            with writer.file("f", "wb") as file:
+                file.write(b"one")
+            job.cancel()
+            for kind, follower in followers.items():
+                while (told := follower.next(WAIT_S).kind) == "part":
+                    pass
+                assert told == kind
