@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
-from contextlib import redirect_stdout
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, redirect_stdout
 from typing import Annotated, Any
 
 import msgspec
@@ -86,9 +86,9 @@ def search(
     Args:
         query: A question, or some words.
     """
-    with options.client() as client:
-        memory = client.memory(owner, embed=embed_function(embed))
-        _print(options, memory.search(query, limit, kind=kind, renew=False))
+    with _opened(options, owner, embed) as memory:
+        found = memory.search(query, limit, kind=kind, renew=False)
+    _print(options, found)
 
 
 @app.command()
@@ -129,8 +129,7 @@ def add(
         kind: A name of your own, such as preference, pattern or decision.
         because: The reason for a decision.
     """
-    with options.client() as client:
-        memory = client.memory(owner, embed=embed_function(embed), keep=keep)
+    with _opened(options, owner, embed, keep) as memory:
         added = memory.add(text, kind=kind, because=because)
     options.tell({**added.to_dict(), "new": added.new}, added.id)
 
@@ -144,8 +143,8 @@ def update(
     Args:
         text: The new text.
     """
-    with options.client() as client:
-        found = _one(client.memory(owner, embed=embed_function(embed)), id)
+    with _opened(options, owner, embed) as memory:
+        found = _one(memory, id)
         found.update(text)
     options.tell(found.to_dict(), f"updated {id}")
 
@@ -170,9 +169,18 @@ def erase(options: ClusterOptions, owner: OwnerArgument) -> None:
 
 
 def embed_function(path: str | None) -> Callable[..., Any] | None:
-    """Return the function that --embed names. What its module prints as it loads goes to stderr."""
+    """Return the function that --embed names. If its module prints as it loads, that goes to stderr."""
     with redirect_stdout(sys.stderr):
         return None if path is None else imported(path, "models:embed")
+
+
+@contextmanager
+def _opened(
+    options: ClusterOptions, owner: str, embed: str | None, keep: float | None = None
+) -> Iterator[Memory]:
+    """Open an owner's memories. If `embed` prints anything, that goes to stderr."""
+    with options.client() as client, redirect_stdout(sys.stderr):
+        yield client.memory(owner, embed=embed_function(embed), keep=keep)
 
 
 def _one(memory: Memory, id: str) -> Remembered:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import socket
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any
@@ -52,9 +52,10 @@ class Service:
         embed: Callable[..., Any] | None,
         keep: float | None,
     ) -> None:
-        if embed is not None and not inspect.iscoroutinefunction(embed):
-            embed = partial(asyncio.to_thread, embed)
-        self._how: dict[str, Any] = {"embed": embed, "keep": keep}
+        self._how: dict[str, Any] = {
+            "embed": None if embed is None else partial(_on_thread, embed),
+            "keep": keep,
+        }
         client.memory(DEFAULT_OWNER if owner is None else owner, **self._how)  # refuses bad arguments now
         self._client = client
         self._connect = connect
@@ -132,6 +133,17 @@ class _Gate:
                 if user := await _user_of(client):  # a cluster that was opened again takes any token
                     return token.strip(), user
         raise UnauthenticatedError("no user has this token")
+
+
+async def _on_thread(embed: Callable[..., Any], texts: list[str]) -> Any:
+    """Call `embed` on a thread. If it returns a coroutine, run that on the event loop."""
+
+    def call() -> Any:
+        result = embed(texts)
+        return list(result) if isinstance(result, Iterator) else result  # a generator does its work only now
+
+    result = await asyncio.to_thread(call)
+    return await result if inspect.isawaitable(result) else result
 
 
 async def _user_of(client: AsyncClient) -> str:

@@ -9,6 +9,12 @@ from pathlib import Path
 import pytest
 
 from tests.commands import Run
+from tests.models.memories import embed
+
+
+def noisy_embed(texts):
+    print("Batches: 100%")
+    return embed(texts)
 
 
 def test_memories_are_added_found_changed_and_forgotten(
@@ -29,9 +35,7 @@ def test_memories_are_added_found_changed_and_forgotten(
     assert (first.split()[0], first.rstrip().endswith("likes [green] tea")) == (tea, True)
     assert second.rstrip().endswith("10 % off (because loyal)")
     assert json.loads(memory("search", "ann", "loyal", "--json"))["id"] == made["id"]
-    near = memory(
-        "search", "ann", "drink", "--limit", "1", "--embed", "tests.models.memories:embed", "--json"
-    )
+    near = memory("search", "ann", "drink", "--limit", "1", "--embed", f"{__name__}:noisy_embed", "--json")
     assert json.loads(near)["id"] == tea
     versions = memory("history", "ann", tea, "--json").splitlines()
     assert [json.loads(each)["text"] for each in versions] == ["likes [tea]", "likes [green] tea"]

@@ -120,12 +120,34 @@ def test_ctrl_c_ends_a_server_whose_stdin_is_still_open(url: str) -> None:
         assert (server.wait(60), server.stderr.read()) == (-signal.SIGINT, "")
 
 
-async def test_the_server_searches_with_the_embedding_that_it_is_given(url: str, tmp_path: Path) -> None:
-    (tmp_path / "letters.py").write_text(
-        'print("loading")\ndef embed(texts):\n    return [[it.count("a"), it.count("b")] for it in texts]\n'
-    )
+LETTERS = """
+import threading
+
+print("loading")
+
+def embed(texts):
+    print("embedding", end="", flush=True)
+    return [[it.count("a"), it.count("b")] for it in texts]
+
+class Model:
+    async def __call__(self, texts):
+        return embed(texts)
+
+model = Model()
+
+def lazy(texts):
+    assert threading.current_thread() is not threading.main_thread()
+    yield from embed(texts)
+"""
+
+
+@pytest.mark.parametrize("name", ["embed", "model", "lazy"])
+async def test_the_server_searches_with_the_embedding_that_it_is_given(
+    url: str, tmp_path: Path, name: str
+) -> None:
+    (tmp_path / "letters.py").write_text(LETTERS)
     async with over_stdio(
-        tmp_path, "--url", url, "--owner", tmp_path.name, "--embed", "letters:embed"
+        tmp_path, "--url", url, "--owner", tmp_path.name, "--embed", f"letters:{name}"
     ) as client:
         for text in ("aaa", "bbb"):
             await call(client, "remember", text=text)
