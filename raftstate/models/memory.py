@@ -6,25 +6,33 @@ reach the store only through `caller.step`; `memory_calls` says why.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime
 from heapq import nlargest
 from typing import Any
 
-from raftstate.errors import FailedPreconditionError, InvalidArgumentError, PermissionDeniedError
+from raftstate.errors import (
+    FailedPreconditionError,
+    InvalidArgumentError,
+    PermissionDeniedError,
+    ResourceExhaustedError,
+)
 from raftstate.models import memory_index
 from raftstate.models.arguments import check_whole
 from raftstate.models.context import estimate_tokens
 from raftstate.models.filters import Period, wanted_metadata
 from raftstate.models.keeping import Keep, keep_ms_of
-from raftstate.models.memory_calls import EMBEDDED_TOGETHER, Caller, Embed
+from raftstate.models.memory_calls import EMBEDDED_TOGETHER, LETTERS_MAX, Caller, Embed
 from raftstate.models.memory_index import Query
 from raftstate.models.memory_learning import Chat, Model, learn
 from raftstate.models.memory_rows import KIND, MemoryRecord, MemoryRows
 from raftstate.models.memory_writes import Draft, Fact, add_all, erase, is_worth_renewing, write, write_each
 from raftstate.models.records import id_component
-from raftstate.models.remembered import FACT, AsyncRemembered, Opened, check_text, record_of
+from raftstate.models.remembered import FACT, AsyncRemembered, Opened, check_metadata, check_text, record_of
 from raftstate.models.store import Store, is_together
+
+log = logging.getLogger(__name__)
 
 _RENEWED_TOGETHER_MAX = 10
 """How many uses one call writes down within `together`, where all must fit into one transaction."""
@@ -124,8 +132,8 @@ class AsyncMemory:
         since: datetime | None = None,
         until: datetime | None = None,
     ) -> list[AsyncRemembered]:
-        """Return the memories that were written last, the newest first. This reads only what it returns, and
-        does not count as a use.
+        """Return the memories that were written last, the newest first. This needs no index, and does
+        not count as a use.
 
         Args:
             limit: how many, at most.
@@ -161,7 +169,7 @@ class AsyncMemory:
         by their words, and also those whose embeddings have another length; see `reembed`.
 
         Args:
-            query: a question, or some words.
+            query: a question, or some words. Its first 8,000 letters count.
             limit: how many, at most.
             kind: only those of this kind.
             metadata: only those whose metadata has these values. A value may be a condition such as
@@ -172,20 +180,29 @@ class AsyncMemory:
         check_whole(limit, "limit", 1)
         if kind is not None:
             id_component(kind, KIND, "kind")
+        check_metadata(metadata)
         wanted = wanted_metadata(metadata)
         [vector] = await self._opened.vectors([query])
-        asked, step = Query(query, vector, limit, kind, wanted), self._opened.caller.step
+        asked, step = Query(query[:LETTERS_MAX], vector, limit, kind, wanted), self._opened.caller.step
         found = await step(memory_index.search(self._rows, asked))
-        if found.bare and not is_together(self._rows.store):
-            try:
-                await self._embed(nlargest(EMBEDDED_TOGETHER, found.bare, key=lambda each: each.updated_us))
-                found = await step(memory_index.search(self._rows, asked))
-            except PermissionDeniedError:
-                pass  # a user who may only read finds them by their words
+        if found.bare and not is_together(self._rows.store) and await self._embed_some(found.bare):
+            found = await step(memory_index.search(self._rows, asked))
         best = [AsyncRemembered(self._opened, record, relevance=score) for record, score in found.best]
         if renew:
             await self._renew(best)
         return best
+
+    async def _embed_some(self, bare: list[MemoryRecord]) -> int:
+        """Store embeddings for the newest of these, and return their number. If that fails, the search goes
+        on and finds them by their words. Otherwise one text that `embed` refuses would end all searches.
+        """
+        try:
+            return await self._embed(nlargest(EMBEDDED_TOGETHER, bare, key=lambda each: each.updated_us))
+        except PermissionDeniedError:
+            pass  # this user may only read
+        except Exception as error:  # noqa: BLE001 - `embed` may raise anything
+            log.warning("%d memories have no embeddings, and are found by their words: %r", len(bare), error)
+        return 0
 
     async def text(
         self,
@@ -231,6 +248,11 @@ class AsyncMemory:
             )
         except PermissionDeniedError:
             return  # a user who may only read still gets the results
+        except ResourceExhaustedError as error:  # a full store still answers reads
+            log.warning(
+                "the use of %d memories was not stored, so they may expire early: %s", len(due), error
+            )
+            return
         for each, record in zip(due, renewed, strict=True):
             each._record = record or each._record
 
@@ -263,10 +285,10 @@ class AsyncMemory:
         """Give all memories new embeddings, after a change of the model. Return their number."""
         if self._opened.embed is None:
             raise FailedPreconditionError("there is no model for the embeddings; open the memory with embed=")
-        count, until = 0, None
-        while page := await self.recent(EMBEDDED_TOGETHER, until=until):
-            count += await self._embed([each._record for each in page])
-            until = page[-1].updated_at
+        count, step = 0, self._opened.caller.step
+        ids = await step(self._rows.ids())
+        for first in range(0, len(ids), EMBEDDED_TOGETHER):
+            count += await self._embed(await step(self._rows.living(ids[first : first + EMBEDDED_TOGETHER])))
         return count
 
     async def _embed(self, given: Sequence[MemoryRecord]) -> int:
@@ -285,6 +307,7 @@ class AsyncMemory:
         """Delete all memories of the owner, and return their number. Their bytes leave the disks of all nodes
         within minutes; see `AsyncClient.erase`. If this is interrupted, repeat it.
         """
-        count = await self._opened.caller.step(erase(self._rows))
-        memory_index.drop(self.owner)
-        return count
+        try:
+            return await self._opened.caller.step(erase(self._rows))
+        finally:
+            memory_index.drop(self.owner)

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import inspect
 import math
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
 from typing import Any, TypeVar
 
 from raftstate.errors import InvalidArgumentError, InvariantError
@@ -24,8 +24,8 @@ Embed = Callable[[list[str]], Any]
 
 EMBEDDED_TOGETHER = 100
 _NUMBERS_MAX = 16_384
-_LETTERS_MAX = 8_000
-"""Models refuse long texts. One such memory without an embedding would make every search fail."""
+LETTERS_MAX = 8_000
+"""How much of a text is embedded, and how much of a query counts. Models refuse long texts."""
 
 
 class Caller:
@@ -47,7 +47,7 @@ class Caller:
         """Return the packed embeddings of texts. Raises InvalidArgumentError, and whatever `embed` raises."""
         vectors: list[bytes] = []
         for first in range(0, len(texts), EMBEDDED_TOGETHER):
-            some = [text[:_LETTERS_MAX] for text in texts[first : first + EMBEDDED_TOGETHER]]
+            some = [text[:LETTERS_MAX] for text in texts[first : first + EMBEDDED_TOGETHER]]
             vectors += _checked(await self.call("embed", embed, some.copy()), len(some))
         return vectors
 
@@ -83,16 +83,25 @@ def finish(coroutine: Coroutine[Any, Any, T], /) -> T:
 
 
 def _checked(result: Any, count: int) -> list[bytes]:
+    if isinstance(result, Iterator):  # its own errors must reach the program
+        result = list(result)
     try:
-        # The arrays of numpy and PyTorch have `tolist`.
-        lists = [each.tolist() if hasattr(each, "tolist") else list(each) for each in result]
-        is_valid = all(0 < len(each) <= _NUMBERS_MAX and math.isfinite(math.hypot(*each)) for each in lists)
-    except TypeError:
-        lists, is_valid = [], False
-    if not is_valid or len(lists) != count or len(set(map(len, lists))) > 1:
+        vectors = [packed(_numbers(each)) for each in result]
+    except (TypeError, ValueError, OverflowError):
+        vectors = []
+    if len(vectors) != count or len(set(map(len, vectors))) > 1:
         raise InvalidArgumentError(
             f"embed gets a list of texts, and must return a list of finite numbers for each, all of one"
             f" length up to {_NUMBERS_MAX:,}. For {count} it returned {result!r:.80}",
             field="embed",
         )
-    return [packed(each) for each in lists]
+    return vectors
+
+
+def _numbers(embedding: Any) -> list[float]:
+    # The arrays of numpy and PyTorch have `tolist`. A list of a dict would have its keys.
+    numbers: list[float] = embedding.tolist() if hasattr(embedding, "tolist") else list(embedding)
+    fits = not isinstance(embedding, Mapping) and 0 < len(numbers) <= _NUMBERS_MAX
+    if not fits or not math.isfinite(math.hypot(*numbers)):
+        raise ValueError("not an embedding")
+    return numbers

@@ -37,8 +37,11 @@ KEPT_BYTES_MAX = 256 << 20
 KEPT_MAX = 1_000
 _RECORD_BYTES = 600
 """What Python needs for a record beside its texts."""
-_ON_THE_LOOP_MAX = 200
-"""With more memories than this, a thread does the work, so that the event loop can renew leases."""
+_ON_THE_LOOP_BYTES_MAX = 100_000
+"""How much work the event loop does without a break, so that it can still renew leases. A larger index is
+searched on a thread.
+"""
+_READ_TOGETHER = 200
 
 Entry = tuple[MemoryRecord | None, bytes | None]
 """A memory and its embedding; None: there is none."""
@@ -73,18 +76,20 @@ class Found(NamedTuple):
 
 
 class Index:
-    """An owner's memories as of a commit, or later. Only one event loop uses it, and holds `turn` meanwhile.
+    """An owner's memories as of a commit, or later. One search at a time uses it, and holds `turn`.
 
     `has_vectors`: whether it holds the embeddings, too.
     """
 
     def __init__(self, has_vectors: bool) -> None:
         self.turn = asyncio.Lock()
-        self._has_vectors = has_vectors
+        self.has_vectors = has_vectors
         self._empty()
 
     def _empty(self) -> None:
         self._serial, self._mark = 0, b""
+        self._unread: list[str] = []
+        """Memories that have changed up to that commit, and must still be read."""
         self._records: dict[str, MemoryRecord] = {}
         self._vectors: dict[str, bytes] = {}
         self._words: WordIndex | None = None
@@ -100,20 +105,19 @@ class Index:
 
     async def catch_up(self, rows: MemoryRows, head: Head) -> None:
         """Take in all commits up to a head, or more. It is safe to interrupt this."""
-        if head.mark == self._mark:
-            return
-        # Another search may have brought the index past `head`. Then it is read again, to be sure.
-        if head.serial < self._serial and (head := await rows.head() or head).mark == self._mark:
-            return
-        entries = await self.missed(rows, head)
-        if entries is None:
+        if head.serial < self._serial:  # the store was restored, or another search has seen a later head
+            head = await rows.head() or head
+        ids = await self.missed(rows, head)
+        if ids is None:
             await self._load(rows)
-        for id, entry in (entries or {}).items():
-            self.put(id, entry)
+        self._unread += ids or []
         self._serial, self._mark = head.serial, head.mark
+        while self._unread:
+            await self._put_all(await self.entries(rows, self._unread[-_READ_TOGETHER:]))
+            del self._unread[-_READ_TOGETHER:]
 
-    async def missed(self, rows: MemoryRows, head: Head) -> dict[str, Entry] | None:
-        """Return the memories that have changed up to a head; None: the commits don't tell."""
+    async def missed(self, rows: MemoryRows, head: Head) -> list[str] | None:
+        """Return the ids of the memories that have changed up to a head; None: the commits don't tell."""
         if not self._mark or head.serial < self._serial:
             return None
         ids: dict[str, None] = {}
@@ -125,19 +129,21 @@ class Index:
                     return None
                 mark = changed.mark
                 ids |= dict.fromkeys(changed.ids)
-        if mark != head.mark:
-            return None
+        return [*ids] if mark == head.mark else None
+
+    async def entries(self, rows: MemoryRows, ids: list[str]) -> dict[str, Entry]:
+        """Read memories from the store."""
         return dict(zip(ids, await asyncio.gather(*(self._entry(rows, id) for id in ids)), strict=True))
 
     async def _entry(self, rows: MemoryRows, id: str) -> Entry:
         record = await rows.stored(id, timeout=rows.timeout)
-        row = await rows.read(rows.key("vector", id)) if record and self._has_vectors else None
+        row = await rows.read(rows.key("vector", id)) if record and self.has_vectors else None
         return record, None if row is None else row.value
 
     async def _load(self, rows: MemoryRows) -> None:
         self._empty()
         vectors: dict[bytes, bytes] = {}
-        if self._has_vectors:
+        if self.has_vectors:
             start, end = rows.span("vector")
             found = scan(rows.store, start, end, timeout=rows.timeout)
             vectors = {row.key[len(start) - 1 :]: row.value async for row in found}
@@ -164,11 +170,20 @@ class Index:
                 self._words.add(id, new.searched)
         return old, old_vector
 
-    def _drop_expired(self) -> None:
+    async def _put_all(self, entries: Mapping[str, Entry]) -> None:
+        done_bytes = 0
+        for id, entry in entries.items():
+            old, _ = self.put(id, entry)
+            done_bytes += sum(_size_bytes(each, None) for each in (old, entry[0]) if each is not None)
+            if done_bytes > _ON_THE_LOOP_BYTES_MAX:
+                done_bytes = 0
+                await asyncio.sleep(0)
+
+    async def _drop_expired(self) -> None:
         now_ms = records.now_ms()
         if self._until_ms <= now_ms:
-            for id in [id for id, record in self._records.items() if 0 < record.until_ms <= now_ms]:
-                self.put(id, (None, None))
+            expired = (id for id, record in self._records.items() if 0 < record.until_ms <= now_ms)
+            await self._put_all(dict.fromkeys(expired, (None, None)))
             deadlines = (record.until_ms for record in self._records.values() if record.until_ms)
             self._until_ms = min(deadlines, default=math.inf)
 
@@ -176,7 +191,7 @@ class Index:
         """Return the best memories. Those without an embedding like the query's are found by their words, and
         take turns with the others, because the two kinds of relevance can't be compared.
         """
-        self._drop_expired()
+        await self._drop_expired()
         if query.vector is None:
             return Found(await self._by_words(query, None), [])
         near, others = await self._work(self._by_vector, query, query.vector)
@@ -222,7 +237,7 @@ class Index:
 
     async def _work(self, function: Callable[..., T], *arguments: Any) -> T:
         """Call a function. It must not change the index: a thread goes on after a search is cancelled."""
-        if len(self._records) <= _ON_THE_LOOP_MAX:
+        if self._size_bytes <= _ON_THE_LOOP_BYTES_MAX:
             return function(*arguments)
         return await aside(function, *arguments)
 
@@ -235,7 +250,6 @@ class _Key(NamedTuple):
     loop: asyncio.AbstractEventLoop
     owner: str
     birth: bytes
-    has_vectors: bool
 
 
 _kept: dict[_Key, Index] = {}
@@ -249,12 +263,13 @@ async def search(rows: MemoryRows, query: Query) -> Found:
     """Return the best memories of an owner, with all writes that were acknowledged before this call."""
     head = await rows.head()
     if head is None or not head.count:
+        drop(rows.owner)
         return Found([], [])
-    key = _Key(asyncio.get_running_loop(), rows.owner, head.birth, has_vectors=True)
-    if query.vector is None and key not in _kept:
-        key = key._replace(has_vectors=False)
+    key = _Key(asyncio.get_running_loop(), rows.owner, head.birth)
     kept = _kept.pop(key, None)
-    index = _kept[key] = kept or Index(key.has_vectors)
+    if kept is not None and query.vector is not None and not kept.has_vectors:
+        kept = None
+    index = _kept[key] = kept or Index(query.vector is not None)
     async with index.turn:
         size_bytes = index.size_bytes
         try:
@@ -274,13 +289,14 @@ async def _search_together(index: Index, rows: MemoryRows, outside: MemoryRows, 
     """Search within a function of `together`. The index has its writes only for the time of this search."""
     committed, head = await outside.head(), await rows.head()
     assert head is not None
+    own = None
     if committed is not None:
         await index.catch_up(outside, committed)
-    own = await index.missed(rows, head)
+        own = await index.missed(rows, head)
     if own is None:  # these are the owner's first memories, or somebody has written since the function began
-        index, own = Index(query.vector is not None), {}
+        index, own = Index(query.vector is not None), []
         await index.catch_up(rows, head)
-    before = {id: index.put(id, entry) for id, entry in own.items()}
+    before = {id: index.put(id, entry) for id, entry in (await index.entries(rows, own)).items()}
     try:
         return await index.search(query)
     finally:

@@ -160,7 +160,7 @@ def _facts_in(answer: object) -> list[_Said]:
         if isinstance(answer, str):
             listed, _ = json.JSONDecoder().raw_decode(answer, answer.index("["))
         facts = msgspec.convert(listed, list[str | _Said], strict=False)
-    except (ValueError, msgspec.ValidationError) as error:
+    except (ValueError, RecursionError, msgspec.ValidationError) as error:
         raise InvalidArgumentError(
             f"the model must answer with a JSON list of facts, and it answered {answer!r:.200} ({error}); the"
             " next call shows it these messages again",

@@ -17,20 +17,24 @@ process that keeps an index learns from one read whether it is up to date (`memo
 
 from __future__ import annotations
 
-import unicodedata
-from collections.abc import AsyncIterator
+import asyncio
+from collections.abc import AsyncIterator, Iterable
+from heapq import nlargest
 
 import msgspec
 
 from raftstate.models.arguments import owner_component, text_component
 from raftstate.models.codec import decode_row
-from raftstate.models.filters import Period, microseconds
+from raftstate.models.filters import Period, microseconds, moment_of
 from raftstate.models.names import asked, names
 from raftstate.models.records import ListRow, Record, Records, id_component
+from raftstate.models.scan import scan
 from raftstate.models.store import Row, Store
+from raftstate.models.words import normalized
 
 KIND = "memory"
 CHANGES_KEPT = 1_000
+_PAGE_ROWS_MAX = 1_000
 
 
 class MemoryRecord(Record, frozen=True, omit_defaults=True, gc=False):
@@ -68,7 +72,7 @@ class Head(msgspec.Struct, array_like=True, frozen=True, tag=1):
         count: the number of memories, with those that have expired and are not yet deleted.
         serial: the number of the last commit.
         mark: random, and new in each commit. After a restore from a backup, serials are used again.
-        time_us: the latest time that a memory has got.
+        time_us: the latest `updated_us` of any memory.
     """
 
     owner: str
@@ -126,13 +130,32 @@ class MemoryRows(Records[MemoryRecord]):
             start = self.key(*place, 1 - microseconds(period.until))
         if period.since is not None:
             end = self.key(*place, 1 - microseconds(period.since))
-        found: list[MemoryRecord] = []
+        found: dict[str, MemoryRecord] = {}
+        count = min(limit, _PAGE_ROWS_MAX)
         while start < end and len(found) < limit:
-            count = min(limit, 1_000)
             page = await self.store.range(start, end, limit=count, skip_count=True, timeout=self.timeout)
-            found += [each for each in await self.of(page.kvs, timeout=self.timeout) if not each.has_expired]
+            # A memory that was written to since the page was read has a new time, but still belongs here.
+            listed = await self.living(map(self.id_in, page.kvs))
+            found |= {each.id: each for each in listed if period.has(moment_of(each.updated_us))}
             start = page.kvs[-1].key + b"\x00" if page.more else end
-        return found[:limit]
+            count = min(2 * count, _PAGE_ROWS_MAX)  # there may be many expired ones to pass
+        return nlargest(limit, found.values(), key=lambda each: each.updated_us)
+
+    async def ids(self) -> list[str]:
+        """Return the ids of all memories, expired ones included."""
+        if await self.head() is None:
+            return []
+        found = scan(self.store, *self.span("record"), keys_only=True, timeout=self.timeout)
+        return [self.id_in(row) async for row in found]
+
+    def id_in(self, row: Row) -> str:
+        """Return the id at the end of a row's key."""
+        return str(self.elements(row.key)[-1])
+
+    async def living(self, ids: Iterable[str]) -> list[MemoryRecord]:
+        """Return the memories with these ids, except those that are gone or have expired."""
+        found = await asyncio.gather(*(self.stored(id, timeout=self.timeout) for id in ids))
+        return [each for each in found if each is not None and not each.has_expired]
 
 
 def head_of(row: Row | None) -> Head | None:
@@ -141,8 +164,8 @@ def head_of(row: Row | None) -> Head | None:
 
 
 def _plain(text: str) -> str:
-    """Return a text without what makes no other fact of it: case, spacing, and a full stop at the end."""
-    return " ".join(unicodedata.normalize("NFC", text.casefold()).split()).rstrip(".\u3002")
+    """Return a text in lower case, with single spaces, and without a full stop at the end."""
+    return " ".join(normalized("NFC", text.casefold()).split()).rstrip(". \u3002")
 
 
 async def owners(store: Store, timeout: float | None) -> AsyncIterator[str]:

@@ -34,7 +34,7 @@ _OPERATIONS_FULL, _BYTES_FULL = 100, 1_000_000
 _READ_AHEAD = 24
 _CLEARED_PER_NEW = 2
 _RENEWAL_PART = 100
-"""A use is written down only if the memory then lives longer by this part of its `keep`."""
+"""A use is written down only if it extends the memory's life by at least `keep` divided by this."""
 
 _encode = msgspec.msgpack.Encoder().encode
 _turns: WeakValueDictionary[tuple[int, int, str], asyncio.Lock] = WeakValueDictionary()
@@ -61,6 +61,8 @@ class Draft:
         self._operations: dict[bytes, Put | Delete] = {}
         self._size_bytes = 0
         self._ids: dict[str, None] = {}
+        self._now_ms = records.now_ms()
+        """The clock is read once, so that no memory expires in the middle of an edit."""
 
     @property
     def is_full(self) -> bool:
@@ -89,13 +91,13 @@ class Draft:
     async def living(self, id: str) -> MemoryRecord | None:
         """Return a memory; None: there is none, or it has expired."""
         record = await self.stored(id)
-        return None if record is None or record.has_expired else record
+        return None if record is None or self._has_expired(record) else record
 
     async def same_as(self, record: MemoryRecord) -> MemoryRecord | None:
         """Return the memory that states the same fact; None: there is none. An expired one is deleted."""
         id = await self.read(self.rows.same_key(record))
         same = None if id is None else await self.stored(id.decode())
-        if same is not None and same.has_expired:
+        if same is not None and self._has_expired(same):
             self._put(same, None)
             return None
         return same
@@ -109,7 +111,7 @@ class Draft:
             new = replace(old, times=old.times + 1, metadata=_merged(old.metadata, fact.record.metadata))
         new = _used(replace(new, updated_us=now_us), fact.keep_ms)
         self._put(old, new)
-        if fact.vector is not None:
+        if fact.vector is not None and new.text == fact.record.text:
             self.write(self.rows.key("vector", new.id), fact.vector)
         return new
 
@@ -146,12 +148,12 @@ class Draft:
         old = await self.stored(id)
         if old is not None:
             self._put(old, None)
-        return old is not None and not old.has_expired
+        return old is not None and not self._has_expired(old)
 
     async def clear(self, id: str) -> bool:
         """Delete a memory if it has expired, and return whether it had."""
         old = await self.stored(id)
-        if old is None or not old.has_expired:
+        if old is None or not self._has_expired(old):
             return False
         self._put(old, None)
         return True
@@ -173,6 +175,9 @@ class Draft:
         self.write(self.rows.key("vector", record.id), vector)
         self._ids[record.id] = None
         return True
+
+    def _has_expired(self, record: MemoryRecord) -> bool:
+        return 0 < record.until_ms <= self._now_ms
 
     def _tick(self) -> int:
         self._time_us = max(self._time_us + 1, 1_000 * records.now_ms())
@@ -278,7 +283,7 @@ async def _each_listed(
         page = await rows.store.range(
             start, end, limit=size, keys_only=True, skip_count=True, timeout=rows.timeout
         )
-        ids = [str(rows.elements(row.key)[-1]) for row in page.kvs]
+        ids = [*map(rows.id_in, page.kvs)]
         count += sum(await write_each(rows, edit, ids, rows.key_of))
         if limit is not None or not page.more:
             return count
@@ -296,8 +301,8 @@ async def erase(rows: MemoryRows) -> int:
 
 
 async def _retire(rows: MemoryRows) -> None:
-    """Delete the last rows of an owner without memories. What `learn_from` has read stays noted, so that it
-    does not bring forgotten memories back.
+    """Delete the last rows of an owner without memories. The notes of `learn_from` stay, so that it does not
+    bring forgotten memories back.
     """
     row = await rows.read(rows.head_key)
     head = head_of(row)
@@ -349,7 +354,7 @@ def unknown(owner: str, id: str) -> OutOfRangeError:
 
 
 def _used(record: MemoryRecord, keep_ms: int | None) -> MemoryRecord:
-    """Return a memory whose time begins now. `keep_ms`: None for its own."""
+    """Return a memory whose `keep` begins now. `keep_ms`: None leaves its length as it is."""
     keep_ms = record.keep_ms if keep_ms is None else keep_ms
     return replace(record, keep_ms=keep_ms, until_ms=0 if keep_ms == FOR_EVER else records.now_ms() + keep_ms)
 

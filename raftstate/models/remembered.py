@@ -36,7 +36,7 @@ class Opened(NamedTuple):
 
 
 class MemoryVersion(msgspec.Struct, frozen=True):
-    """What a memory has said from the moment `at` on. The fields are those of `AsyncRemembered`."""
+    """One version of a memory, written at the moment `at`. The fields are those of `AsyncRemembered`."""
 
     at: datetime
     text: str
@@ -50,7 +50,7 @@ class MemoryFields:
 
     _record: MemoryRecord
     new: bool
-    """Whether the call that returned this has added it. False: the fact was known already."""
+    """Whether the call that returned it added it. False: the fact was known already."""
     relevance: float | None
     """How well it fits the search that returned it: a cosine similarity, or a score above 0 by words."""
 
@@ -76,7 +76,7 @@ class MemoryFields:
 
     @property
     def result(self) -> str | None:
-        """What came of it, as `outcome` has noted; None: nothing yet."""
+        """The result that `outcome` has noted; None: there is none yet."""
         return self._record.result
 
     @property
@@ -221,16 +221,21 @@ def record_of(text: str, kind: str, because: str | None, metadata: Mapping[str, 
         raise InvalidArgumentError(f"a kind has up to 70 letters, got {kind!r:.80}", field="kind")
     if because is not None:
         check_text(because, "because")
+    check_metadata(metadata)
+    encoded = codec.encode(dict(metadata), "metadata") if metadata else b""
+    record = MemoryRecord("", text=text, kind=kind, because=because, metadata=encoded)
+    check_size(record)
+    return record
+
+
+def check_metadata(metadata: Mapping[str, Any] | None) -> None:
+    """Raise InvalidArgumentError unless this is None, or a dict with texts as keys."""
     if metadata is not None and not (
         isinstance(metadata, Mapping) and all(isinstance(k, str) for k in metadata)
     ):
         raise InvalidArgumentError(
             f"metadata must be a dict whose keys are of type str, got {metadata!r:.80}", field="metadata"
         )
-    encoded = codec.encode(dict(metadata), "metadata") if metadata else b""
-    record = MemoryRecord("", text=text, kind=kind, because=because, metadata=encoded)
-    check_size(record)
-    return record
 
 
 def check_text(text: str, field: str) -> None:

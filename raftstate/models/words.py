@@ -10,7 +10,9 @@ import re
 import unicodedata
 from collections.abc import Callable, Iterable, Mapping
 from heapq import nlargest
+from itertools import accumulate
 from math import log
+from typing import Literal
 
 _SYLLABLES = "\u3005\u3400-\u4dbf\u4e00-\u9fff\uac00-\ud7a3\U00020000-\U0003ffff"
 """Han and Hangul. One of these can be a word."""
@@ -23,6 +25,7 @@ _ASCII_WORD = re.compile("[a-z0-9]+")
 _SYLLABLE = re.compile(f"[{_SYLLABLES}]")
 _ACCENTS = re.compile("[\u00ad\u0300-\u036f\u0591-\u05bd\u05c1\u05c2\u0640\u064b-\u065f\u0670]")
 """Also the soft hyphen, and the vowel marks of Hebrew and Arabic."""
+_MANY_MARKS = re.compile(r"(?:[^\w\x00-\x7f]|[\uff9e\uff9f]){64}")
 _PLAIN_LETTERS = str.maketrans({"ø": "o", "ł": "l", "đ": "d", "\u0131": "i", "æ": "ae", "œ": "oe"})
 _ENDING = re.compile("(?<=...)(?:ing|ed|es|e|(?<!s)s)$")
 _STEM_LETTERS = 5
@@ -31,13 +34,22 @@ _SATURATION, _LENGTH_WEIGHT = 1.2, 0.75
 """BM25's k1 and b, at their usual values."""
 
 
+def normalized(form: Literal["NFC", "NFKD"], text: str) -> str:
+    """Return a text in a normal form of Unicode.
+
+    Python sorts a row of accents in quadratic time, and stops all threads meanwhile: for seconds, if there
+    are 20,000. So long rows are broken up with an invisible joiner first, much as Unicode's annex 15 advises.
+    """
+    return text if text.isascii() else unicodedata.normalize(form, _MANY_MARKS.sub("\\g<0>\u034f", text))
+
+
 def words_of(text: str) -> list[str]:
     """Return the words of a text, as a search compares them."""
     if text.isascii():
         return _ASCII_WORD.findall(text.lower())
-    bare = _ACCENTS.sub("", unicodedata.normalize("NFKD", text).casefold()).translate(_PLAIN_LETTERS)
+    bare = _ACCENTS.sub("", normalized("NFKD", text).casefold()).translate(_PLAIN_LETTERS)
     words: list[str] = []
-    for run, word in _WORD.findall(unicodedata.normalize("NFC", bare)):
+    for run, word in _WORD.findall(normalized("NFC", bare)):
         if len(run) > 1:
             words += [run[at : at + 2] for at in range(len(run) - 1)] + _SYLLABLE.findall(run)
         else:
@@ -106,11 +118,11 @@ class WordIndex:
         words = sorted(map(self._counts_of_forms, dict.fromkeys(words_of(query))), key=len)
         rarities = (log(1 + (len(lengths) - len(each) + 0.5) / (len(each) + 0.5)) for each in words)
         weights = [(_SATURATION + 1) * each for each in rarities]
-        for at, (counts, weight) in enumerate(zip(words, weights, strict=True)):
+        weights_left = [*accumulate(reversed(weights))][::-1]
+        for counts, weight, left in zip(words, weights, weights_left, strict=True):
             ids: Iterable[str] = counts if admits is None else filter(admits, counts)
             # A word adds less than its weight. If the remaining, common words can't lift a further text among
             # the best, then their long lists need not be read.
-            left = sum(weights[at:])
             if limit <= len(scores) < len(counts) and nlargest(limit, scores.values())[-1] > left:
                 ids = scores.keys() & counts.keys()
             for id in ids:

@@ -7,6 +7,7 @@ import json
 import math
 import threading
 from collections.abc import Iterator
+from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
 
@@ -203,6 +204,11 @@ async def test_embed_gets_100_texts_at_a_time_and_the_beginning_of_a_long_one() 
     assert (len(calls[0]), calls[1:]) == (100, [["x" * 8_000]])
 
 
+async def test_an_error_of_embed_reaches_the_program_also_from_a_generator() -> None:
+    with pytest.raises(ValueError, match="invalid literal"):
+        await AsyncMemory(MemoryStore(), "ann", embed=lambda them: ([int(it)] for it in them)).add("tea")
+
+
 async def test_the_text_for_a_prompt_keeps_to_its_size() -> None:
     memory = AsyncMemory(MemoryStore(), "ann")
     await memory.add_many(["first", "two\nlines", "long " * 20, "last"])
@@ -217,6 +223,62 @@ async def test_large_memories_are_spread_over_commits_that_an_etcd_takes() -> No
     assert store.revision == 3
     await memory.add_many(map(str, range(50)))
     assert await memory.erase() == 66
+
+
+async def test_a_fact_that_is_added_again_keeps_the_embedding_of_its_own_text() -> None:
+    memory = AsyncMemory(MemoryStore(), "ann", embed=embed)
+    await memory.add("likes tea")
+    assert not (await memory.add("LIKES TEA .")).new
+    assert (await memory.search("likes tea"))[0].relevance == pytest.approx(1)
+
+
+async def test_a_memory_that_expires_during_an_update_is_updated_whole_or_not_at_all(clock: Clock) -> None:
+    def tick() -> int:
+        clock.now_ms += 1_000
+        return 1
+
+    counts = []
+    for keep in range(1, 6):
+        store = MemoryStore()
+        memory = AsyncMemory(store, "ann", keep=keep)
+        made = await memory.add("10 % off")
+        store.turns = tick
+        with suppress(OutOfRangeError):
+            await made.outcome("accepted")
+            counts.append(await memory.count())
+    assert set(counts) == {1}
+
+
+async def test_a_list_has_a_memory_that_is_written_to_while_it_is_read() -> None:
+    for turns in range(12):
+        memory = AsyncMemory(MemoryStore(), "ann")
+        made, _ = await memory.add_many(["10 % off", "likes tea"])
+        writing = asyncio.create_task(made.outcome("accepted"))
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        found = await memory.recent()
+        await writing
+        assert texts(found) == sorted(["10 % off", "likes tea"], reverse=found[0].result is None)
+
+
+async def test_a_list_passes_many_expired_memories_in_few_requests(clock: Clock) -> None:
+    store = MemoryStore()
+    memory = AsyncMemory(store, "ann")
+    tea = await memory.add("likes tea")
+    await memory.add_many(map(str, range(100)), keep=1)
+    clock.now_ms += 1_000
+    store.requests_left = 101 + 10  # the memories, and the pages
+    assert await memory.recent(1) == [tea]
+
+
+async def test_reembed_reaches_memories_that_are_written_to_meanwhile() -> None:
+    async def new_embed(them):
+        await asyncio.gather(*(each.outcome("seen") for each in old if each.text not in them))
+        return embed(them)
+
+    store = MemoryStore()
+    old = await AsyncMemory(store, "ann", embed=lambda them: [[1]] * len(them)).add_many(map(str, range(101)))
+    assert await AsyncMemory(store, "ann", embed=new_embed).reembed() == 101
 
 
 # ---- learning from a conversation
@@ -273,6 +335,14 @@ async def test_a_crash_at_any_moment_of_learning_and_a_second_worker_count_each_
     assert requests > 5
 
 
+@pytest.mark.parametrize("answer", ["[" * 100_000, None, [7]], ids=["brackets", "None", "number"])
+async def test_junk_from_a_model_is_refused(answer) -> None:
+    store = MemoryStore()
+    await (chat := AsyncConversation(store, "c")).append("hello")
+    with pytest.raises(InvalidArgumentError, match="JSON list of facts"):
+        await AsyncMemory(store, "ann").learn_from(chat, lambda _: answer)
+
+
 async def test_what_was_forgotten_is_not_learned_again() -> None:
     store = MemoryStore(operations_max=120)
     memory, chat = AsyncMemory(store, "ann"), AsyncConversation(store, "c")
@@ -300,6 +370,9 @@ async def test_what_was_forgotten_is_not_learned_again() -> None:
         (lambda store: store.memory("ann").add("x").outcome("good", score=math.nan), "finite number"),
         (lambda store: store.memory("ann").add_many("tea"), "a list of texts"),
         (lambda store: store.memory("ann").search("x", 0), "limit must be"),
+        (lambda store: store.memory("ann").search("x", metadata={1: 2}), "keys are of type str"),
+        (lambda store: store.memory("ann", embed=lambda _: [{7: 0.5}]).add("x"), "finite numbers"),
+        (lambda store: store.memory("ann", embed=lambda _: [[10**400]]).add("x"), "finite numbers"),
         (lambda store: store.memory("ann").learn_from("chat", str), "takes a conversation"),
         (lambda store: store.memory("ann", embed=lambda _: [1.0]).add("x"), r"For 1 it returned \[1.0\]"),
         (lambda store: store.memory("ann", embed=lambda _: [[math.inf]]).add("x"), "finite numbers"),

@@ -225,7 +225,7 @@ async def test_a_memory_does_what_its_twin_does(
     url: str, seeds: range, clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(memory_writes, "CHANGES_KEPT", 8)
-    monkeypatch.setattr(memory_index, "_ON_THE_LOOP_MAX", 40)
+    monkeypatch.setattr(memory_index, "_ON_THE_LOOP_BYTES_MAX", 25_000)
     numpy = search._numpy
     async with raftstate.connect_async(url, timeout=60) as store:
         for seed in seeds:

@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import random
+import re
 import subprocess
 import sys
+import threading
+import unicodedata
 from array import array
 from copy import deepcopy
 
 import pytest
 
-from raftstate.errors import PermissionDeniedError
-from raftstate.models import AsyncMemory, memory_index, search
+from raftstate.errors import PermissionDeniedError, ResourceExhaustedError
+from raftstate.models import AsyncMemory, memory_index, search, words
 from raftstate.models.words import WordIndex
 from tests.docs.pages import ROOT
 from tests.models import memories
@@ -218,12 +222,81 @@ def test_a_child_that_was_forked_during_a_search_and_a_write_goes_on() -> None:
     assert ran.stdout == "['likes tea', 'likes green tea']\n"
 
 
-async def test_a_user_who_may_only_read_can_search(clock: Clock) -> None:
+@pytest.mark.parametrize(
+    "error", [PermissionDeniedError("may only read"), ResourceExhaustedError("no space")]
+)
+async def test_a_search_works_on_a_store_that_refuses_writes(clock: Clock, error: Exception) -> None:
     async def refuse(*_):
-        raise PermissionDeniedError("may only read")
+        raise error
 
     store = MemoryStore()
     await AsyncMemory(store, "ann", keep=10).add("likes tea")
     clock.now_ms += 5_000
     store._commit = refuse
     assert texts(await AsyncMemory(store, "ann", embed=embed).search("tea")) == ["likes tea"]
+
+
+@pytest.mark.parametrize("fail", [lambda: 1 / 0, lambda: [[math.nan]]], ids=["raises", "nan"])
+async def test_a_stored_text_that_embed_cannot_take_does_not_end_all_searches(fail, caplog) -> None:
+    store = MemoryStore()
+    memory = AsyncMemory(store, "ann", embed=lambda them: fail() if "odd tea" in them else embed(them))
+    await memory.add("has a dog")
+    await AsyncMemory(store, "ann").add("odd tea")
+    assert texts(await memory.search("tea")) == ["has a dog", "odd tea"]
+    assert "have no embeddings" in caplog.text
+
+
+async def test_a_search_drops_forgotten_texts_from_the_process(kept: dict) -> None:
+    store = MemoryStore()
+    by_words, by_meaning = AsyncMemory(store, "ann"), AsyncMemory(store, "ann", embed=embed)
+    tea, dog = await by_meaning.add_many(["likes tea", "has a dog"])
+    await by_words.search("tea")
+    await tea.forget()
+    await by_meaning.search("tea")
+    assert [texts(index._records.values()) for index in kept.values()] == [["has a dog"]]
+    await dog.forget()
+    await by_words.search("tea")
+    assert kept == {}
+
+
+async def test_no_endless_row_of_accents_is_normalized(monkeypatch: pytest.MonkeyPatch) -> None:
+    def normalize(form, text, original=unicodedata.normalize):
+        assert not re.search("[\u20d0\u20e8\uff9e]{200}", text), "this takes quadratic time"
+        return original(form, text)
+
+    memory = AsyncMemory(MemoryStore(), "ann")
+    with monkeypatch.context() as patched:
+        patched.setattr(unicodedata, "normalize", normalize)
+        added = await memory.add("tea " + "\u20d0\u20e8" * 200 + "\u20d0\uff9e" * 200)
+        assert await memory.search("tea") == [added]
+
+
+async def test_only_the_beginning_of_a_huge_query_counts() -> None:
+    memory = AsyncMemory(MemoryStore(), "ann")
+    await memory.add_many(["likes tea", "has a dog"])
+    assert texts(await memory.search("tea" + " " * 8_000 + "dog")) == ["likes tea"]
+
+
+async def test_the_event_loop_never_splits_much_text_into_words_without_a_break(
+    clock: Clock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    letters, words_of = [0], words.words_of
+
+    def counting(text):
+        letters[-1] += len(text) if threading.current_thread() is threading.main_thread() else 0
+        return words_of(text)
+
+    async def note_breaks():
+        while True:
+            await asyncio.sleep(0)
+            letters.append(0)
+
+    monkeypatch.setattr(words, "words_of", counting)
+    memory, noting = AsyncMemory(MemoryStore(), "ann", keep=1), asyncio.create_task(note_breaks())
+    for step in ("reads all", "catches up"):
+        await memory.add_many(f"{step} {number} {'x' * 90_000}" for number in range(5))
+        assert len(await memory.search(step)) == 5
+    clock.now_ms += 1_000
+    assert await memory.search("all") == []
+    noting.cancel()
+    assert max(letters) < 200_000
