@@ -128,14 +128,17 @@ def _plain(value: object, path: str, records: list[Record] | None) -> object:
         return _plain_datetime(value, path)
     if isinstance(value, UUID):
         return msgspec.msgpack.Ext(EXT_UUID, value.bytes)
-    if (is_record(value) and not isinstance(value, enum.Enum)) or is_model(value):
-        saved = _plain_model(value, path) if is_model(value) else _plain_record(value, path)
-        if records is not None:
-            records.append(Record(value, saved, path))
-        return saved
-    if records is None:
+    if is_record(value) and not isinstance(value, enum.Enum):
+        saved = _plain_record(value, path)
+    elif is_model(value):
+        saved = _plain_model(value, path)
+    elif records is None:
         return _plain_in_record(value, path)
-    raise _unsupported(value, path)
+    else:
+        raise _unsupported(value, path)
+    if records is not None:
+        records.append(Record(value, saved, path))
+    return saved
 
 
 def _plain_list(value: list[object] | tuple[object, ...], path: str, records: list[Record] | None) -> object:

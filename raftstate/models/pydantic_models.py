@@ -13,6 +13,8 @@ from typing import Any
 
 import msgspec
 
+from raftstate.models.fields import fields, is_record
+
 _AS_TEXT = ("pydantic", "pathlib", "ipaddress", "fractions", "zoneinfo", "re")
 """The modules of values that Pydantic writes as text and reads again, such as URLs and paths."""
 
@@ -34,15 +36,21 @@ def dumped(model: Any) -> object:
     """Return a model as Python's own types, with its fields by their names.
 
     Raises:
-        ValueError: it has a secret, or one of its serializers has failed.
+        ValueError: it has a secret or an iterator, or Pydantic can't dump it.
     """
-    return _whole(model, model.model_dump(by_alias=False, round_trip=True, warnings=False))
+    try:
+        dump = model.model_dump(by_alias=False, round_trip=True, warnings=False)
+    except TypeError as error:
+        raise ValueError(
+            f"Pydantic can't dump it ({error}); put models in lists, not in sets or keys"
+        ) from None
+    return _whole(model, dump)
 
 
 def _whole(value: Any, dump: Any) -> object:
     """Mend the dump of a value."""
     if _is_cut(value, dump):
-        return dumped(value)
+        return dumped(value) if is_model(value) else value
     if isinstance(dump, dict):
         return {key: _whole(_part(value, key), part) for key, part in dump.items()}
     if isinstance(dump, list | tuple | deque):
@@ -55,16 +63,32 @@ def _whole(value: Any, dump: Any) -> object:
             f"it has a {type(dump).__name__}, which would be stored readable. Exclude that field, or give it"
             " a serializer"
         )
+    if isinstance(dump, Iterator):
+        raise ValueError("it has an iterator, which can be read only once; make that field a list")
     if type(dump).__module__.partition(".")[0].removesuffix("_core") in _AS_TEXT:
-        return sys.modules["pydantic"].TypeAdapter(type(dump)).dump_python(dump, mode="json")
+        kind: Any = type(dump)
+        return _adapter(kind).dump_python(dump, mode="json")
     return dump
 
 
+@lru_cache(maxsize=128)
+def _adapter(kind: Any) -> Any:
+    return sys.modules["pydantic"].TypeAdapter(kind)
+
+
 def _is_cut(value: Any, dump: Any) -> bool:
-    """Return whether a model was dumped as one of its bases, which Pydantic does if a field names that."""
-    if not is_model(value) or not isinstance(dump, dict):
-        return False
+    """Return whether a model or a dataclass was dumped as one of its bases. Pydantic does that if a field
+    names the base.
+    """
     kind: Any = type(value)
+    if not isinstance(dump, dict):
+        return False
+    if is_record(value) and dump.keys() < dict(fields(value)).keys():
+        return any(
+            getattr(base, "__dataclass_fields__", {}).keys() == dump.keys() for base in kind.__mro__[1:-1]
+        )
+    if not is_model(value):
+        return False
     bases: Iterator[Any] = (base for base in kind.__mro__[1:] if is_model_class(base))
     is_own = kind.__pydantic_decorators__.model_serializers or _written(kind) - _optional(kind) <= dump.keys()
     return not is_own and any(_written(base) == dump.keys() for base in bases)
@@ -88,6 +112,25 @@ def fields_of_model(kind: Any) -> dict[str, Any]:
     return found
 
 
+def values_of(model: Any) -> dict[str, Any]:
+    """Return the saved values of a model, by their names. `getattr` would warn of deprecated ones."""
+    kind: Any = type(model)
+    own = {name: value for name, value in vars(model).items() if name in _written(kind)}
+    return own | (model.__pydantic_extra__ or {})
+
+
+def by_names(kind: Any, data: dict[Any, Any]) -> dict[Any, Any]:
+    """Return data for a class with the names of its fields in place of their aliases."""
+    known = fields_of_model(kind)
+    names = {
+        alias: name
+        for name, field in known.items()
+        for alias in getattr(field.validation_alias, "choices", [field.validation_alias])
+        if isinstance(alias, str) and alias not in known
+    }
+    return {names.get(key, key): value for key, value in data.items()}
+
+
 def _rooted(value: Any) -> Any:
     return value.root if is_model(value) and value.__pydantic_root_model__ else value
 
@@ -97,6 +140,8 @@ def _part(value: Any, key: Any) -> Any:
     value = _rooted(value)
     if isinstance(value, dict):
         return value.get(key)
+    if is_model(value):
+        return vars(value).get(key, (value.__pydantic_extra__ or {}).get(key))
     return getattr(value, key, None) if isinstance(key, str) else None
 
 
@@ -141,12 +186,12 @@ def _dropped(value: Any, saved: Any) -> Iterator[tuple[str, object]]:
 
 @lru_cache(maxsize=1_024)
 def _known_keys(kind: Any) -> frozenset[str] | None:
-    """Return the keys that a class reads. None: it says itself what becomes of others."""
-    own, fields = kind.__pydantic_decorators__, fields_of_model(kind)
-    aliases = [field.validation_alias for field in fields.values() if field.validation_alias is not None]
+    """Return the keys that a class reads. None: the class decides what becomes of unknown keys."""
+    own, known = kind.__pydantic_decorators__, fields_of_model(kind)
+    aliases = [field.validation_alias for field in known.values() if field.validation_alias is not None]
     reads_others = any(each.info.mode != "after" for each in own.model_validators.values())
     if "extra" in kind.model_config or kind.__pydantic_root_model__ or reads_others:
         return None
     if not all(isinstance(alias, str) for alias in aliases):
         return None
-    return frozenset({*fields, *aliases, *own.computed_fields})
+    return frozenset({*known, *aliases, *own.computed_fields})

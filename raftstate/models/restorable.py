@@ -14,7 +14,7 @@ import msgspec
 
 from raftstate.models.fields import is_record_class
 from raftstate.models.plain import Record, UnsupportedError, is_plain
-from raftstate.models.pydantic_models import fields_of_model, is_model
+from raftstate.models.pydantic_models import is_model, values_of
 from raftstate.models.typed import (
     UNIONS,
     Sketch,
@@ -79,9 +79,9 @@ def _compare(value: Any, sketch: Any, path: str) -> None:
         if type(value) is sketch.kind:
             parts = ((getattr(value, name), part, f".{name}") for name, part in sketch.values.items())
     elif is_model(sketch):
-        if type(value) is type(sketch):  # the class itself says that excluded fields are not to be saved
-            names = [name for name, field in fields_of_model(type(value)).items() if not field.exclude]
-            parts = ((getattr(value, name, None), getattr(sketch, name), f".{name}") for name in names)
+        if type(value) is type(sketch):
+            back = values_of(sketch)
+            parts = ((part, back.get(name), f".{name}") for name, part in values_of(value).items())
     elif isinstance(value, dict) and isinstance(sketch, dict):
         if len(value) == len(sketch) and _has_factory_of(value, sketch):
             parts = (

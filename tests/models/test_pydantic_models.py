@@ -5,6 +5,7 @@ from __future__ import annotations
 import enum
 import subprocess
 import sys
+from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
@@ -76,6 +77,7 @@ class Everything(BaseModel, strict=True):
     by_number: dict[int, Task]
     anything: Any = None
     cache: int = Field(0, exclude=True)
+    former: int = Field(0, deprecated=True)
 
     @computed_field
     def double(self) -> Decimal:
@@ -134,8 +136,11 @@ class Counting(BaseModel):
         (Box(content=Task(name="a")), r"state\.content: it is a Task, and would come back as {"),
         (Box(content=object()), "it is a builtins.object"),
         (Box(content=2**70), r"can't save state\.content"),
+        (Dog(born=date(2030, 1, 1)), r"state\.born: it is a date, and would come back as '2030-01-01'"),
+        (Box[set[Cat]](content={Cat()}), "Pydantic can't dump it"),
+        (Box[Iterable[int]](content=[1]), "it has an iterator"),
     ],
-    ids=["secret", "subclass", "validator", "untyped", "object", "large"],
+    ids=["secret", "subclass", "validator", "untyped", "object", "large", "extra", "set", "iterator"],
 )
 def test_a_model_that_would_not_come_back_is_refused(state, says):
     with pytest.raises(InvalidArgumentError, match=says):
@@ -145,6 +150,12 @@ def test_a_model_that_would_not_come_back_is_refused(state, says):
 def test_plain_readers_get_the_fields_of_a_subclass_too():
     plan = Plan(tasks=[Payment(name="b", amount=1)])
     assert codec.decode(codec.encode(plan)) == {"tasks": [{"name": "b", "amount": 1}]}
+
+    @dataclass
+    class Urgent(Order):
+        hours: int = 2
+
+    assert codec.decode(codec.encode(Box[Order](content=Urgent([]))))["content"]["hours"] == 2
 
 
 @pytest.mark.parametrize(
