@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import re
 import unicodedata
 from collections.abc import Iterator, Sequence
 from html import escape
 from itertools import pairwise
 
+from raftstate.errors import InvalidArgumentError
 from raftstate.models.agent_rules import States, table_of
-from raftstate.models.layers import Box, Edge, Route, Size, lay_out
+from raftstate.models.layers import Box, Edge, Route, Size, TooLargeError, lay_out
 
 _MARGIN, _START = 16, 34
 _STATE_PX, _EVENT_PX, _LINE_PX = 14, 12, 16
@@ -34,7 +36,9 @@ def mermaid(states: States, current: str | None = None) -> str:
 
 
 def _for_mermaid(text: str) -> str:
-    return "".join(each if each.isalnum() or each in " -.,?!'/" else f"#{ord(each)};" for each in text)
+    text = "".join(each if each.isalnum() or each in " -.,?!'/" else f"#{ord(each)};" for each in text)
+    # Mermaid takes any line with "direction LR" in it for that statement, even within quotes.
+    return re.sub("(?i)(direction) ", r"\1#32;", text)
 
 
 def svg(states: States, current: str | None = None) -> str:
@@ -42,7 +46,7 @@ def svg(states: States, current: str | None = None) -> str:
 
     Events that leave the state as it is stand inside its box. A last state has a double border.
 
-    Raises InvalidArgumentError if the table is malformed.
+    Raises InvalidArgumentError if the table is malformed, or too large.
     """
     table = table_of(states)
     labels: dict[Edge, list[str]] = {}
@@ -57,7 +61,12 @@ def svg(states: States, current: str | None = None) -> str:
     label_sizes = {
         edge: (_width(events, _EVENT_PX) + 8, len(events) * _LINE_PX + 2.0) for edge, events in labels.items()
     }
-    nodes, routes = lay_out(sizes, label_sizes)
+    try:
+        nodes, routes = lay_out(sizes, label_sizes)
+    except TooLargeError:
+        raise InvalidArgumentError(
+            "the table is too large for an SVG image; draw it in Mermaid", field="states"
+        ) from None
 
     first = next(iter(nodes.values()))
     top = first.y - first.height / 2

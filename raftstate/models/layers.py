@@ -6,6 +6,7 @@ these holds its label. Boxes never overlap, so no edge runs through a node or a 
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
@@ -17,6 +18,12 @@ Edge = tuple[str, str]
 
 GAP_X, GAP_Y = 22, 20
 _SWEEPS = 8
+_BOXES_MAX, _MOVES_MAX = 20_000, 60_000
+"""Together, these keep a layout to a few seconds. A large graph gets fewer rounds of moves."""
+
+
+class TooLargeError(Exception):
+    """The edges of a graph cross too many layers."""
 
 
 @dataclass(eq=False)
@@ -49,8 +56,13 @@ def lay_out(
     Args:
         sizes: the width and height of each node.
         edges: the same for the label of each edge. No edge leads from a node to itself.
+
+    Raises:
+        TooLargeError: the layout would take too long.
     """
     ranks = _ranks([*sizes], [*edges])
+    if sum(2 * abs(ranks[source] - ranks[target]) for source, target in edges) > _BOXES_MAX:
+        raise TooLargeError
     layers: list[list[Box]] = [[] for _ in range(2 * max(ranks.values()) + 1)]
     nodes = {name: Box(*size) for name, size in sizes.items()}
     for name, box in nodes.items():
@@ -122,11 +134,16 @@ def _ordered(layers: list[list[Box]]) -> list[list[Box]]:
 def _crossings(upper: list[Box], lower: list[Box]) -> int:
     places = {box: place for place, box in enumerate(lower)}
     ends = [place for box in upper for place in sorted(places[each] for each in box.below)]
-    return sum(earlier > end for at, end in enumerate(ends) for earlier in ends[:at])
+    crossings = 0
+    earlier: list[int] = []
+    for end in ends:
+        earlier.insert(place := bisect_right(earlier, end), end)
+        crossings += len(earlier) - 1 - place
+    return crossings
 
 
 def _place_across(layers: list[list[Box]]) -> None:
-    for _ in range(4 * _SWEEPS):
+    for _ in range(min(4 * _SWEEPS, 1 + _MOVES_MAX // sum(map(len, layers)))):
         for layer in (*layers, *reversed(layers)):
             _spread(layer, [fmean([each.x for each in box.above + box.below] or [box.x]) for box in layer])
 

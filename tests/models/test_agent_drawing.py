@@ -8,6 +8,7 @@ from xml.etree import ElementTree
 
 import pytest
 
+from raftstate.errors import InvalidArgumentError
 from raftstate.models.agent_drawing import mermaid, svg
 from raftstate.models.layers import lay_out
 
@@ -26,6 +27,16 @@ def test_mermaid_has_each_state_and_event_escaped():
         "classDef current fill:#2563eb,color:#ffffff",
         "class s0 current",
     ]
+
+
+def test_mermaid_takes_no_name_for_its_own_statement():
+    assert 'state "set Direction#32;LR" as s0' in mermaid({"set Direction LR": {}})
+
+
+def test_a_table_with_too_many_lines_gets_no_svg():
+    states = {f"{number}": {"next": f"{(number + 1) % 250}", "reset": "0"} for number in range(250)}
+    with pytest.raises(InvalidArgumentError, match="too large for an SVG image; draw it in Mermaid"):
+        svg(states)
 
 
 def test_an_svg_has_names_as_text_and_never_as_markup():
