@@ -32,8 +32,7 @@ class AgentCalls:
         Args:
             name: the agent's name, not empty.
             states: for each state, its events and the states to which they lead. A new agent is in the first
-                state. The next event stores this table, unless the agent had it before and now has a newer
-                one. None: as it is stored.
+                state. This program follows this table, and its next write stores it. None: the stored one.
             type: checks the data whenever it is written: a dataclass, an attrs class, a msgspec Struct, a
                 Pydantic model, or a JSON Schema as a dict. None: the schema that is stored, if any.
             owner: the agent's owner, which its first write stores. Later calls with another owner raise

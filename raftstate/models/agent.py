@@ -263,8 +263,10 @@ class AsyncAgent:
             check_whole(to, "to", 0)
 
         async def decide(found: _Found) -> tuple[Outcome, Change]:
-            record = found.record
-            then = await earlier(record, self._log, found.history.head, to, timeout)
+            record, head = found.record, found.history.head
+            if found.next_position <= record.position:  # the head was read before an event, the record after
+                head = await self._log.head(timeout=timeout)
+            then = await earlier(record, self._log, head, to, timeout)
             state = state_in(record, then)
             if state not in record.table:
                 raise ConflictError(f"{self._what} can't go back to {state!r}: its table no longer has that")
@@ -276,9 +278,8 @@ class AsyncAgent:
         return await self._write(noted, decide, timeout)
 
     async def declare(self, *, timeout: float | None = None) -> AgentStatus:
-        """Store the agent with this program's table and type now, without an event. An event does that, too;
-        but only this call brings back a table or type that the agent had before. Repeating it has no effect,
-        except that `keep` begins anew.
+        """Store the agent with this program's table and type now, without an event. An event does that, too.
+        Repeating it has no effect, except that `keep` begins anew.
 
         Raises:
             OutOfRangeError: there is no such agent, and this program declares no states.
@@ -288,7 +289,8 @@ class AsyncAgent:
 
         async def prepare() -> Change:
             nonlocal found
-            found = self._with_table(await self._find(timeout, insists=True))
+            found = self._with_table(await self._find(timeout))
+            found = found._replace(record=self._rules.kept(found.record, found.now_ms))
             return Change() if found.record == found.old else self._rows.change(found.old, found.record)
 
         await commit(self._store, prepare, timeout=timeout)
@@ -346,7 +348,7 @@ class AsyncAgent:
         append = await self._log.prepare_append(items, fresh=found.history, timeout=timeout)
         return self._rows.change(found.old, outcome.record) + append.change, append
 
-    async def _find(self, timeout: float | None, *, insists: bool = False) -> _Found:
+    async def _find(self, timeout: float | None) -> _Found:
         """Read the agent for a write. An expired one is deleted first."""
         while True:
             old, history = await asyncio.gather(
@@ -360,7 +362,7 @@ class AsyncAgent:
         elif self._rules.keep_ms and not is_together(self._store):
             await self._rows.clear_some(timeout)
         now_ms = records.now_ms()
-        return _Found(old, self._rules.declared(old, now_ms, insists=insists), history, now_ms)
+        return _Found(old, self._rules.declared(old, now_ms), history, now_ms)
 
     def _with_table(self, found: _Found) -> _Found:
         if found.record.table:

@@ -16,6 +16,9 @@ import msgspec
 
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError
 from raftstate.models import codec
+from raftstate.models.fields import fields, is_record
+from raftstate.models.plain import DIRECT
+from raftstate.models.pydantic_models import by_names, is_model, is_model_class
 from raftstate.models.schemas import FORMATS, from_json, schema_of_class
 from raftstate.models.typed import as_type
 
@@ -45,8 +48,25 @@ def instance_of(data: object, kind: Any) -> Any:
     try:
         return as_type(from_json(data, kind), kind)
     except (msgspec.ValidationError, TypeError, ValueError) as error:  # also from `__post_init__`
-        name = kind.__name__ if isinstance(kind, type) else kind
-        raise InvalidArgumentError(f"the data is not a valid {name}: {error}", field="data") from error
+        raise _invalid(kind, error) from error
+
+
+def _invalid(kind: Any, why: object) -> InvalidArgumentError:
+    name = kind.__name__ if isinstance(kind, type) else kind
+    return InvalidArgumentError(f"the data is not a valid {name}: {why}", field="data")
+
+
+def merged(old: object, sent: Any, given: object, kind: Any) -> object:
+    """Return the plain data that an event makes of the old data.
+
+    `given`: the event's data as the sender gave it. `sent`: the same as plain data. `kind`: the argument
+    `type`. Raises InvalidArgumentError for an instance that its own class would not restore.
+    """
+    if isinstance(given, dict) and isinstance(old, dict):
+        return old | (by_names(kind, sent) if is_class(kind) and is_model_class(kind) else sent)
+    if is_class(kind) and (is_record(given) or is_model(given)):
+        codec.encode(given, "data", is_typed=True)
+    return sent
 
 
 def checked(data: object, kind: Any, schema: bytes) -> bytes:
@@ -59,13 +79,43 @@ def checked(data: object, kind: Any, schema: bytes) -> bytes:
 
     Raises:
         InvalidArgumentError: the data does not fit.
-        FailedPreconditionError: it takes the package jsonschema to tell.
+        FailedPreconditionError: the package jsonschema is missing, or the schema has a bad `$ref`.
     """
     if is_class(kind):
-        return encode_data(instance_of(data, kind), has_class=True)
+        return _checked_by_class(data, kind)
     if schema:
         _check_by_schema(data, schema)
     return encode_data(data, has_class=False)
+
+
+def _checked_by_class(data: object, kind: Any) -> bytes:
+    instance = instance_of(data, kind)
+    try:
+        _run_attrs_validators(instance)
+    except (TypeError, ValueError) as error:
+        raise _invalid(kind, error.args[0] if error.args else error) from error
+    raw = encode_data(instance, has_class=True)
+    # The class reads the data again at each event, so a validator that changes a value would go on doing so.
+    again = encode_data(instance_of(codec.decode(raw), kind), has_class=True)
+    if again != raw:
+        raise InvalidArgumentError(
+            f"the data {codec.decode(raw)!r:.100} would come back as {codec.decode(again)!r:.100}. The"
+            " validators of its class must leave a valid value as it is",
+            field="data",
+        )
+    return raw
+
+
+def _run_attrs_validators(value: Any) -> None:
+    """The codec makes instances without their `__init__`, in which attrs runs these."""
+    for each in getattr(type(value), "__attrs_attrs__", ()):
+        if each.validator is not None and hasattr(value, each.name):
+            each.validator(value, each, getattr(value, each.name))
+    parts = dict(fields(value)) if is_record(value) else value
+    if isinstance(parts, dict | list | tuple | set | frozenset):
+        for part in parts.values() if isinstance(parts, dict) else parts:
+            if type(part) not in DIRECT:
+                _run_attrs_validators(part)
 
 
 def _check_by_schema(data: object, schema: bytes) -> None:
@@ -78,6 +128,10 @@ def _check_by_schema(data: object, schema: bytes) -> None:
     except Unresolvable as unknown:
         raise FailedPreconditionError(
             f"the agent's schema refers to {unknown.ref!r:.200}, which is not in it; put that under $defs"
+        ) from None
+    except RecursionError:
+        raise FailedPreconditionError(
+            "the agent's schema refers to itself without end, or the data is nested too deeply for it"
         ) from None
     if error is not None:
         raise InvalidArgumentError(
@@ -97,7 +151,9 @@ def _validator(schema: bytes) -> Any:
             " or open the agent with its class as type="
         ) from None
     parsed = json.loads(schema)
-    kind = jsonschema.validators.validator_for(parsed, jsonschema.Draft202012Validator)
+    kind = jsonschema.Draft202012Validator
+    if isinstance(parsed.get("$schema"), str):
+        kind = jsonschema.validators.validator_for(parsed, kind)
     try:
         kind.check_schema(parsed)
     except jsonschema.SchemaError as error:

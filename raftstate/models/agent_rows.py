@@ -6,7 +6,7 @@
     ("agent", "history", name, ...)             its history, see `log`
 
 An event changes the record, its lists and the history in one transaction. A delete first leaves a record that
-has expired, and removes that last. So whoever comes next finishes a delete that was interrupted.
+has expired, and removes that last. So the next writer finishes a delete that was interrupted.
 """
 
 from __future__ import annotations
@@ -21,13 +21,12 @@ import msgspec
 
 from raftstate.models import codec, records
 from raftstate.models.arguments import name_component, owner_component
-from raftstate.models.change import Change, commit
 from raftstate.models.filters import moment_of
 from raftstate.models.hooked import send
 from raftstate.models.log import Entry, Log
 from raftstate.models.records import ListRow, Record, Records, id_component
 from raftstate.models.shown import Shown
-from raftstate.models.store import Store
+from raftstate.models.store import Store, outside_together
 from raftstate.models.tuples import Element
 
 Table = dict[str, dict[str, str]]
@@ -37,6 +36,9 @@ NO_DATA = codec.encode(None)
 _STATE_BYTES_MAX = 30
 """In keys, a longer state is replaced by its hash, so that it fits beside an owner and a name."""
 _CLEARED_PER_NEW, _DRAWN_FROM = 2, 100
+_PAGE_ROWS = 100
+_ENDED_MS = 1
+"""The deadline of the record that a delete leaves while it works."""
 
 
 class AgentRecord(Record, frozen=True, omit_defaults=True):
@@ -46,8 +48,6 @@ class AgentRecord(Record, frozen=True, omit_defaults=True):
     """Empty: it has taken something over, and no program has declared it yet."""
     schema: bytes = b""
     """The JSON Schema of its data, as JSON; empty: none."""
-    former: tuple[bytes, ...] = ()
-    """The hashes of the tables and schemas that it had before."""
     owner: str | None = None
     keep_ms: int = 0
     state: str | None = None
@@ -225,19 +225,40 @@ class AgentRows(Records[AgentRecord]):
                 seen.add(record.id)
                 yield record
 
+    async def listed(
+        self, start: bytes, end: bytes, *, timeout: float | None = None
+    ) -> AsyncIterator[AgentRecord]:
+        """Yield the agents that stand in [start, end) of a list, expired ones included.
+
+        Each event gives an agent a new row. `Records.listed` would miss the agent if that happens after it
+        has read the row.
+        """
+        after, more = start, True
+        while more:
+            page = await self._store.range(after, end, limit=_PAGE_ROWS, skip_count=True, timeout=timeout)
+            keys = [self.key("record", self.elements(row.key)[-1]) for row in page.kvs]
+            for record in await asyncio.gather(*(self._read(key, timeout) for key in keys)):
+                if record and any(start <= self.key(*row) < end for row in self._lists(record)):
+                    yield record
+            after, more = page.kvs[-1].key + b"\x00" if page.kvs else end, page.more
+
     async def remove(self, record: AgentRecord, timeout: float | None) -> bool:
         """Delete an agent with its history. Return False, and leave it, if it was written meanwhile."""
-        log, ended = self.log(record.id), AgentRecord(record.id, until_ms=1)
-        change = self.change(record, ended) + await log.prepare_delete(timeout=timeout)
-        if not (await send(self._store, change, timeout)).succeeded:
-            return False
-        await log.clean(timeout=timeout)
-
-        async def prepare() -> Change:
-            now = await self.stored(record.id, timeout=timeout)
-            return self.change(now, None) if now and now.until_ms == ended.until_ms else Change()
-
-        await commit(self._store, prepare, timeout=timeout)
+        log = self.log(record.id)
+        # A long history does not fit into the one commit of `together`. So an expired agent is deleted
+        # outside of it. That changes the record which the function has read, and the function runs again.
+        outside = outside_together(self._store) if record.has_expired else None
+        if outside is not None:
+            await AgentRows(outside).remove(record, timeout)
+        if record.until_ms != _ENDED_MS:
+            ended = AgentRecord(record.id, until_ms=_ENDED_MS)
+            change = self.change(record, ended) + await log.prepare_delete(timeout=timeout)
+            if not (done := await send(self._store, change, timeout)).succeeded:
+                return False
+            record = msgspec.structs.replace(ended, revision=done.revision)
+        if outside is None:
+            await log.clean(timeout=timeout)
+        await send(self._store, self.change(record, None), timeout)  # refused if another one was faster
         return True
 
     async def clear_some(self, timeout: float | None) -> None:

@@ -1,27 +1,23 @@
 """What a program declares of an agent, and what an event does to its record. Nothing here talks to a store.
 
-A write stores the table and the schema that the program declares. The record remembers those that it had
-before, and a program that declares one of these leaves the newer one in place. So old and new workers can run
-side by side during an upgrade, and all follow one table.
+A program follows the table and the schema that it declares, and its writes store them for programs that
+declare none. Nothing tells which of two tables is newer, so the last write wins.
 """
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Mapping
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
 from raftstate.errors import ConflictError, FailedPreconditionError, InvalidArgumentError, RaftstateError
 from raftstate.models import codec
-from raftstate.models.agent_data import checked, encode_data, is_class, schema_of
+from raftstate.models.agent_data import checked, encode_data, is_class, merged, schema_of
 from raftstate.models.agent_rows import NO_DATA, AgentRecord, Noted, Table
 from raftstate.models.arguments import name_component, owner_component
 from raftstate.models.keeping import FOR_EVER, Keep, keep_ms_of
-
-T = TypeVar("T", Table, bytes)
 
 States = Mapping[str, Mapping[str, str]]
 
@@ -29,14 +25,13 @@ HAND_OVER, TAKE_OVER, BACK = "hand over", "take over", "back"
 NAME_LETTERS_MAX, TEXT_LETTERS_MAX = 200, 2_000
 TABLE_BYTES_MAX = 32_000
 """Each event writes the table again."""
-_FORMER_MAX = 16
 
 
 class Sending(NamedTuple):
-    """An event on its way. `merges`: whether its data is a dict whose keys go into the agent's."""
+    """An event on its way. `given`: its data as the sender gave it."""
 
     noted: Noted
-    merges: bool = False
+    given: object = None
 
 
 class Outcome(NamedTuple):
@@ -122,7 +117,7 @@ class Rules:
                 check_text(text, field, TEXT_LETTERS_MAX)
         sent = encode_data(data, has_class=is_class(self.kind))
         noted = Noted(plain_text(event), sent=sent, id=id, by=by, why=why, **others)
-        return Sending(noted, isinstance(data, dict))
+        return Sending(noted, data)
 
     def check_owner(self, record: AgentRecord) -> None:
         """Raise InvalidArgumentError if the agent belongs to somebody else."""
@@ -134,14 +129,13 @@ class Rules:
                 field="owner",
             )
 
-    def declared(self, old: AgentRecord | None, now_ms: int, *, insists: bool = False) -> AgentRecord:
-        """Return the record with what this program declares. `insists`: even if it had that before.
+    def declared(self, old: AgentRecord | None, now_ms: int) -> AgentRecord:
+        """Return the record with what this program declares.
 
-        Raises FailedPreconditionError if the new table lacks the agent's state.
+        Raises FailedPreconditionError if this program's table lacks the agent's state.
         """
         record = old or AgentRecord(self._name, created_ms=now_ms, changed_ms=now_ms)
-        table, former = _newer(record.table, self.table, record.former, insists)
-        schema, former = _newer(record.schema, self._schema, former, insists)
+        table, schema = self.table or record.table, self._schema or record.schema
         state = record.state or (first_state(table, record.event) if table else None)
         if state is not None and state not in table:
             raise FailedPreconditionError(
@@ -149,10 +143,11 @@ class Rules:
                 " the table, with an event that leads out of it"
             )
         owner = record.owner if self._owner is None else self._owner
-        record = replace(record, table=table, schema=schema, former=former, state=state, owner=owner)
-        return record if old is not None and not insists else self._kept(record, now_ms)
+        record = replace(record, table=table, schema=schema, state=state, owner=owner)
+        return record if old is not None else self.kept(record, now_ms)
 
-    def _kept(self, record: AgentRecord, now_ms: int) -> AgentRecord:
+    def kept(self, record: AgentRecord, now_ms: int) -> AgentRecord:
+        """Return the record with a deadline that counts from now."""
         keep_ms = record.keep_ms if self.keep_ms is None else self.keep_ms
         return replace(record, keep_ms=keep_ms, until_ms=0 if keep_ms == FOR_EVER else now_ms + keep_ms)
 
@@ -167,21 +162,14 @@ class Rules:
         if event in events:
             return events[event]
         allowed = f"only {', '.join(map(repr, events))}" if events else "no event"
-        note = ""
-        if self.table not in (None, record.table):
-            note = ". This program declares an earlier table than the agent has; declare() brings that back"
-        raise ConflictError(
-            f"{self._what} refuses {event!r}: its state {record.state!r} allows {allowed}{note}"
-        )
+        raise ConflictError(f"{self._what} refuses {event!r}: its state {record.state!r} allows {allowed}")
 
     def data_after(self, record: AgentRecord, sending: Sending) -> bytes:
         """Return the agent's data after an event. Raises InvalidArgumentError if it does not fit the type."""
         if sending.noted.sent == NO_DATA:
             return record.data
-        old, sent = codec.decode(record.data), codec.decode(sending.noted.sent)
-        return checked(
-            old | sent if sending.merges and isinstance(old, dict) else sent, self.kind, record.schema
-        )
+        data = merged(codec.decode(record.data), codec.decode(sending.noted.sent), sending.given, self.kind)
+        return checked(data, self.kind, record.schema)
 
     def accepted(
         self, record: AgentRecord, noted: Noted, target: str | None, data: bytes, position: int, now_ms: int
@@ -195,7 +183,7 @@ class Rules:
             spent[record.state] = spent.get(record.state, 0) + noted.spent_ms
         record = replace(record, state=target, data=data, event=noted.event, position=position)
         record = replace(record, changed_ms=now_ms, counts=counts, spent_ms=spent)
-        return Outcome(self._kept(record, now_ms), noted)
+        return Outcome(self.kept(record, now_ms), noted)
 
 
 def refused(record: AgentRecord, noted: Noted, error: RaftstateError, now_ms: int) -> Outcome:
@@ -209,20 +197,3 @@ def refused(record: AgentRecord, noted: Noted, error: RaftstateError, now_ms: in
 def _timed(record: AgentRecord, noted: Noted, now_ms: int) -> Noted:
     # Another sender's clock may be ahead of ours.
     return replace(noted, at_ms=now_ms, source=record.state, spent_ms=max(0, now_ms - record.changed_ms))
-
-
-def _newer(
-    stored: T, declared: T | None, former: tuple[bytes, ...], insists: bool
-) -> tuple[T, tuple[bytes, ...]]:
-    """Return the table or schema that holds from now on, and the hashes of the former ones."""
-    if declared is None:
-        return stored, former
-    old, new = _hash(stored), _hash(declared)
-    if new == old or (new in former and not insists):
-        return stored, former
-    former = tuple(each for each in former if each != new)
-    return declared, (*former, old)[-_FORMER_MAX:] if stored else former
-
-
-def _hash(declared: Table | bytes) -> bytes:
-    return hashlib.blake2b(msgspec.msgpack.encode(declared), digest_size=8).digest()

@@ -262,26 +262,6 @@ async def test_the_longest_names_fit_into_keys():
     assert await names(store, state, owner="\0" * 100) == ["\0" * 70]
 
 
-async def test_old_and_new_programs_follow_the_newer_table():
-    store = MemoryStore()
-    newer = {**STATES, "busy": {"paid": "idle", "cancel": "cancelled"}, "cancelled": {"undo": "busy"}}
-    old, new = AsyncAgent(store, "a", states=STATES), AsyncAgent(store, "a", states=newer)
-    await old.send("invoice")
-    await new.send("cancel")
-    with pytest.raises(FailedPreconditionError, match="'cancelled', which this program's table lacks"):
-        await old.declare()
-    with pytest.raises(FailedPreconditionError, match="'cancelled', which this program's table lacks"):
-        await AsyncAgent(store, "a", states=GIVER).send("hand over")
-    await old.send("undo")
-    with pytest.raises(ConflictError, match="declares an earlier table"):
-        await old.send("unsure")
-    assert (await old.status()).states == newer
-    await old.declare()
-    assert (await new.send("unsure")).target == "asks a human"
-    with pytest.raises(ConflictError, match="can't go back to 'cancelled'"):
-        await new.back("cancelled")
-
-
 async def test_an_agent_that_nobody_has_declared_keeps_what_it_was_handed():
     store = MemoryStore()
     await AsyncConversation(store, "chat").append("hello")
