@@ -11,7 +11,7 @@ FIND_PYTHON := for p in python3.14 python3.13 python3.12 python3.11 python3; do 
 	if $$p -c 'import sys, venv, ensurepip; sys.exit(sys.version_info < (3, 11))' >/dev/null 2>&1; then echo $$p; break; fi; done
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo docker test test-slow prove chaos coverage verify fix proto docs bench record-sim record-chaos test-peers test-integrations mutants cases clean
+.PHONY: help setup demo docker test test-slow prove chaos coverage verify fix proto docs bench record-sim record-chaos test-peers test-ui test-integrations mutants cases clean
 
 help:  ## List the targets.
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 18
@@ -82,6 +82,9 @@ $(VENV)/.peers: $(VENV)/.dev
 
 test-peers: $(VENV)/.peers  ## Play the schedules on pysyncobj that are played on raftstate.
 	@$(PY) -m pytest -q tests/peers
+
+test-ui: $(VENV)/.dev  ## Run all tests of `raftstate ui`; those in a browser need Debian's chromium and chromium-driver.
+	@$(PY) -m pytest -q tests/ui
 
 # ARGS=openai-agents runs that one alone.
 test-integrations: $(VENV)/.dev  ## Run the suites of agent frameworks and Django on three nodes, each in an environment of its own.

@@ -13,7 +13,7 @@ from rich.text import Text
 
 from raftstate.cli.agent_metrics import metrics
 from raftstate.cli.common import group, new_table, print_json, print_table, print_text, printable
-from raftstate.cli.periods import seconds_of
+from raftstate.models.filters import seconds_of
 from raftstate.cli.remote import ClusterOptions
 from raftstate.client import Client
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError, OutOfRangeError

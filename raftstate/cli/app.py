@@ -51,6 +51,7 @@ _COMMANDS = {
     "transfer-leader": _Source("leader", "transfer_leader"),
     "defragment": _Source("erase", "defragment"),
     "doctor": _Source("doctor", "doctor"),
+    "ui": _Source("ui", "ui"),
     "backup": _Source("backup", "backup"),
     "restore": _Source("restore", "restore"),
     "check": _Source("offline", "check"),

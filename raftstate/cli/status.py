@@ -26,6 +26,7 @@ from raftstate.cli.common import (
 )
 from raftstate.cli.remote import ClusterOptions
 from raftstate.client import NodeStatus
+from raftstate.doctor.cluster import without_guesses
 from raftstate.errors import NoLeaderError
 
 Look = Callable[[], list[NodeStatus]]
@@ -56,7 +57,7 @@ def status(
 
         def look() -> list[NodeStatus]:
             nodes = client.status()
-            return nodes if options.url else _without_guesses(nodes)
+            return nodes if options.url else without_guesses(nodes)
 
         if not watch:
             nodes = look()
@@ -79,12 +80,6 @@ def status(
                     _watch_text(look, interval)
         except KeyboardInterrupt:
             return
-
-
-def _without_guesses(nodes: list[NodeStatus]) -> list[NodeStatus]:
-    """Leave out addresses of the default URL that don't answer, unless they belong to a member."""
-    members = {member.client_address for node in nodes for member in node.members}
-    return [node for node in nodes if not node.error or node.endpoint in members]
 
 
 def _watch_json(look: Look, interval_s: float) -> None:

@@ -183,7 +183,8 @@ def transition_of(entry: Entry) -> Transition:
     ).noted(entry.is_new)
 
 
-def _list_of(owner: str | None, state: str | None) -> tuple[Element, ...]:
+def list_of(owner: str | None, state: str | None) -> tuple[Element, ...]:
+    """Return the name of the list of an owner's agents in a state; None stands for any."""
     return (
         "by",
         None if owner is None else owner_component(owner, "agent"),
@@ -193,7 +194,7 @@ def _list_of(owner: str | None, state: str | None) -> tuple[Element, ...]:
 
 def _lists(record: AgentRecord) -> list[ListRow]:
     owners, states = dict.fromkeys((None, record.owner)), dict.fromkeys((None, record.state))
-    rows = [(*_list_of(owner, state), record.changed_ms) for owner in owners for state in states]
+    rows = [(*list_of(owner, state), record.changed_ms) for owner in owners for state in states]
     return [*rows, ("until", record.until_ms)] if record.until_ms else [*rows]
 
 
@@ -212,7 +213,7 @@ class AgentRows(Records[AgentRecord]):
         self, owner: str | None, state: str | None, idle_ms: int | None, timeout: float | None
     ) -> AsyncIterator[AgentRecord]:
         """Return agents, those first that have been idle longest. Raises InvalidArgumentError at once."""
-        name = _list_of(owner, state)
+        name = list_of(owner, state)
         start, end = self.span(*name)
         if idle_ms is not None:
             end = self.key(*name, max(0, records.now_ms() - idle_ms + 1))

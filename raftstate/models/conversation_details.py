@@ -96,6 +96,10 @@ class ConversationDetails:
         head = await self._head(timeout)
         return None if head is None else decode_row(head.label, Label, self._what).owner
 
+    async def details(self, *, timeout: float | None = None) -> Details:
+        """Return the title, the metadata and to whom it is assigned, as of one moment."""
+        return details_of(await self._head(timeout))
+
     async def title(self, *, timeout: float | None = None) -> str | None:
         """Return the title. None: the conversation has no title, or no messages yet."""
         return details_of(await self._head(timeout)).title

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from datetime import UTC, datetime, timedelta
 from typing import Any, NamedTuple
@@ -12,6 +13,8 @@ from raftstate.models.instants import is_datetime
 
 MICROSECOND = timedelta(microseconds=1)
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+MOMENT_FORMS = "a time such as 2026-01-12T09:30 (UTC, unless it names a zone), or an age such as 90m or 7d"
+_UNITS_S = {"s": 1, "m": 60, "h": 3_600, "d": 86_400}
 
 
 class Period(NamedTuple):
@@ -38,6 +41,27 @@ class Period(NamedTuple):
     def has(self, moment: datetime) -> bool:
         """Return whether a moment is in the period."""
         return (self.since is None or self.since <= moment) and (self.until is None or moment < self.until)
+
+
+def seconds_of(text: str) -> float | None:
+    """Return an age such as 90m in seconds; None: this is no age."""
+    age = re.fullmatch(r"(\d+(?:\.\d+)?)([smhd])", text)
+    return None if age is None else float(age[1]) * _UNITS_S[age[2]]
+
+
+def parse_moment(text: str | None, option: str) -> datetime | None:
+    """Return the moment that somebody has typed for an option. Raises InvalidArgumentError."""
+    if text is None:
+        return None
+    try:
+        if (seconds := seconds_of(text)) is not None:
+            return datetime.now(UTC) - timedelta(seconds=seconds)
+        moment = datetime.fromisoformat(text)
+    except (ValueError, OverflowError):
+        raise InvalidArgumentError(
+            f"{option} takes {MOMENT_FORMS}; got {text!r:.80}", field=option.lstrip("-")
+        ) from None
+    return moment if moment.tzinfo else moment.replace(tzinfo=UTC)
 
 
 def microseconds(moment: datetime) -> int:

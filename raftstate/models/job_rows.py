@@ -125,6 +125,14 @@ class JobRows(Records[JobRecord]):
         """Return the key of a row that belongs to a job."""
         return self.key("of", id_component(id, "job"), *elements)
 
+    def spans_of(self, status: Status) -> list[tuple[bytes, bytes]]:
+        """Return the intervals that list the jobs of a status."""
+        if status == "waiting":
+            return [self.span("waiting", "now"), self.span("waiting", "later"), self.span("waiting turn")]
+        if status == "scheduled":
+            return [self.span("waiting", "cron")]
+        return [self.span("with") if status == "running" else self.kept(status)]
+
     def unmoved(self, job: JobRecord) -> Compare:
         """Return a compare that holds while a job is as it was read."""
         return where(self.key_of(job.id)).mod_revision == job.revision

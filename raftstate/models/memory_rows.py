@@ -122,14 +122,19 @@ class MemoryRows(Records[MemoryRecord]):
         fact = msgspec.json.encode([record.kind, _plain(record.text), _plain(record.because or "")])
         return self.key("same", text_component(fact.decode(), self.owner))
 
-    async def newest(self, limit: int, kind: str | None, period: Period) -> list[MemoryRecord]:
-        """Return the memories that were written last, the newest first."""
+    def list_of(self, kind: str | None, period: Period) -> tuple[bytes, bytes]:
+        """Return the interval that lists the memories of a kind and a period, the newest first."""
         place: ListRow = ("newest",) if kind is None else ("kind", id_component(kind, KIND, "kind"))
         start, end = self.span(*place)
         if period.until is not None:
             start = self.key(*place, 1 - microseconds(period.until))
         if period.since is not None:
             end = self.key(*place, 1 - microseconds(period.since))
+        return start, end
+
+    async def newest(self, limit: int, kind: str | None, period: Period) -> list[MemoryRecord]:
+        """Return the memories that were written last, the newest first."""
+        start, end = self.list_of(kind, period)
         found: dict[str, MemoryRecord] = {}
         count = min(limit, _PAGE_ROWS_MAX)
         while start < end and len(found) < limit:

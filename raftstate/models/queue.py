@@ -239,17 +239,8 @@ class AsyncQueue:
 
     async def _jobs(self, statuses: tuple[Status, ...], timeout: float | None) -> AsyncIterator[AsyncJob]:
         rows = self._rows
-        spans = {
-            "scheduled": [rows.span("waiting", "cron")],
-            "waiting": [
-                rows.span("waiting", "now"),
-                rows.span("waiting", "later"),
-                rows.span("waiting turn"),
-            ],
-            "running": [rows.span("with")],
-        }
         for status in statuses:
-            for span in spans.get(status) or [rows.kept(status)]:
+            for span in rows.spans_of(status):
                 async for record in rows.listed(*span, timeout=timeout):
                     if not record.has_expired and (job := await self._opened(record, timeout)) is not None:
                         yield job

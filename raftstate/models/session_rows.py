@@ -90,14 +90,16 @@ class SessionRows(Expiring[SessionRecord]):
         values = {str(unpack(row.key[len(key) :])[0]): row for row in rows[1:]}
         return Found(self.decode(rows[0].value, rows[0].mod_revision), values)
 
+    def list_of(self, owner: str | None) -> tuple[bytes, bytes]:
+        """Return the interval that lists the sessions of an owner; None: all that have not expired."""
+        if owner is None:
+            return self.key("until", records.now_ms()), self.span("until")[1]
+        return self.span("owner", owner_component(owner, "session"))
+
     async def living(self, owner: str | None) -> AsyncIterator[SessionRecord]:
         """Yield the sessions of an owner; None: all, those that end soonest first."""
-        if owner is None:
-            span = self.key("until", records.now_ms()), self.span("until")[1]
-        else:
-            span = self.span("owner", owner_component(owner, "session"))
         seen: set[str] = set()  # a session that is used meanwhile moves down the list
-        async for record in self.listed(*span, timeout=self.timeout):
+        async for record in self.listed(*self.list_of(owner), timeout=self.timeout):
             if not record.has_expired and record.id not in seen:
                 seen.add(record.id)
                 yield record

@@ -32,6 +32,7 @@ class Conversation(SyncFace[AsyncConversation]):
     summarize = blocking(AsyncConversation.summarize)
     summary = blocking(AsyncConversation.summary)
     migrate = blocking(AsyncConversation.migrate)
+    details = blocking(AsyncConversation.details)
     title = blocking(AsyncConversation.title)
     messages = blocking(AsyncConversation.messages)
     latest = blocking(AsyncConversation.latest)

@@ -187,11 +187,18 @@ async def sessions(
     if owner is not ...:
         owner_component(owner, "session")
     async for record in rows.living(None if owner is ... else owner):
-        found = await rows.read(record.id)
-        if found is not None:
-            listed = AsyncWebSession(Visit(rows, "", record.keep_ms, migrations))
-            listed._visit.take(found, listed)
+        if (listed := await by_handle(rows, record.id, migrations)) is not None:
             yield listed
+
+
+async def by_handle(rows: SessionRows, handle: str, migrations: Migrations | None) -> AsyncWebSession | None:
+    """Return a session with its values, and without its id; None: it has ended."""
+    found = await rows.read(handle)
+    if found is None or found.record.has_expired:
+        return None
+    listed = AsyncWebSession(Visit(rows, "", found.record.keep_ms, migrations))
+    listed._visit.take(found, listed)
+    return listed
 
 
 def time_of(ms: int) -> datetime:

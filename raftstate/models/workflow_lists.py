@@ -44,11 +44,11 @@ def workflows(
                 return False
         if tag is not None and await rows.tagged(tag, None) is None:
             return False
-        newest = await _newest(rows) if wanted or not period.is_open else None
+        newest = await newest_of(rows) if wanted or not period.is_open else None
         if not has_metadata(newest and newest.metadata, wanted):
             return False
         if not period.is_open:
-            at = await _written_at(rows, life, newest)
+            at = await written_at(rows, life, newest)
             if at is None or not period.has(at):
                 return False
         return not await life.has_expired(None)
@@ -56,12 +56,13 @@ def workflows(
     return (name async for name, is_wanted in asked(names(store, "workflow"), fits) if is_wanted)
 
 
-async def _newest(rows: CheckpointRows) -> Checkpoint | None:
+async def newest_of(rows: CheckpointRows) -> Checkpoint | None:
+    """Return a workflow's newest checkpoint; None: it has none."""
     newest = await rows.newest(None, None)
     return None if newest is None else await _fetch(rows, newest, None)
 
 
-async def _written_at(rows: CheckpointRows, life: WorkflowLife, newest: Checkpoint | None) -> datetime | None:
+async def written_at(rows: CheckpointRows, life: WorkflowLife, newest: Checkpoint | None) -> datetime | None:
     """Return the time of a workflow's newest checkpoint, step or event; None: it has only a claim."""
     events = AsyncEvents(rows, lambda: datetime.now(UTC), life)
     times = [None if newest is None else newest.created_at, await last_done_at(rows), await events.last_at()]

@@ -132,6 +132,7 @@ def commands(command: Any, *path: str) -> Iterator[tuple[str, ...]]:
 def test_every_command_that_talks_to_a_cluster_has_a_row() -> None:
     tried = [tuple(shlex.split(row.arguments)) for row in ROWS]
     tried.append(("mcp",))  # it needs an extra; tests/integrations/test_fastmcp_server.py tests its rights
+    tried.append(("ui",))  # it runs without any right; tests/ui/test_login.py tests what it shows
     for path in commands(typer.main.get_command(app)):
         assert [words for words in tried if words[: len(path)] == path], f"no row for {' '.join(path)}"
 

@@ -1,0 +1,240 @@
+"""Answers HTTP requests for the rows of `routes`."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import aclosing
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from msgspec.structs import asdict
+from starlette.applications import Starlette
+from starlette.exceptions import HTTPException
+from starlette.requests import ClientDisconnect, Request
+from starlette.responses import HTMLResponse, RedirectResponse, Response
+from starlette.routing import BaseRoute, Mount, Route
+from starlette.staticfiles import StaticFiles
+from starlette.types import Receive, Scope, Send
+
+from raftstate.errors import InvalidArgumentError, OutOfRangeError, RaftstateError, UnauthenticatedError
+from raftstate.ui import openapi, pages
+from raftstate.ui.arguments import checked, from_json, in_form, in_json, in_query
+from raftstate.ui.events import EventStream, Sent, as_json
+from raftstate.ui.failures import Failure, failure_of
+from raftstate.ui.formats import link
+from raftstate.ui.guard import APP_PATH, TOKEN_HEADER, Guard
+from raftstate.ui.routes import FOLLOWS, STEPS, VIEWS, WRITES, Function, arguments_of
+from raftstate.ui.views import agents
+from raftstate.ui.views.stepping import Plan, StepIn
+from raftstate.ui.visitors import Visitor
+
+_OWN_PATH = re.compile(r"/(?![/\\])[!-~]*")
+"""A login leads on only to a page of this server."""
+
+
+class Site:
+    """The app. `own_pages`: a folder to serve below /app/."""
+
+    def __init__(self, guard: Guard, own_pages: Path | None) -> None:
+        self._guard = guard
+        self._own_pages = None if own_pages is None else StaticFiles(directory=own_pages, html=True)
+        self.closing = asyncio.Event()
+        """Ends all streams."""
+        refusals: dict[Any, Any] = dict.fromkeys(
+            (RaftstateError, HTTPException, ClientDisconnect), self._refusal
+        )
+        self.app = Starlette(routes=self._routes(), exception_handlers=refusals)
+
+    def _routes(self) -> list[BaseRoute]:
+        def route(
+            path: str, answer: Callable[..., Awaitable[Response]], *row: Any, post: bool = False
+        ) -> Route:
+            return Route(path, partial(answer, *row), methods=["POST" if post else "GET"], name=path)
+
+        routes: list[BaseRoute] = [
+            Mount("/static", StaticFiles(directory=Path(__file__).with_name("static"))),
+            Mount(APP_PATH, self._own_page),
+            route("/login", self._login_form),
+            route("/login", self._log_in, post=True),
+            route("/logout", self._log_out, post=True),
+            route("/agent.svg", self._drawing),
+            route("/api/", self._manual),
+            route("/api/openapi.json", self._openapi),
+            route("/api/me", self._me),
+        ]
+        for name, view in VIEWS.items():
+            routes += [route(link(name), self._page, name), route(f"/api/{name}", self._json, view.read)]
+            routes += [route(f"/live/{name}", self._live, name)] if view.live else []
+        for name, step in STEPS.items():
+            routes += [route(f"/do/{name}", self._ask, step), route(f"/do/{name}", self._do, step, post=True)]
+            routes += [
+                route(f"/api/{name}", self._plan, step),
+                route(f"/api/{name}", self._run, step, post=True),
+            ]
+        routes += [route(f"/api/{name}", self._write, write, post=True) for name, write in WRITES.items()]
+        return routes + [route(f"/api/follow/{name}", self._follow, each) for name, each in FOLLOWS.items()]
+
+    # ---- pages
+
+    def _frame(self, request: Request, visitor: Visitor | None, tab: str = "") -> pages.Frame:
+        return pages.Frame(visitor, tab, self._guard.page_token(request), self._guard.is_logged_in(request))
+
+    async def _page(self, name: str, request: Request) -> Response:
+        visitor, view = await self._guard.visitor(request), VIEWS[name]
+        arguments = checked(in_query(request), arguments_of(view.read))
+        shown = await view.read(visitor, **asdict(arguments))
+        return HTMLResponse(pages.view(name, shown, arguments, self._frame(request, visitor, view.tab)))
+
+    async def _live(self, name: str, request: Request) -> Response:
+        visitor, (read, tab, live) = await self._guard.visitor(request), VIEWS[name]
+        arguments, frame = checked(in_query(request), arguments_of(read)), self._frame(request, visitor, tab)
+        assert live is not None
+
+        async def changed() -> AsyncGenerator[Sent]:
+            last = ""
+            async with aclosing(
+                live(visitor, partial(read, visitor, **asdict(arguments)), arguments)
+            ) as views:
+                async for shown in views:
+                    if (html := pages.live_part(name, shown, arguments, frame)) != last:
+                        yield Sent(last := html)
+
+        return self._stream(request, visitor, changed())
+
+    async def _ask(self, kind: type[StepIn], request: Request) -> Response:
+        visitor, step = await self._guard.visitor(request), checked(in_query(request), kind)
+        frame = self._frame(request, visitor, VIEWS[step.subject.view].tab)
+        return HTMLResponse(pages.question(step, await step.will(visitor), _here(request), frame))
+
+    async def _do(self, kind: type[StepIn], request: Request) -> Response:
+        visitor, typed = await self._guard.visitor(request), await in_form(request)
+        self._guard.check_change(request, typed.pop("page_token", ""))
+        for each in kind.inputs:
+            if each.kind == "json" and each.field in typed:
+                typed[each.field] = from_json(typed[each.field], each.field)
+        step = checked(in_query(request) | typed, kind)
+        await step.run(visitor)
+        return RedirectResponse(link(step.then.view, **step.then.arguments), 303)
+
+    async def _drawing(self, request: Request) -> Response:
+        drawn = await _call(agents.drawing, await self._guard.visitor(request), in_query(request))
+        return Response(drawn, media_type="image/svg+xml")
+
+    async def _login_form(self, request: Request) -> Response:
+        return HTMLResponse(pages.login(_onward(request), "", self._frame(request, None)))
+
+    async def _log_in(self, request: Request) -> Response:
+        typed, response = await in_form(request), RedirectResponse(_onward(request), 303)
+        self._guard.check_change(request, typed.get("page_token", ""))
+        try:
+            await self._guard.log_in(request, typed.get("token", "").strip(), response)
+        except (UnauthenticatedError, InvalidArgumentError) as error:
+            return HTMLResponse(pages.login(_onward(request), error.message, self._frame(request, None)), 401)
+        return response
+
+    async def _log_out(self, request: Request) -> Response:
+        self._guard.check_change(request, (await in_form(request)).get("page_token", ""))
+        response = RedirectResponse("/", 303)
+        self._guard.log_out(request, response)
+        return response
+
+    async def _manual(self, request: Request) -> Response:
+        frame = self._frame(request, await self._guard.visitor(request), "api")
+        return HTMLResponse(pages.manual(openapi.document(), frame))
+
+    async def _own_page(self, scope: Scope, receive: Receive, send: Send) -> None:
+        await self._guard.visitor(Request(scope))
+        if self._own_pages is None:
+            raise OutOfRangeError("there are no pages of your own; start the server with --app DIR")
+        await self._own_pages(scope, receive, send)
+
+    # ---- JSON
+
+    async def _openapi(self, _request: Request) -> Response:
+        return _json(openapi.document())
+
+    async def _me(self, request: Request) -> Response:
+        visitor = await self._guard.visitor(request)
+        rights = None if visitor.rights is None else [*map(str, visitor.rights)]
+        return _json(openapi.Me(visitor.name, rights, self._guard.page_token(request)))
+
+    async def _json(self, read: Function, request: Request) -> Response:
+        visitor = await self._guard.visitor(request)
+        return _json(await _call(read, visitor, in_query(request)))
+
+    async def _plan(self, kind: type[StepIn], request: Request) -> Response:
+        visitor = await self._guard.visitor(request)
+        return _json(Plan(await checked(in_query(request), kind).will(visitor)))
+
+    async def _run(self, kind: type[StepIn], request: Request) -> Response:
+        visitor = await self._writer(request)
+        return _json(await checked(await in_json(request), kind).run(visitor))
+
+    async def _write(self, write: Function, request: Request) -> Response:
+        visitor = await self._writer(request)
+        return _json(await _call(write, visitor, await in_json(request)))
+
+    async def _writer(self, request: Request) -> Visitor:
+        visitor = await self._guard.visitor(request)
+        self._guard.check_change(request, request.headers.get(TOKEN_HEADER, ""))
+        return visitor
+
+    async def _follow(self, follow: Function, request: Request) -> Response:
+        visitor, given = await self._guard.visitor(request), in_query(request)
+        # A browser that connects again repeats the URL, whose `after` is then out of date.
+        if last := request.headers.get("last-event-id"):
+            given["after"] = last
+        updates = await _call(follow, visitor, given)
+
+        async def events() -> AsyncGenerator[Sent]:
+            async for update in updates:
+                yield Sent(update, update.id)
+
+        return self._stream(request, visitor, events())
+
+    def _stream(self, request: Request, visitor: Visitor, events: AsyncGenerator[Sent]) -> Response:
+        async def check() -> None:
+            if await self._guard.visitor(request) is not visitor:
+                raise UnauthenticatedError("your login has ended")
+
+        return EventStream(events, check, self.closing)
+
+    async def _refusal(self, request: Request, error: Exception) -> Response:
+        if isinstance(error, RaftstateError):
+            failure = failure_of(error)
+        else:
+            status = error.status_code if isinstance(error, HTTPException) else 400
+            what = f"there is no {request.method} {request.url.path}; /api/ lists all calls"
+            failure = Failure("HTTPError", what, "", "not_applied", status)
+        if request.url.path.startswith(("/api/", "/live/")) and request.url.path != "/api/":
+            return _json(failure, failure.status)
+        if failure.status == 401:
+            return RedirectResponse(
+                link("login", next=_here(request) if request.method == "GET" else ""), 303
+            )
+        try:
+            visitor = await self._guard.visitor(request)
+        except RaftstateError:
+            visitor = None  # the page then has no menu
+        return HTMLResponse(pages.failure(failure, self._frame(request, visitor)), failure.status)
+
+
+async def _call(function: Function, visitor: Visitor, given: dict[str, Any]) -> Any:
+    return await function(visitor, **asdict(checked(given, arguments_of(function))))
+
+
+def _json(value: object, status: int = 200) -> Response:
+    headers = {"WWW-Authenticate": "Bearer"} if status == 401 else None
+    return Response(as_json(value), status, headers, "application/json")
+
+
+def _here(request: Request) -> str:
+    return f"{request.url.path}?{request.url.query}".removesuffix("?")
+
+
+def _onward(request: Request) -> str:
+    wanted = request.query_params.get("next", "")
+    return wanted if _OWN_PATH.fullmatch(wanted) else "/"

@@ -1,0 +1,94 @@
+"""A response with server-sent events.
+
+Starlette's own streams run in a cancel scope of anyio, which interrupts every later `await` as well. A watch
+could not be closed there. So this uses tasks of asyncio.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import aclosing
+from typing import NamedTuple
+
+import msgspec
+from starlette.responses import Response
+from starlette.types import Receive, Scope, Send
+
+from raftstate.errors import RaftstateError
+from raftstate.ui.failures import failure_of
+
+_BEAT_S = 5.0
+_RETRY_MS = 1_000
+
+as_json = msgspec.json.Encoder(enc_hook=str).encode
+
+
+class Sent(NamedTuple):
+    """An event. `data` is sent as JSON. A browser sends the last `id` back when it connects again."""
+
+    data: object
+    id: str | None = None
+
+
+class EventStream(Response):
+    """Sends events until the reader leaves. The last event is "end", or "failure" after an error.
+
+    Args:
+        events: what to send.
+        check: raises if the reader may not read on. It is called before each event, and every few seconds.
+        closing: is set when the server ends.
+    """
+
+    media_type = "text/event-stream"
+
+    def __init__(
+        self, events: AsyncGenerator[Sent], check: Callable[[], Awaitable[object]], closing: asyncio.Event
+    ) -> None:
+        self.status_code = 200
+        self.init_headers({"X-Accel-Buffering": "no"})  # nginx would hold the events back
+        self._events = events
+        self._check = check
+        self._closing = closing
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Answer a request."""
+
+        async def write(text: bytes) -> None:
+            await send({"type": "http.response.body", "body": text, "more_body": True})
+
+        await send({"type": "http.response.start", "status": self.status_code, "headers": self.raw_headers})
+        await write(b"retry: %d\n\n" % _RETRY_MS)
+        parts = (self._pass_on(write), self._beat(write), _until_gone(receive), self._closing.wait())
+        tasks = [asyncio.ensure_future(part) for part in parts]
+        try:
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            for task in done:
+                task.result()
+        except RaftstateError as error:
+            await write(b"event: failure\ndata: %b\n\n" % as_json(failure_of(error)))
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks)
+        await send({"type": "http.response.body"})
+
+    async def _pass_on(self, write: Callable[[bytes], Awaitable[None]]) -> None:
+        async with aclosing(self._events):
+            async for event in self._events:
+                await self._check()
+                id = b"" if event.id is None else b"id: %b\n" % event.id.encode()
+                await write(b"%bdata: %b\n\n" % (id, as_json(event.data)))
+        await write(b"event: end\ndata: null\n\n")
+
+    async def _beat(self, write: Callable[[bytes], Awaitable[None]]) -> None:
+        """Keep proxies from closing a quiet stream."""
+        while True:
+            await asyncio.sleep(_BEAT_S)
+            await self._check()
+            await write(b":\n\n")
+
+
+async def _until_gone(receive: Receive) -> None:
+    while (await receive())["type"] != "http.disconnect":
+        pass

@@ -1,0 +1,167 @@
+"""Turns values into text for people. All of it is plain text, which the templates escape."""
+
+from __future__ import annotations
+
+import base64
+import re
+from collections.abc import Iterator, Sequence
+from datetime import UTC, datetime
+from difflib import SequenceMatcher
+from itertools import zip_longest
+from typing import Any, NamedTuple
+from urllib.parse import urlencode
+
+import msgspec
+
+from raftstate.ui.events import as_json
+from raftstate.ui.pulse import KEPT_S, Sample
+
+_LETTERS_MAX = 100_000
+_COMPARED_LINES_MAX = 1_500
+"""Comparing takes time with the square of the lines."""
+_CONTEXT_LINES = 4
+_DUMP_BYTES_MAX = 4_096
+_COMMAND = re.compile(r"\((raftstate [^()]+)\)")
+
+
+def link(view: str, /, **arguments: object) -> str:
+    """Return the address of a view. Arguments that are empty or None are left out."""
+    given = {name: _argument(value) for name, value in arguments.items() if value not in (None, "")}
+    return f"/{'' if view == 'home' else view}?{urlencode(given, safe='/:')}".removesuffix("?")
+
+
+def _argument(value: object) -> str:
+    return value.isoformat() if isinstance(value, datetime) else str(value)
+
+
+def number(value: float | None) -> str:
+    """Return a number with separators; a dash for None."""
+    return "\N{EN DASH}" if value is None else f"{value:,.0f}"
+
+
+def counted(count: int, noun: str) -> str:
+    """Return a number with a noun, such as "2 keys"."""
+    return f"{count:,} {noun}{'s' * (count != 1)}"
+
+
+def size(size_bytes: int | None) -> str:
+    """Return a size in the unit that suits it."""
+    for unit, factor in (("TB", 1e12), ("GB", 1e9), ("MB", 1e6), ("kB", 1e3)):
+        if size_bytes and size_bytes >= factor:
+            return f"{size_bytes / factor:,.1f} {unit}"
+    return number(None) if size_bytes is None else counted(size_bytes, "byte")
+
+
+def duration(seconds: float | None) -> str:
+    """Return a duration in the unit that suits it."""
+    if seconds is None:
+        return number(None)
+    for unit, factor in (("d", 86_400), ("h", 3_600), ("min", 60), ("s", 1)):
+        if seconds >= 2 * factor:
+            return f"{seconds / factor:,.0f} {unit}"
+    return f"{seconds * 1_000:,.0f} ms"
+
+
+def utc(moment: datetime) -> str:
+    """Return a moment for browsers without scripts. The script shows it in local time."""
+    return f"{moment.astimezone(UTC):%Y-%m-%d %H:%M:%S} UTC"
+
+
+def cut(text: str, letters_max: int = _LETTERS_MAX) -> str:
+    """Return the start of a long text."""
+    return text if len(text) <= letters_max else f"{text[:letters_max]}…"
+
+
+def brief(value: object, letters_max: int = 100) -> str:
+    """Return plain data on one short line."""
+    return cut(msgspec.json.format(as_json(value), indent=0).decode(), letters_max)
+
+
+def pretty(value: object) -> str:
+    """Return plain data as JSON on several lines."""
+    return cut(msgspec.json.format(as_json(value)).decode())
+
+
+def reformatted(text: str | None) -> str | None:
+    """Return a JSON object or array on several lines; None: the text is neither."""
+    if text is None or not text.lstrip().startswith(("{", "[")):
+        return None
+    try:
+        return cut(msgspec.json.format(text))
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        return None
+
+
+def dump(value: Any) -> str:
+    """Return the first bytes of a key's value in hexadecimal."""
+    raw = base64.b64decode(value.base64) if value.text is None else value.text.encode()
+    rows = ((at, raw[at : at + 16]) for at in range(0, min(len(raw), _DUMP_BYTES_MAX), 16))
+    lines = [
+        f"{at:04x}  {row.hex(' '):<47}  {''.join(chr(byte) if 32 <= byte < 127 else '·' for byte in row)}"
+        for at, row in rows
+    ]
+    return "\n".join(lines + ["…"] * (value.size > _DUMP_BYTES_MAX))
+
+
+def with_commands(advice: str) -> list[str]:
+    """Split advice into text and commands, which take turns."""
+    return _COMMAND.split(advice)
+
+
+class Said(NamedTuple):
+    """A message. `rest`: what it has besides its role and its text, such as calls of tools."""
+
+    role: str
+    text: str
+    rest: Any
+
+
+def said(content: object) -> Said:
+    """Return the parts of a message's content, which may be any plain data."""
+    if not isinstance(content, dict):
+        return Said("", cut(content), None) if isinstance(content, str) else Said("", "", content)
+    texts = {name: each for name in ("role", "content") if isinstance(each := content.get(name), str)}
+    rest = {name: each for name, each in content.items() if name not in texts and each is not None}
+    return Said(cut(texts.get("role", ""), 40), cut(texts.get("content", "")), rest or None)
+
+
+def side_by_side(old: object, new: object) -> Iterator[tuple[str, str | None, str | None]]:
+    """Yield the lines of two states: "equal", "changed" or "gap", then the left one and the right one."""
+    whole = [pretty(each).splitlines() for each in (old, new)]
+    left, right = (lines[:_COMPARED_LINES_MAX] for lines in whole)
+    # A new item gives the line before it a comma, which is no change.
+    one, other = ([line.rstrip(",") for line in lines] for lines in (left, right))
+    for kind, start, end, other_start, other_end in SequenceMatcher(None, one, other).get_opcodes():
+        pairs = zip_longest(left[start:end], right[other_start:other_end])
+        rows = [("equal" if kind == "equal" else "changed", *pair) for pair in pairs]
+        if kind == "equal" and len(rows) > 6 * _CONTEXT_LINES:
+            rows[_CONTEXT_LINES:-_CONTEXT_LINES] = [
+                ("gap", f"{len(rows) - 2 * _CONTEXT_LINES:,} equal lines", None)
+            ]
+        yield from rows
+    if any(len(lines) > _COMPARED_LINES_MAX or lines[-1].endswith("…") for lines in whole):
+        yield "gap", "The states are too long to show them whole. The differences above are of all.", None
+
+
+class Chart(NamedTuple):
+    """A line in a box of 100 by 100, its highest value, and the time that its width stands for."""
+
+    points: list[tuple[float, float]]
+    highest: float
+    seconds: float
+
+
+def chart(samples: Sequence[Sample], field: str) -> Chart:
+    """Return the line of one field of the samples."""
+    known = [(each.at.timestamp(), value) for each in samples if (value := getattr(each, field)) is not None]
+    highest = max((value for _, value in known), default=0)
+    end = known[-1][0] if known else 0
+    seconds = min(KEPT_S, max(1, end - known[0][0] if known else 0))
+    points = [(100 - (end - at) / seconds * 100, 98 - value / max(10, highest) * 94) for at, value in known]
+    return Chart([(round(x, 2), round(y, 1)) for x, y in points if x >= -0.01], highest, seconds)
+
+
+FILTERS = (
+    *(number, counted, size, duration, utc, cut, brief, pretty, reformatted, dump),
+    *(with_commands, said, side_by_side, chart),
+)

@@ -1,0 +1,131 @@
+"""Keeps other web sites from using a visitor's browser against the server.
+
+On loopback the server gives its own rights to every request. A site could reach it by a name of its own that
+it points at 127.0.0.1, so only local names are answered. And any site can make a browser send a form, so a
+change needs a token that only our own pages can read.
+"""
+
+from __future__ import annotations
+
+import hmac
+import secrets
+from urllib.parse import urlsplit
+
+from starlette.datastructures import Headers, MutableHeaders
+from starlette.requests import Request
+from starlette.responses import PlainTextResponse, Response
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
+from raftstate.address import is_loopback
+from raftstate.errors import PermissionDeniedError, UnauthenticatedError
+from raftstate.ui.visitors import LOGIN_S, Visitor, Visitors
+
+TOKEN_HEADER = "X-Page-Token"
+APP_PATH = "/app"
+_POLICY = (
+    "default-src 'none'; script-src 'self'{0}; style-src 'self'{0}; img-src 'self'; connect-src 'self';"
+    " font-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'"
+)
+_HEADERS = {
+    "X-Content-Type-Options": "nosniff",
+    "Referrer-Policy": "same-origin",
+    "Cross-Origin-Resource-Policy": "same-origin",
+    "Cross-Origin-Opener-Policy": "same-origin",
+}
+
+
+class Fence:
+    """Middleware that sets the headers of all answers. `local_only`: refuse other names in Host."""
+
+    def __init__(self, app: ASGIApp, *, local_only: bool) -> None:
+        self._app = app
+        self._local_only = local_only
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Answer a request."""
+
+        async def with_headers(message: Message) -> None:
+            if message["type"] == "http.response.start":
+                headers = MutableHeaders(scope=message)
+                headers.update(_HEADERS)
+                # The user's own pages may have their scripts and styles in them.
+                inline = " 'unsafe-inline'" if is_app else ""
+                headers["Content-Security-Policy"] = _POLICY.format(inline)
+                headers.setdefault("Cache-Control", "no-cache" if "etag" in headers else "no-store")
+            await send(message)
+
+        app, is_app = self._app, scope["path"].startswith(f"{APP_PATH}/")
+        if self._local_only and not _is_local(Headers(scope=scope).get("host", "")):
+            app = PlainTextResponse(
+                "This server answers only to localhost, 127.0.0.1 and [::1]. For other names, start it with"
+                " --login.\n",
+                421,
+            )
+        await app(scope, receive, with_headers)
+
+
+def _is_local(host: str) -> bool:
+    try:
+        return "@" not in host and is_loopback(urlsplit(f"//{host}").hostname or "")
+    except ValueError:
+        return False
+
+
+class Guard:
+    """Finds out who sends a request. `port` keeps the cookies of two servers on one host apart."""
+
+    def __init__(self, visitors: Visitors, port: int) -> None:
+        self._visitors = visitors
+        self._cookie = f"raftstate_ui_{port}"
+        self._secret = secrets.token_bytes(32)
+
+    async def visitor(self, request: Request) -> Visitor:
+        """Return who sends a request. Raises as `Visitors.with_token`."""
+        return await self._visitors.with_token(_bearer(request) or self._token_of_login(request))
+
+    def is_logged_in(self, request: Request) -> bool:
+        """Return whether a request has the cookie of a login."""
+        return self._token_of_login(request) is not None
+
+    def _token_of_login(self, request: Request) -> str | None:
+        return self._visitors.token_of(request.cookies.get(self._cookie, ""))
+
+    def page_token(self, request: Request) -> str:
+        """Return the token that this browser must send with a change."""
+        login = request.cookies.get(self._cookie, "") if self.is_logged_in(request) else ""
+        return hmac.new(self._secret, login.encode(), "sha256").hexdigest()
+
+    def check_change(self, request: Request, page_token: str) -> None:
+        """Raise `PermissionDeniedError` unless one of our pages, or a program, sends this request."""
+        if request.headers.get("sec-fetch-site", "same-origin") != "same-origin":
+            raise PermissionDeniedError("another site has sent this request; nothing was done")
+        if _bearer(request):
+            return  # no browser adds this header by itself
+        if not hmac.compare_digest(page_token.encode(), self.page_token(request).encode()):
+            raise PermissionDeniedError(
+                "the request lacks the token of its page, or that is out of date; nothing was done. Load the"
+                f" page again. A program sends `page_token` of /api/me in the header {TOKEN_HEADER}",
+                field="page_token",
+            )
+
+    async def log_in(self, request: Request, token: str, response: Response) -> None:
+        """Give a browser the cookie of a new login. Raises as `Visitors.with_token`."""
+        secret = await self._visitors.log_in(token)
+        self._visitors.log_out(request.cookies.get(self._cookie, ""))
+        # A proxy says so. Whoever lies here only keeps their own cookie from being sent.
+        is_https = "https" in (request.url.scheme, request.headers.get("x-forwarded-proto"))
+        response.set_cookie(self._cookie, secret, LOGIN_S, secure=is_https, httponly=True, samesite="strict")
+
+    def log_out(self, request: Request, response: Response) -> None:
+        """End a browser's login."""
+        self._visitors.log_out(request.cookies.get(self._cookie, ""))
+        response.delete_cookie(self._cookie, httponly=True, samesite="strict")
+
+
+def _bearer(request: Request) -> str | None:
+    scheme, _, token = request.headers.get("authorization", "").partition(" ")
+    if scheme.lower() != "bearer":
+        return None  # a proxy in front may have a login of its own
+    if not token.strip():
+        raise UnauthenticatedError("the header Authorization has no token behind Bearer")
+    return token.strip()

@@ -1,0 +1,96 @@
+"""Decides when an open page is read again.
+
+An open page is to cost a node less than 1 % of a core, however busy the store is. No node works longer on a
+read than the read takes. So each read is paid for with a pause of `_REST` times its duration.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from contextlib import AsyncExitStack
+from typing import Any, TypeVar
+
+from raftstate.ui.spans import Span
+from raftstate.ui.visitors import Visitor
+
+T = TypeVar("T")
+Read = Callable[[], Awaitable[T]]
+Live = Callable[[Visitor, Read[Any], Any], AsyncGenerator[Any]]
+"""Takes a visitor, a function that reads a view, and the view's arguments. Yields the view again and again.
+"""
+
+_REST = 150
+_PAUSE_S_MAX = 30.0
+"""A read that took longer has mostly waited, for a leader or for a busy machine."""
+_CREDIT_S = 120.0
+"""A page that was quiet may skip so many seconds of pauses. So it shows a burst of changes at once."""
+
+
+def polled(every_s: float) -> Live:
+    """Read a view every few seconds. This is for lists, where a watch would see too much."""
+
+    async def again(_visitor: Visitor, read: Read[T], _arguments: object) -> AsyncGenerator[T]:
+        pause_s = every_s
+        while True:
+            await asyncio.sleep(pause_s)
+            view, rest_s = await timed(read)
+            yield view
+            pause_s = max(every_s, rest_s)
+
+    return again
+
+
+def watched(spans_of: Callable[[Visitor, Any], Sequence[Span]], gap_s: float = 1.0) -> Live:
+    """Read a view when one of its keys changes, but at most every `gap_s` seconds.
+
+    The watches end with the first change, so a node sends nothing during the pause.
+    """
+
+    async def again(visitor: Visitor, read: Read[T], arguments: object) -> AsyncGenerator[T]:
+        paid_until = 0.0
+        while True:
+            async with AsyncExitStack() as stack:
+                watches = [
+                    await stack.enter_async_context(visitor.client.watch(start, range_end=end))
+                    for span in spans_of(visitor, arguments)
+                    for start, end in visitor.readable(span)
+                ]
+                view, rest_s = await timed(read)
+                read_at = time.monotonic()
+                paid_until = max(paid_until, read_at - _CREDIT_S) + rest_s
+                yield view
+                await first_of([watch.next() for watch in watches])
+            await asyncio.sleep(max(paid_until, read_at + gap_s) - time.monotonic())
+
+    return again
+
+
+async def first_of(waits: Sequence[Awaitable[object]]) -> None:
+    """Wait until one of these has ended, and cancel the others. Without any, wait for ever."""
+    tasks = [asyncio.ensure_future(each) for each in (*waits, asyncio.Event().wait())]
+    try:
+        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+    done.pop().result()
+
+
+async def seldom(visitor: Visitor, read: Callable[[Visitor], Awaitable[T]], every_s: float) -> T:
+    """Return what `read` has last returned for this visitor, unless it is time to call it again."""
+    kept: T
+    due_at, kept = visitor.kept.get(read, (0.0, None))
+    if time.monotonic() >= due_at:
+        kept, rest_s = await timed(lambda: read(visitor))
+        visitor.kept[read] = time.monotonic() + max(every_s, rest_s), kept
+    return kept
+
+
+async def timed(read: Read[T]) -> tuple[T, float]:
+    """Return the result of a read, and the pause that pays for it."""
+    began = time.monotonic()
+    result = await read()
+    return result, min((time.monotonic() - began) * _REST, _PAUSE_S_MAX)

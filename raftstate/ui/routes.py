@@ -1,0 +1,113 @@
+"""The table of all that the server offers. Each row is a page and JSON at once.
+
+    VIEWS      GET /NAME, a page; GET /api/NAME, its JSON; GET /live/NAME, the page whenever it changes
+    STEPS      GET /do/NAME asks, and POST does it; the same at /api/NAME
+    WRITES     POST /api/NAME
+    FOLLOWS    GET /api/follow/NAME, server-sent events
+
+Names of things are arguments of the query, never parts of the path: a browser would take the `..` out of one.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Awaitable, Callable
+from functools import cache
+from typing import Any, NamedTuple, get_type_hints
+
+import msgspec
+
+from raftstate.ui.live import Live, polled, watched
+from raftstate.ui.pulse import EVERY_S
+from raftstate.ui.spans import Span
+from raftstate.ui.views import (
+    agents,
+    conversations,
+    follows,
+    home,
+    jobs,
+    keys,
+    memories,
+    notes,
+    sessions,
+    workflows,
+)
+from raftstate.ui.views.stepping import StepIn
+
+Function = Callable[..., Awaitable[Any]]
+
+
+class View(NamedTuple):
+    """`tab`: the view of the list to which it belongs. `live`: None if its page stays as it is."""
+
+    read: Function
+    tab: str
+    live: Live | None = None
+
+
+_LIST = polled(3.0)
+VIEWS = {
+    "home": View(home.home, "home", polled(EVERY_S)),
+    "workflows": View(workflows.workflows, "workflows", _LIST),
+    "workflow": View(workflows.workflow, "workflows", watched(workflows.workflow_keys)),
+    "workflow/checkpoint": View(workflows.checkpoint, "workflows"),
+    "workflow/compare": View(workflows.compare, "workflows"),
+    "workflow/step": View(workflows.step, "workflows"),
+    "queues": View(jobs.queues, "queues", _LIST),
+    "jobs": View(jobs.jobs, "queues", _LIST),
+    "job": View(jobs.job, "queues", watched(jobs.job_keys)),
+    "agents": View(agents.agents, "agents", _LIST),
+    "agent": View(agents.agent, "agents", watched(agents.agent_keys)),
+    "conversations": View(conversations.conversations, "conversations", _LIST),
+    "conversation": View(
+        conversations.conversation, "conversations", watched(conversations.conversation_keys, gap_s=0.5)
+    ),
+    "memories": View(memories.owners, "memories", _LIST),
+    "memory": View(memories.memory, "memories", _LIST),
+    "remembered": View(memories.remembered, "memories", watched(memories.remembered_keys)),
+    "sessions": View(sessions.sessions, "sessions", _LIST),
+    "session": View(sessions.session, "sessions", watched(sessions.session_keys)),
+    "notes": View(notes.notes, "notes", _LIST),
+    "keys": View(keys.tree, "keys", keys.with_changes),
+    "key": View(keys.key, "keys", watched(keys.key_itself)),
+}
+STEPS: dict[str, type[StepIn]] = {
+    "workflow/restore": workflows.RestoreWorkflow,
+    "workflow/fork": workflows.ForkWorkflow,
+    "job/retry": jobs.RetryJob,
+    "job/cancel": jobs.CancelJob,
+    "agent/send": agents.SendEvent,
+    "conversation/answer": conversations.AnswerInChat,
+    "session/end": sessions.EndSession,
+}
+WRITES: dict[str, Function] = {"conversation/append": conversations.append}
+FOLLOWS: dict[str, Function] = {
+    "conversation": follows.conversation,
+    "workflow": follows.workflow,
+    "events": follows.events,
+    "job": follows.job,
+    "agent": follows.agent,
+    "file": follows.file,
+    "keys": keys.follow_keys,
+}
+WORK: dict[str, tuple[str, Span]] = {
+    "workflows": ("Workflows", workflows.KEYS),
+    "queues": ("Jobs", jobs.KEYS),
+    "agents": ("Agents", agents.KEYS),
+    "conversations": ("Conversations", conversations.KEYS),
+    "memories": ("Memories", memories.KEYS),
+    "sessions": ("Sessions", sessions.KEYS),
+    "notes": ("Who stepped in", notes.KEYS),
+}
+"""The tabs of Work, each with its keys. A visitor who may read none of these does not see the tab."""
+
+
+@cache
+def arguments_of(function: Function) -> type[msgspec.Struct]:
+    """Return a Struct with the arguments that a function takes after the visitor."""
+    hints = get_type_hints(function, include_extras=True)
+    fields: list[Any] = [
+        (name, hints[name]) if each.default is each.empty else (name, hints[name], each.default)
+        for name, each in [*inspect.signature(function).parameters.items()][1:]
+    ]
+    return msgspec.defstruct(function.__name__.title(), fields, kw_only=True, forbid_unknown_fields=True)

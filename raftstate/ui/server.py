@@ -1,0 +1,121 @@
+"""Serves the app on a port until SIGINT or SIGTERM."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import ssl
+from collections.abc import Callable
+from pathlib import Path
+from typing import NamedTuple
+
+import uvicorn
+
+from raftstate.address import is_loopback, join_address
+from raftstate.client.url import EMBEDDED, ETCD, endpoints_of
+from raftstate.doctor.access import is_open
+from raftstate.errors import ConfigError, FailedPreconditionError
+from raftstate.port_check import listen_error
+from raftstate.ui import pages
+from raftstate.ui.app import Site
+from raftstate.ui.guard import Fence, Guard
+from raftstate.ui.visitors import Visitors
+
+_GRACE_S = 3
+
+
+class Settings(NamedTuple):
+    """The options of `raftstate ui`."""
+
+    url: str | None
+    timeout_s: float
+    host: str
+    port: int
+    login: bool
+    https: Path | None
+    insecure: bool
+    app: Path | None
+
+    @property
+    def must_log_in(self) -> bool:
+        """Whether nobody gets the rights of this process."""
+        return self.login or not is_loopback(self.host)
+
+
+def check(settings: Settings) -> None:
+    """Raise an error if a server with these settings would let strangers in, or show them tokens."""
+    if not (is_loopback(settings.host) or settings.https or settings.insecure):
+        raise ConfigError(
+            f"other machines can reach {settings.host or 'every address'}, and tokens would travel there in"
+            " plain text. Give --https DIR, or --insecure if you trust the network"
+        )
+    if not settings.must_log_in:
+        return
+    if endpoints_of(settings.url)[0].startswith((EMBEDDED, ETCD)):
+        raise FailedPreconditionError(
+            "this store has no users of raftstate, so nobody can log in. Leave out --host and --login"
+        )
+    if is_open(settings.url, settings.timeout_s, None):
+        raise FailedPreconditionError(
+            "this cluster is open, so nobody can log in, and everybody could change everything. Close it"
+            " (raftstate user add NAME --role admin), or leave out --host and --login"
+        )
+
+
+class _Server(uvicorn.Server):
+    def __init__(self, config: uvicorn.Config, site: Site, visitors: Visitors) -> None:
+        super().__init__(config)
+        self._site = site
+        self._visitors = visitors
+
+    async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
+        # Streams never end by themselves. And uvicorn raises the signal again as soon as this has returned.
+        self._site.closing.set()
+        await super().shutdown(sockets)
+        await self._visitors.close()
+
+
+def serve(settings: Settings, announce: Callable[[str], None]) -> None:
+    """Serve until a signal comes. `announce` is called with the address as soon as the port is open."""
+    check(settings)
+    with _listen(settings.host, settings.port) as listener:
+        asyncio.run(_serve(settings, listener, announce))
+
+
+async def _serve(settings: Settings, listener: socket.socket, announce: Callable[[str], None]) -> None:
+    port = listener.getsockname()[1]
+    visitors = Visitors(settings.url, settings.timeout_s, must_log_in=settings.must_log_in)
+    site = Site(Guard(visitors, port), settings.app)
+    config = uvicorn.Config(
+        Fence(site.app, local_only=not settings.must_log_in),
+        lifespan="off",
+        ws="none",
+        log_level="warning",
+        proxy_headers=False,
+        server_header=False,
+        timeout_graceful_shutdown=_GRACE_S,
+        ssl_certfile=settings.https and settings.https / "tls.crt",
+        ssl_keyfile=settings.https and settings.https / "tls.key",
+    )
+    try:
+        config.load()
+    except (OSError, ssl.SSLError) as error:
+        raise ConfigError(
+            f"can't use tls.crt and tls.key in {settings.https}: {error}. `raftstate certs issue NAME --host"
+            " HOST` makes such a folder"
+        ) from None
+    visitors.start()
+    pages.prepare()
+    announce(f"{'https' if settings.https else 'http'}://{join_address(settings.host, port)}/")
+    await _Server(config, site, visitors).serve([listener])
+
+
+def _listen(host: str, port: int) -> socket.socket:
+    try:
+        family, *_, place = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
+        listener = socket.create_server(place, family=family)
+    except OSError as error:
+        raise listen_error(join_address(host, port), error, "--host or --port") from None
+    # asyncio does this only for sockets that it has made. Without it, each answer waits 40 ms for an ACK.
+    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    return listener

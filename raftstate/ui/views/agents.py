@@ -1,0 +1,154 @@
+"""Agents: their states, their history, and events that a person sends."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Annotated, Any, ClassVar
+
+import msgspec
+from msgspec import Meta
+
+from raftstate.errors import ConflictError, OutOfRangeError
+from raftstate.models import AgentStatus, Transition
+from raftstate.models.agent_drawing import svg
+from raftstate.models.agent_rows import AgentRows, list_of, status_of
+from raftstate.models.filters import microseconds
+from raftstate.models.log_rows import OPEN
+from raftstate.models.store import Row
+from raftstate.ui.spans import Span, span_of
+from raftstate.ui.views import lists
+from raftstate.ui.views.lists import LIMIT, After, Limit, Name, Owner, Page, Since, Until
+from raftstate.ui.views.notes import Subject
+from raftstate.ui.views.stepping import Input, StepIn
+from raftstate.ui.visitors import Visitor
+
+KEYS = lists.named("agent")
+_STATES_MAX = 20
+
+
+class Agents(msgspec.Struct, frozen=True):
+    """A page of agents. `states`: some of the states that the owner's agents are in."""
+
+    agents: Page[AgentStatus]
+    states: list[str]
+
+
+class Agent(msgspec.Struct, frozen=True):
+    """An agent with its history, the newest first. `next`: give it as `before` for older entries."""
+
+    status: AgentStatus
+    history: list[Transition]
+    next: int | None
+
+
+async def agents(
+    visitor: Visitor,
+    *,
+    owner: Owner = "",
+    state: Annotated[str, Meta(description="Only those in this state.")] = "",
+    since: Since = "",
+    until: Until = "",
+    after: After = "",
+    limit: Limit = LIMIT,
+) -> Agents:
+    """List agents, those first that have been idle longest."""
+    rows, name = AgentRows(visitor.store), list_of(owner or None, state or None)
+    start, end = (
+        whole if at is None else rows.key(*name, microseconds(at) // 1_000)
+        for at, whole in zip(lists.period_of(since, until), rows.span(*name), strict=True)
+    )
+
+    async def shown(row: Row) -> AgentStatus | None:
+        return next((status_of(each) for each in await rows.of([row]) if not each.has_expired), None)
+
+    found = await lists.page(visitor, [(start, end)], lists.rows_of(visitor.store), shown, after, limit)
+    return Agents(found, await _states(visitor, rows, owner))
+
+
+async def _states(visitor: Visitor, rows: AgentRows, owner: str) -> list[str]:
+    any_state = list_of(owner or None, None)
+    states: list[str] = []
+    for start, end in visitor.readable((rows.span(*any_state)[1], rows.span(*any_state[:-1])[1])):
+        while len(states) < _STATES_MAX and (
+            first := await visitor.client.range(start, end, limit=1, skip_count=True)
+        ):
+            start = rows.span(*rows.elements(first.kvs[0].key)[: len(any_state)])[1]
+            states += [each.state for each in await rows.of(first.kvs) if each.state]
+    return states
+
+
+async def agent(
+    visitor: Visitor,
+    *,
+    name: Name,
+    before: Annotated[int, Meta(ge=0, description="Only entries before this position; 0: the last.")] = 0,
+    limit: Limit = LIMIT,
+) -> Agent:
+    """Show an agent with its state, data and table, and the events that it has accepted or refused."""
+    status, history = await asyncio.gather(
+        _status(visitor, name), visitor.client.agent(name).history(before=before or OPEN, limit=limit)
+    )
+    return Agent(status, history[::-1], history[0].position if history and history[0].position > 1 else None)
+
+
+async def drawing(visitor: Visitor, *, name: Name, state: str = "") -> str:
+    """Return an agent's table as SVG, with a state highlighted."""
+    return svg((await _status(visitor, name)).states, state)
+
+
+def agent_keys(visitor: Visitor, arguments: Any) -> list[Span]:
+    """Return the key that changes with what `agent` shows."""
+    return [span_of(AgentRows(visitor.store).key_of(arguments.name))]
+
+
+async def _status(visitor: Visitor, name: str) -> AgentStatus:
+    status = await visitor.client.agent(name).status()
+    if status is None:
+        raise OutOfRangeError(f"there is no agent {name!r:.80}", field="name")
+    return status
+
+
+class SendEvent(StepIn, frozen=True):
+    """Send an event to an agent, such as the approval that it waits for."""
+
+    name: Name
+    event: Name
+    after: Annotated[
+        Annotated[int, Meta(ge=0)] | None,
+        Meta(description="The agent's `position` as you have seen it. If it has moved on, nothing is done."),
+    ] = None
+    data: Any = None
+
+    label: ClassVar = "Send event"
+    inputs: ClassVar = (Input("data", "Data to send with it, as JSON (optional)", "json"),)
+
+    @property
+    def subject(self) -> Subject:
+        """See `StepIn`."""
+        return Subject("agent", {"name": self.name})
+
+    @property
+    def what(self) -> str:
+        """See `StepIn`."""
+        return f"sent “{self.event}” to the agent"
+
+    async def will(self, visitor: Visitor) -> str:
+        """See `StepIn`."""
+        status = await _status(visitor, self.name)
+        if self.after is not None and status.position > self.after:
+            raise ConflictError(
+                f"agent {self.name!r} has moved on since you looked; it is {status.state!r} now"
+            )
+        if self.event not in status.events:
+            raise ConflictError(
+                f"agent {self.name!r} is {status.state!r}, which does not allow {self.event!r}"
+            )
+        target = status.states[status.state or ""][self.event]
+        move = f"stay in “{target}”" if target == status.state else f"go from “{status.state}” to “{target}”"
+        return f"Agent “{self.name}” will get the event “{self.event}”, and {move}."
+
+    async def do(self, visitor: Visitor) -> None:
+        """See `StepIn`."""
+        await visitor.client.agent(self.name).send(
+            self.event, self.data, by=visitor.name, why=self.why or None, after=self.after
+        )

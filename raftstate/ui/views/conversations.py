@@ -1,0 +1,176 @@
+"""Conversations, with the answers that are being written."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+from typing import Annotated, Any, ClassVar
+
+import msgspec
+from msgspec import Meta
+
+from raftstate.errors import ConflictError, OutOfRangeError
+from raftstate.models import Message, Part
+from raftstate.models.arguments import owner_component
+from raftstate.models.cards import PENDING, RECENT, Label, component
+from raftstate.models.codec import decode_row
+from raftstate.models.conversation_notes import NOTES
+from raftstate.models.log_rows import OPEN, Head
+from raftstate.models.tuples import pack, prefix_range, unpack
+from raftstate.ui.spans import Span
+from raftstate.ui.views import lists
+from raftstate.ui.views.lists import LIMIT, After, Limit, Name, Owner, Page, Prefix, Since, Until
+from raftstate.ui.views.notes import Subject
+from raftstate.ui.views.stepping import Input, StepIn
+from raftstate.ui.visitors import Visitor
+
+KEYS = lists.named("conversation")
+
+
+class ConversationLine(msgspec.Struct, frozen=True):
+    """A conversation in a list. `waiting`: how many messages wait for an answer that nobody is writing."""
+
+    name: str
+    title: str | None
+    owner: str | None
+    assigned: str | None
+    waiting: int
+    last: Message
+
+
+class Conversation(msgspec.Struct, frozen=True):
+    """The end of a conversation.
+
+    `waiting`: the messages that wait for an answer that nobody is writing. `unfinished`: the answers that
+    are being written, or were cut off. `next`: give it as `before` for older messages.
+    """
+
+    name: str
+    title: str | None
+    owner: str | None
+    assigned: str | None
+    metadata: Any
+    messages: list[Message]
+    waiting: list[Message]
+    unfinished: list[Part]
+    next: int | None
+
+
+async def conversations(
+    visitor: Visitor,
+    *,
+    prefix: Prefix = "",
+    owner: Owner = "",
+    waiting: Annotated[bool, Meta(description="Only those that wait for an answer.")] = False,
+    since: Since = "",
+    until: Until = "",
+    after: After = "",
+    limit: Limit = LIMIT,
+) -> Page[ConversationLine]:
+    """List conversations by name, or those of an owner with the newest first."""
+    period = lists.period_of(since, until)
+    if owner and not waiting:
+        span = prefix_range((RECENT, owner_component(owner, "conversation")))
+    else:
+        span = lists.named(PENDING if waiting else "conversation", prefix=prefix)
+
+    async def names(start: bytes, end: bytes) -> AsyncGenerator[tuple[str, bytes]]:
+        async with aclosing(lists.rows_of(visitor.store)(start, end)) as rows:
+            async for row, behind in rows:
+                place, name, *rest = unpack(row.key)
+                if place == RECENT:
+                    yield row.value.decode(), behind
+                elif row.key >= start and (waiting or rest == ["head"]):
+                    start = pack((place, name)) + b"\xff"
+                    label = row.value if waiting else decode_row(row.value, Head, "a conversation").label
+                    yield decode_row(label, Label, "the name of a conversation").name, start
+
+    async def shown(name: str) -> ConversationLine | None:
+        chat = visitor.client.conversation(name)
+        last = await chat.latest(1) if name.startswith(prefix) else []
+        if not last or not period.has(last[0].created_at):
+            return None
+        whose, details, pending = await asyncio.gather(chat.owner(), chat.details(), chat.pending())
+        if owner not in ("", whose) or (waiting and not pending):
+            return None
+        return ConversationLine(name, details.title, whose, details.assigned, len(pending), last[0])
+
+    return await lists.page(visitor, [span], names, shown, after, limit)
+
+
+async def conversation(
+    visitor: Visitor,
+    *,
+    name: Name,
+    before: Annotated[int, Meta(ge=0, description="Only messages before this position; 0: the last.")] = 0,
+    limit: Limit = LIMIT,
+) -> Conversation:
+    """Show the last messages of a conversation, and the answers that are being written."""
+    chat = visitor.client.conversation(name)
+    # First, so that an answer which is finished meanwhile is among the messages.
+    unfinished = await chat.unfinished()
+    messages, waiting, owner, details = await asyncio.gather(
+        chat.messages(before=before or OPEN, limit=limit), chat.pending(), chat.owner(), chat.details()
+    )
+    if not messages and not await chat.length():
+        raise OutOfRangeError(f"there is no conversation {name!r:.80}", field="name")
+    answered = {question for message in messages for question in message.answers}
+    return Conversation(
+        *(name, details.title, owner, details.assigned, details.metadata, messages),
+        waiting=[each for each in waiting if each.id not in answered],
+        unfinished=[each for each in unfinished if each.question not in answered],
+        next=messages[0].position if messages and messages[0].position > 1 else None,
+    )
+
+
+def conversation_keys(_visitor: Visitor, arguments: Any) -> list[Span]:
+    """Return the keys that change with what `conversation` shows."""
+    name = component(arguments.name, "conversation")
+    return [prefix_range((place, name)) for place in ("conversation", PENDING, NOTES)]
+
+
+async def append(
+    visitor: Visitor,
+    *,
+    name: Name,
+    content: Any,
+    id: Annotated[str, Meta(description="With an id, it is safe to send a message again.")] = "",
+    pending: Annotated[bool, Meta(description="The message waits for an answer.")] = False,
+    owner: Annotated[str, Meta(description="The conversation's owner, which its first message stores.")] = "",
+) -> Message:
+    """Add a message to a conversation. Its `by` names the caller."""
+    chat = visitor.client.conversation(name, owner=owner or None)
+    return await chat.append(content, id=id or None, pending=pending, by=visitor.name)
+
+
+class AnswerInChat(StepIn, frozen=True):
+    """Write in a conversation as the assistant."""
+
+    name: Name
+    question: Annotated[str, Meta(description="The id of the message that it answers; empty: none.")] = ""
+    text: str = ""
+
+    label: ClassVar = "Send answer"
+    what: ClassVar = "answered in the conversation"
+    inputs: ClassVar = (Input("text", "Your answer", "text"),)
+
+    @property
+    def subject(self) -> Subject:
+        """See `StepIn`."""
+        return Subject("conversation", {"name": self.name})
+
+    async def will(self, visitor: Visitor) -> str:
+        """See `StepIn`."""
+        found = await conversation(visitor, name=self.name, limit=1)
+        if self.question and self.question not in (each.id for each in found.waiting):
+            raise ConflictError("this message has an answer by now, or somebody is writing one")
+        taken = " The question will no longer wait, so no agent will answer it." if self.question else ""
+        reader = f"“{found.owner}”" if found.owner else "Whoever follows it"
+        return f"Your text will be added to “{self.name}” as the assistant's. {reader} will see it.{taken}"
+
+    async def do(self, visitor: Visitor) -> None:
+        """See `StepIn`."""
+        await visitor.client.conversation(self.name).append(
+            {"role": "assistant", "content": self.text}, answers=self.question or None, by=visitor.name
+        )

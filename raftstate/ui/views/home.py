@@ -1,0 +1,186 @@
+"""Home: whether all is well. The findings are those of `raftstate doctor`."""
+
+from __future__ import annotations
+
+import asyncio
+from datetime import datetime
+
+import msgspec
+
+from raftstate import backup_note
+from raftstate.client import NodeStatus
+from raftstate.client.url import EMBEDDED
+from raftstate.doctor import access, cluster
+from raftstate.doctor.finding import Finding, Verdict, failed, note, warning
+from raftstate.errors import RaftstateError, UnimplementedError
+from raftstate.models.web_session import time_of
+from raftstate.ui.live import seldom
+from raftstate.ui.pulse import Sample
+from raftstate.ui.spans import span_of
+from raftstate.ui.views import jobs
+from raftstate.ui.visitors import Visitor
+
+_CONTENTS_EVERY_S = 5.0
+_CONTENTS_S_MAX = 1.5
+"""Home must say at once that there is no leader, so it does not wait for one."""
+_WORST_FIRST = (Verdict.FAILED, Verdict.WARNING, Verdict.NOTE, Verdict.OK)
+
+
+class Node(msgspec.Struct, frozen=True):
+    """A member. `role` is "unreachable" if it does not answer. Numbers are null if they are not known.
+
+    `lag`: the committed entries that it has not applied yet.
+    """
+
+    name: str
+    address: str
+    role: str
+    version: str | None = None
+    lag: int | None = None
+    used_bytes: int | None = None
+    free_bytes: int | None = None
+
+
+class Check(msgspec.Struct, frozen=True):
+    """What a check has found. `advice`: what to do."""
+
+    check: str
+    verdict: Verdict
+    found: str
+    advice: str
+
+
+class User(msgspec.Struct, frozen=True):
+    """A user. `rights` are those of all its roles."""
+
+    name: str
+    roles: list[str]
+    rights: list[str]
+
+
+class Contents(msgspec.Struct, frozen=True):
+    """The figures that are stored in the cluster. Each is null if the visitor may not read it.
+
+    `backup`: the check of backups. `backup_at`: when the last one ended.
+    """
+
+    queues: list[jobs.Queue] | None = None
+    backup: Check | None = None
+    backup_at: datetime | None = None
+    users: list[User] | None = None
+
+
+class Home(msgspec.Struct, frozen=True):
+    """The cluster at a glance.
+
+    `verdict`: the worst of `checks`, which come worst first. `samples`: the last ten minutes, since this
+    server has been looking. `is_open`: null if no node has said. `rights`: those of the visitor.
+    """
+
+    verdict: Verdict
+    checks: list[Check]
+    nodes: list[Node]
+    keys: int | None
+    samples: list[Sample]
+    is_open: bool | None
+    rights: list[str]
+    contents: Contents
+
+
+async def home(visitor: Visitor) -> Home:
+    """Show the nodes, what is wrong and how to mend it, the load, jobs, the last backup, and users."""
+    pulse, contents = visitor.pulse, Contents()
+    findings, here = list(_findings(visitor)), [] if pulse.error else pulse.nodes
+    if not any(each.check in ("cluster", "leader") and each.verdict is Verdict.FAILED for each in findings):
+        try:
+            async with asyncio.timeout(_CONTENTS_S_MAX):
+                contents = await seldom(visitor, _contents, _CONTENTS_EVERY_S)
+        except (RaftstateError, TimeoutError) as error:
+            why = error.message if isinstance(error, RaftstateError) else "no answer in time"
+            findings.append(
+                warning("reads", f"jobs and backups are not known: {why}", "see the other checks")
+            )
+    checks = [*(Check(*each) for each in findings), contents.backup]
+    worst_first = sorted(filter(None, checks), key=lambda each: _WORST_FIRST.index(each.verdict))
+    return Home(
+        verdict=worst_first[0].verdict,
+        checks=worst_first,
+        nodes=_nodes(pulse.nodes, here),
+        keys=max((node.keys for node in here if not node.restricted), default=None),
+        samples=list(pulse.samples),
+        is_open=not visitor.user if pulse.nodes else None,
+        rights=[str(right) for right in visitor.rights or ()],
+        contents=contents,
+    )
+
+
+def _findings(visitor: Visitor) -> list[Finding]:
+    pulse = visitor.pulse
+    if isinstance(pulse.error, UnimplementedError):
+        return [note("cluster", "the store is an etcd", "etcdctl shows how its nodes are")]
+    if pulse.error is not None:
+        advice = "start its nodes (raftstate dev), or name their client ports (raftstate ui --url)"
+        return [failed("cluster", pulse.error.message, advice)]
+    assert pulse.look is not None
+    findings = list(cluster.judge(pulse.look))
+    if not pulse.nodes[0].endpoint.startswith(EMBEDDED):
+        addresses = {member.client_address for node in pulse.nodes for member in node.members}
+        findings.append(access.judge_users(not visitor.user, addresses, visitor.has_tls))
+    return findings
+
+
+def _nodes(known: list[NodeStatus], here: list[NodeStatus]) -> list[Node]:
+    """Return all members. `known`: the last answers. `here`: the same, unless they are old."""
+    members = max(known, key=lambda node: node.applied_index).members if known else ()
+    commit, by_id = (
+        max((node.commit_index for node in here), default=0),
+        {node.node_id: node for node in here},
+    )
+    nodes = []
+    for member in members:
+        node = by_id.get(member.id)
+        if node is None:
+            nodes.append(Node(member.name, member.client_address, "unreachable"))
+            continue
+        numbers = commit - node.applied_index, node.log_bytes + node.state_bytes, node.disk_free_bytes
+        role = "learner" if member.learner else node.role
+        nodes.append(
+            Node(member.name, node.endpoint, role, node.version, *(() if node.restricted else numbers))
+        )
+    return nodes
+
+
+async def _contents(visitor: Visitor) -> Contents:
+    queues, (backup, backup_at), users = await asyncio.gather(
+        _queues(visitor), _backup(visitor), _users(visitor)
+    )
+    return Contents(queues, backup, backup_at, users)
+
+
+async def _queues(visitor: Visitor) -> list[jobs.Queue] | None:
+    return (await jobs.queues(visitor, limit=500)).items if visitor.readable(jobs.KEYS) else None
+
+
+async def _backup(visitor: Visitor) -> tuple[Check | None, datetime | None]:
+    keys, ids = span_of(backup_note.PREFIX), {node.cluster_id for node in visitor.pulse.nodes}
+    if visitor.readable(keys) != [keys] or not ids:
+        return None, None
+    pair = await visitor.client.get(backup_note.LAST_KEY)
+    failures = await visitor.client.range(prefix=backup_note.FAILED_PREFIX)
+    last = pair and backup_note.decode(pair.value, backup_note.LastBackup)
+    ended_at = time_of(last.time_ms) if last and last.cluster_id in ids else None
+    return Check(*cluster.judge_backup(pair, failures.kvs, ids)), ended_at
+
+
+async def _users(visitor: Visitor) -> list[User] | None:
+    if not any(right.action == "users" for right in visitor.rights or ()):
+        return None
+    listed = await visitor.client.users()
+    return [
+        User(
+            user.name,
+            list(user.roles),
+            sorted({str(right) for role in user.roles for right in listed.roles.get(role, ())}),
+        )
+        for user in listed.users
+    ]

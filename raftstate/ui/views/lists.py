@@ -1,0 +1,141 @@
+"""Pages of lists, and what their arguments mean.
+
+Most filters have no index. So a page looks at a bounded part of the list, and says how far it has come.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from contextlib import aclosing
+from datetime import datetime
+from typing import Annotated, Generic, TypeVar
+
+import msgspec
+from msgspec import Meta
+
+from raftstate.errors import InvalidArgumentError
+from raftstate.models.filters import MOMENT_FORMS, Period, parse_moment
+from raftstate.models.store import Row, Store
+from raftstate.models.tuples import Element, pack
+from raftstate.ui.spans import Span, span_of
+from raftstate.ui.visitors import Visitor
+
+S = TypeVar("S")
+T = TypeVar("T")
+
+LIMIT = 50
+LOOKS_MAX = 2_000
+_LOOK_S = 0.12
+"""No further portion is looked at after this time."""
+_PORTION = 50
+_ROWS_AT_ONCE = 100
+
+Name = Annotated[str, Meta(min_length=1)]
+Limit = Annotated[int, Meta(ge=1, le=500, description="How many, at most.")]
+After = Annotated[str, Meta(description="`next` of the page before.")]
+Position = Annotated[str, Meta(description="The id of the last update that you have; or use Last-Event-ID.")]
+Prefix = Annotated[str, Meta(description="Only names that begin with this.")]
+Owner = Annotated[str, Meta(description="Only those of this owner.")]
+Since = Annotated[str, Meta(description=f"Only those that were last active from then on: {MOMENT_FORMS}.")]
+Until = Annotated[str, Meta(description="Only those that were last active before then.")]
+
+Source = Callable[[bytes, bytes], AsyncGenerator[tuple[S, bytes]]]
+"""Yields what is listed in a span, each with the key at which the list goes on behind it."""
+
+
+class Page(msgspec.Struct, Generic[T], frozen=True):
+    """A part of a list.
+
+    `next`: give it as `after` to go on; null: this is the end. `looked`: how many the filters were tried on.
+    `is_partial`: the search has stopped before the page was full, so more may match behind `next`.
+    """
+
+    items: list[T]
+    next: str | None
+    looked: int
+    is_partial: bool
+
+
+async def page(
+    visitor: Visitor,
+    spans: Sequence[Span],
+    source: Source[S],
+    shown: Callable[[S], Awaitable[T | None]],
+    after: str,
+    limit: int,
+) -> Page[T]:
+    """Return a page of the list that stands in some spans. `shown` returns None for what is left out."""
+    items: list[T] = []
+    looked, ends_at = 0, time.monotonic() + _LOOK_S
+    async with aclosing(_listed(visitor, spans, source, after)) as listed:
+        ahead = await anext(listed, None)
+        while ahead is not None:
+            portion: list[tuple[S, str]] = []
+            while ahead is not None and len(portion) < _PORTION:
+                portion.append(ahead)
+                ahead = await anext(listed, None)
+            found = await asyncio.gather(*(shown(thing) for thing, _ in portion))
+            for item, (_, place) in zip(found, portion, strict=True):
+                looked += 1
+                items += [] if item is None else [item]
+                if len(items) == limit:
+                    is_last = ahead is None and place == portion[-1][1]
+                    return Page(items, None if is_last else place, looked, False)
+            is_filtered = len(items) < looked
+            if ahead is not None and is_filtered and (looked >= LOOKS_MAX or time.monotonic() > ends_at):
+                return Page(items, portion[-1][1], looked, True)
+    return Page(items, None, looked, False)
+
+
+async def _listed(
+    visitor: Visitor, spans: Sequence[Span], source: Source[S], after: str
+) -> AsyncGenerator[tuple[S, str]]:
+    """Yield what the visitor may read, each with its place: the number of its span, and the key behind it."""
+    first, key = _place(after)
+    for number, (start, end) in [*enumerate(spans)][first:]:
+        for part in visitor.readable((max(start, key) if number == first else start, end)):
+            async with aclosing(source(*part)) as things:
+                async for thing, behind in things:
+                    yield thing, f"{number}-{behind.hex()}"
+
+
+def _place(after: str) -> tuple[int, bytes]:
+    number, _, key = after.partition("-")
+    try:
+        return int(number or 0), bytes.fromhex(key)
+    except ValueError:
+        raise InvalidArgumentError(
+            f"after takes `next` of the page before, got {after!r:.80}", field="after"
+        ) from None
+
+
+def rows_of(store: Store) -> Source[Row]:
+    """Return the source of a list that has one row for each thing."""
+
+    async def rows(start: bytes, end: bytes) -> AsyncGenerator[tuple[Row, bytes]]:
+        more = True
+        while more:
+            found = await store.range(start, end, limit=_ROWS_AT_ONCE, skip_count=True)
+            for row in found.kvs:
+                start = row.key + b"\x00"
+                yield row, start
+            more = found.more
+
+    return rows
+
+
+def named(*place: Element, prefix: str = "") -> Span:
+    """Return the keys of a place whose next element is a name that begins with `prefix`."""
+    return span_of(pack((*place, prefix))[:-1] if prefix else pack(place))
+
+
+def period_of(since: str, until: str) -> Period:
+    """Return what the arguments say. Raises InvalidArgumentError."""
+    return Period(parse_moment(since or None, "since"), parse_moment(until or None, "until"))
+
+
+def is_in(period: Period, at: datetime | None) -> bool:
+    """Return whether something that was last active at a time passes the filter."""
+    return period.is_open or (at is not None and period.has(at))

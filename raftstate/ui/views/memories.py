@@ -1,0 +1,107 @@
+"""What is remembered about owners. Looking at a memory does not count as a use of it."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from functools import partial
+from typing import Annotated, Any
+
+import msgspec
+from msgspec import Meta
+
+from raftstate.errors import OutOfRangeError
+from raftstate.models import MemoryVersion
+from raftstate.models.filters import moment_of
+from raftstate.models.memory_rows import KIND, MemoryRecord, MemoryRows
+from raftstate.models.names import names_in
+from raftstate.models.store import Row
+from raftstate.ui.spans import Span, span_of
+from raftstate.ui.views import lists
+from raftstate.ui.views.lists import LIMIT, After, Limit, Name, Page, Prefix, Since, Until
+from raftstate.ui.visitors import Visitor
+
+KEYS = lists.named(KIND)
+
+
+class MemoryOwner(msgspec.Struct, frozen=True):
+    """Somebody who has memories. `active_at`: when one was last written."""
+
+    owner: str
+    count: int
+    active_at: datetime
+
+
+class MemoryLine(msgspec.Struct, frozen=True):
+    """A memory in a list. A decision has `because`, and later its `result` and `score`."""
+
+    id: str
+    kind: str
+    text: str
+    because: str | None
+    result: str | None
+    score: float | None
+    times: int
+    updated_at: datetime
+
+
+class Remembered(MemoryLine, frozen=True):
+    """A memory with its versions, the newest first."""
+
+    metadata: dict[str, Any]
+    expires_at: datetime | None
+    versions: list[MemoryVersion]
+
+
+async def owners(
+    visitor: Visitor, *, prefix: Prefix = "", after: After = "", limit: Limit = LIMIT
+) -> Page[MemoryOwner]:
+    """List those who have memories, by name."""
+
+    async def shown(owner: str) -> MemoryOwner | None:
+        head = await MemoryRows(visitor.store, owner, None).head()
+        return MemoryOwner(owner, head.count, moment_of(head.time_us)) if head and head.count else None
+
+    names = partial(names_in, visitor.store, timeout=None)
+    return await lists.page(visitor, [lists.named(KIND, prefix=prefix)], names, shown, after, limit)
+
+
+async def memory(
+    visitor: Visitor,
+    *,
+    owner: Name,
+    kind: str = "",
+    words: Annotated[str, Meta(description="Only those that contain all of these.")] = "",
+    since: Since = "",
+    until: Until = "",
+    after: After = "",
+    limit: Limit = LIMIT,
+) -> Page[MemoryLine]:
+    """List the memories of an owner, the newest first."""
+    rows, wanted = MemoryRows(visitor.store, owner, None), words.casefold().split()
+
+    # Not by `search`: the first one reads all memories of the owner.
+    def fits(record: MemoryRecord) -> bool:
+        return not record.has_expired and all(word in record.searched.casefold() for word in wanted)
+
+    async def shown(row: Row) -> MemoryLine | None:
+        for it in filter(fits, await rows.of([row])):
+            at = moment_of(it.updated_us)
+            return MemoryLine(it.id, it.kind, it.text, it.because, it.result, it.score, it.times, at)
+        return None
+
+    spans = [rows.list_of(kind or None, lists.period_of(since, until))]
+    return await lists.page(visitor, spans, lists.rows_of(visitor.store), shown, after, limit)
+
+
+async def remembered(visitor: Visitor, *, owner: Name, id: Name) -> Remembered:
+    """Show a memory, and what it said before."""
+    found = await visitor.client.memory(owner).get(id)
+    if found is None:
+        raise OutOfRangeError(f"{owner!r:.80} has no memory {id!r:.80}; it may be forgotten", field="id")
+    fields = {name: getattr(found, name) for name in Remembered.__struct_fields__ if name != "versions"}
+    return Remembered(**fields, versions=(await found.history())[::-1])
+
+
+def remembered_keys(visitor: Visitor, arguments: Any) -> list[Span]:
+    """Return the key that changes with what `remembered` shows."""
+    return [span_of(MemoryRows(visitor.store, arguments.owner, None).key_of(arguments.id))]

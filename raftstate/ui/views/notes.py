@@ -1,0 +1,158 @@
+"""Notes of who has stepped in. They are records, kept for 90 days.
+
+    ("ui note", "record", id)                 a note
+    ("ui note", "all", -time, id)             lists all
+    ("ui note", "about", subject, -time, id)  lists those about one thing
+
+A note names things and people, but holds none of their contents. So erasing a conversation leaves nothing of
+it here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from datetime import datetime
+from secrets import token_hex
+from typing import Literal
+
+import msgspec
+from msgspec.structs import replace
+
+from raftstate.errors import PermissionDeniedError, RaftstateError
+from raftstate.models.change import Change, commit
+from raftstate.models.expiring import Expiring
+from raftstate.models.records import ListRow, Record, id_component, now_ms
+from raftstate.models.store import Row
+from raftstate.models.tuples import Element
+from raftstate.models.web_session import time_of
+from raftstate.ui.spans import Span
+from raftstate.ui.views.lists import LIMIT, After, Limit, Page, named, page, rows_of
+from raftstate.ui.visitors import Visitor
+
+KEYS = named("ui note")
+_KEEP_MS = 90 * 86_400_000
+
+Outcome = Literal["done", "refused", "unknown"]
+
+
+class Subject(msgspec.Struct, frozen=True):
+    """A thing, by the view that shows it and that view's arguments."""
+
+    view: str
+    arguments: dict[str, str]
+
+    @property
+    def component(self) -> Element:
+        """Its name in keys."""
+        return id_component(msgspec.json.encode([self.view, *self.arguments.values()]).decode(), "note")
+
+
+class Note(msgspec.Struct, frozen=True):
+    """Somebody has stepped in.
+
+    `what`: what they did. `outcome` is "unknown" while it is under way, and stays so if the answer was lost.
+    """
+
+    at: datetime
+    who: str
+    what: str
+    why: str
+    outcome: Outcome
+    subject: Subject
+
+
+class _Stored(Record, frozen=True, kw_only=True):
+    at_ms: int
+    who: str
+    what: str
+    why: str
+    outcome: Outcome
+    subject: Subject
+
+    def shown(self) -> Note:
+        return Note(time_of(self.at_ms), self.who, self.what, self.why, self.outcome, self.subject)
+
+
+def _lists(note: _Stored) -> list[ListRow]:
+    return [("all", -note.at_ms), ("about", note.subject.component, -note.at_ms)]
+
+
+class _Rows(Expiring[_Stored]):
+    def __init__(self, visitor: Visitor) -> None:
+        super().__init__(visitor.store, "ui note", _Stored, None, _lists)
+        # With copies, a list takes one read, and a page that watches it hears of each outcome.
+        self._copied = ("all", "about")
+
+
+async def noted(
+    visitor: Visitor, subject: Subject, what: str, why: str, do: Callable[[], Awaitable[object]]
+) -> Note:
+    """Do something, and return its note.
+
+    The note is written first, so nothing is ever done without one. One commit for both would not do for
+    large changes, such as a fork.
+    """
+    rows, now = _Rows(visitor), now_ms()
+    who = visitor.name
+    note = _Stored(
+        token_hex(8),
+        now + _KEEP_MS,
+        at_ms=now,
+        who=who,
+        what=what,
+        why=why,
+        outcome="unknown",
+        subject=subject,
+    )
+
+    async def write(outcome: Outcome) -> None:
+        async def prepare() -> Change:
+            return rows.change(await rows.stored(note.id), replace(note, outcome=outcome))
+
+        await commit(visitor.store, prepare)
+
+    async def settle(outcome: Outcome) -> Note:
+        # If this fails, the note stays "unknown". The visitor must still hear what came of the change.
+        with suppress(RaftstateError):
+            await write(outcome)
+        return replace(note, outcome=outcome).shown()
+
+    try:
+        await rows.clear_some()
+        await write("unknown")
+    except PermissionDeniedError:
+        raise PermissionDeniedError(
+            rf"to step in, user {who} needs the right to keep a note of it: rw \x07ui note\x00"
+        ) from None
+    try:
+        await do()
+    except RaftstateError as error:
+        if error.definite:
+            await settle("refused")
+        raise
+    return await settle("done")
+
+
+async def notes(visitor: Visitor, *, after: After = "", limit: Limit = LIMIT) -> Page[Note]:
+    """List who has stepped in during the last 90 days, the newest first."""
+    return await _page(visitor, _Rows(visitor).span("all"), after, limit)
+
+
+async def notes_about(visitor: Visitor, subject: Subject) -> list[Note]:
+    """Return the newest notes about a thing; none if the visitor may not read notes."""
+    return (await _page(visitor, span_about(visitor, subject), "", LIMIT)).items
+
+
+def span_about(visitor: Visitor, subject: Subject) -> Span:
+    """Return the keys that each new note about a thing writes one of."""
+    return _Rows(visitor).span("about", subject.component)
+
+
+async def _page(visitor: Visitor, span: Span, after: str, limit: int) -> Page[Note]:
+    rows = _Rows(visitor)
+
+    async def shown(row: Row) -> Note | None:
+        return next((each.shown() for each in await rows.of([row]) if not each.has_expired), None)
+
+    return await page(visitor, [span], rows_of(visitor.store), shown, after, limit)

@@ -1,0 +1,107 @@
+"""Web sessions. They are named by their handles, which are of no use as cookies."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import Any, ClassVar
+
+import msgspec
+
+from raftstate.errors import OutOfRangeError
+from raftstate.models.session_rows import SessionRecord, SessionRows
+from raftstate.models.store import Row
+from raftstate.models.web_session import by_handle, time_of
+from raftstate.ui.spans import Span, span_of
+from raftstate.ui.views import lists
+from raftstate.ui.views.lists import LIMIT, After, Limit, Name, Owner, Page, Since, Until
+from raftstate.ui.views.notes import Subject
+from raftstate.ui.views.stepping import StepIn
+from raftstate.ui.visitors import Visitor
+
+KEYS = lists.named("web session")
+
+
+class SessionLine(msgspec.Struct, frozen=True):
+    """A session without its values. `used_at` may be up to an hour early."""
+
+    handle: str
+    owner: str | None
+    created_at: datetime
+    used_at: datetime
+    expires_at: datetime
+
+
+class Session(SessionLine, frozen=True):
+    """A session with its values."""
+
+    values: dict[str, Any]
+
+
+async def sessions(
+    visitor: Visitor,
+    *,
+    owner: Owner = "",
+    since: Since = "",
+    until: Until = "",
+    after: After = "",
+    limit: Limit = LIMIT,
+) -> Page[SessionLine]:
+    """List web sessions. Without an owner, those that end soonest come first."""
+    rows, period = SessionRows(visitor.store, None), lists.period_of(since, until)
+
+    async def shown(row: Row) -> SessionLine | None:
+        found = (_line(record) for record in await rows.of([row]) if not record.has_expired)
+        return next((line for line in found if period.has(line.used_at)), None)
+
+    spans = [rows.list_of(owner or None)]
+    return await lists.page(visitor, spans, lists.rows_of(visitor.store), shown, after, limit)
+
+
+async def session(visitor: Visitor, *, handle: Name) -> Session:
+    """Show a web session with its values."""
+    line = _line(await _record(visitor, handle))
+    values = await by_handle(SessionRows(visitor.store, None), handle, None)
+    return Session(**msgspec.structs.asdict(line), values=dict(values or {}))
+
+
+def session_keys(visitor: Visitor, arguments: Any) -> list[Span]:
+    """Return the keys that `session` shows."""
+    return [span_of(SessionRows(visitor.store, None).key_of(arguments.handle))]
+
+
+def _line(record: SessionRecord) -> SessionLine:
+    return SessionLine(
+        record.id, record.owner, *map(time_of, (record.created_ms, record.used_ms, record.until_ms))
+    )
+
+
+async def _record(visitor: Visitor, handle: str) -> SessionRecord:
+    record = await SessionRows(visitor.store, None).get(handle)
+    if record is None:
+        raise OutOfRangeError(f"there is no session {handle!r:.80}; it may have ended", field="handle")
+    return record
+
+
+class EndSession(StepIn, frozen=True):
+    """End a web session."""
+
+    handle: Name
+
+    label: ClassVar = "End session"
+    what: ClassVar = "ended the session"
+    then: ClassVar = Subject("sessions", {})
+
+    @property
+    def subject(self) -> Subject:
+        """See `StepIn`."""
+        return Subject("session", {"handle": self.handle})
+
+    async def will(self, visitor: Visitor) -> str:
+        """See `StepIn`."""
+        owner = (await _record(visitor, self.handle)).owner
+        who = f" “{owner}” will be logged out in that browser." if owner else ""
+        return f"The session {self.handle} will be deleted with all its values.{who} This can't be undone."
+
+    async def do(self, visitor: Visitor) -> None:
+        """See `StepIn`."""
+        await SessionRows(visitor.store, None).end(self.handle)

@@ -1,0 +1,300 @@
+"""Workflows: their steps, checkpoints and events."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from datetime import datetime
+from functools import partial
+from typing import Annotated, Any, ClassVar, Literal
+
+import msgspec
+from msgspec import Meta
+
+from raftstate.errors import ConflictError, OutOfRangeError
+from raftstate.models import AsyncWorkflow, Checkpoint, Event, Restored, Step
+from raftstate.models.checkpoints import is_checkpoint_id
+from raftstate.models.differences import differences, path_text
+from raftstate.models.log_rows import OPEN
+from raftstate.models.names import names_in
+from raftstate.models.rows import CheckpointRows
+from raftstate.models.steps import get_step, kept_in, step_key
+from raftstate.models.tuples import prefix_range
+from raftstate.models.workflow_life import WorkflowLife
+from raftstate.models.workflow_lists import Status, newest_of, written_at
+from raftstate.ui.spans import Span
+from raftstate.ui.views import lists
+from raftstate.ui.views.lists import LIMIT, After, Limit, Name, Page, Prefix, Since, Until
+from raftstate.ui.views.notes import Subject, notes_about, span_about
+from raftstate.ui.views.stepping import Input, StepIn
+from raftstate.ui.views.timeline import Entry, timeline
+from raftstate.ui.visitors import Visitor
+
+KEYS = lists.named("workflow")
+_CHOICES_MAX = 100
+
+Which = Annotated[str, Meta(description="The id or tag of a checkpoint; empty: the newest.")]
+
+
+class WorkflowLine(msgspec.Struct, frozen=True):
+    """A workflow in a list.
+
+    `worker`: who has claimed it. `checkpoint`, `metadata`: of the newest checkpoint. `active_at`: the time of
+    its last checkpoint, step or event.
+    """
+
+    name: str
+    status: Status
+    worker: str | None
+    checkpoint: str | None
+    metadata: Any
+    active_at: datetime | None
+
+
+class Workflow(msgspec.Struct, frozen=True):
+    """A workflow. `checkpoints`: those in the timeline. `next`: give it as `before` for older entries."""
+
+    name: str
+    status: Status
+    worker: str | None
+    timeline: list[Entry]
+    checkpoints: list[Checkpoint]
+    next: datetime | None
+
+
+class State(msgspec.Struct, frozen=True):
+    """A checkpoint with its state."""
+
+    checkpoint: Checkpoint
+    state: Any
+
+
+class Difference(msgspec.Struct, frozen=True):
+    """A part of a state that differs. `path`: such as `files[3].name`."""
+
+    path: str
+    kind: Literal["added", "removed", "changed"]
+    old: Any
+    new: Any
+
+
+class Comparison(msgspec.Struct, frozen=True):
+    """Two checkpoints side by side. `choices`: the newest checkpoints of the workflow."""
+
+    old: State
+    new: State
+    differences: list[Difference]
+    choices: list[Checkpoint]
+
+
+class StepResult(msgspec.Struct, frozen=True):
+    """The result of a step. If `error` names the class of an exception, `result` is its message."""
+
+    done_at: datetime
+    result: Any
+    error: str | None
+
+
+async def workflows(
+    visitor: Visitor,
+    *,
+    prefix: Prefix = "",
+    status: Status | None = None,
+    since: Since = "",
+    until: Until = "",
+    after: After = "",
+    limit: Limit = LIMIT,
+) -> Page[WorkflowLine]:
+    """List workflows by name."""
+    store, period = visitor.store, lists.period_of(since, until)
+
+    async def shown(name: str) -> WorkflowLine | None:
+        rows, life = CheckpointRows(store, name), WorkflowLife(store, name)
+        worker = await AsyncWorkflow(store, name, life=life).owner()
+        if status not in (None, _status(worker)):
+            return None
+        newest = await newest_of(rows)
+        at = await written_at(rows, life, newest)
+        if not lists.is_in(period, at) or await life.has_expired(None):
+            return None
+        id, metadata = (None, None) if newest is None else (newest.id, newest.metadata)
+        return WorkflowLine(name, _status(worker), worker, id, metadata, at)
+
+    spans = [lists.named("workflow", prefix=prefix)]
+    return await lists.page(visitor, spans, partial(names_in, store, timeout=None), shown, after, limit)
+
+
+async def workflow(
+    visitor: Visitor,
+    *,
+    name: Name,
+    before: Annotated[str, Meta(description="Only entries from before this time.")] = "",
+    limit: Limit = LIMIT,
+) -> Workflow:
+    """Show the steps, checkpoints and events of a workflow, the newest first."""
+    opened, period = visitor.client.workflow(name), lists.period_of("", before)
+    has_events = visitor.readable(opened.events.interval) and visitor.readable(lists.named("log"))
+    worker, steps, checkpoints, events, notes = await asyncio.gather(
+        opened.owner(),
+        opened.steps(),
+        opened.list(limit + 1, until=period.until),
+        opened.events.list(before=OPEN, limit=limit + 1, until=period.until) if has_events else _no_events(),
+        notes_about(visitor, _subject(name)),
+    )
+    if not (worker or steps or checkpoints or events or before):
+        raise OutOfRangeError(f"there is no workflow {name!r:.80}", field="name")
+    entries = [each for each in timeline(_entries(steps, checkpoints, events), notes) if period.has(each.at)]
+    # Entries of one moment stay on one page, or the next page would miss some.
+    shown = (
+        entries if len(entries) <= limit else [each for each in entries if each.at >= entries[limit - 1].at]
+    )
+    ids = {each.id for each in shown if each.kind == "checkpoint"}
+    older = shown[-1].at if len(shown) < len(entries) else None
+    return Workflow(
+        name, _status(worker), worker, shown, [each for each in checkpoints if each.id in ids], older
+    )
+
+
+async def _no_events() -> list[Event]:
+    return []
+
+
+def _entries(steps: list[Step], checkpoints: list[Checkpoint], events: list[Event]) -> Iterator[Entry]:
+    for step in steps:
+        detail = "" if step.seconds is None else f"took {step.seconds:,.2f} s"
+        detail = f"failed with {step.error}" if step.error else detail
+        yield Entry(step.done_at, "step", step.name, detail, step.name, is_bad=step.error is not None)
+    for event in events:
+        yield Entry(event.at, "event", event.type, event.correlation_id or "", event.id, event.data)
+    for each in reversed(checkpoints):
+        origin = f"forked from {each.origin[0]}" if each.origin else ""
+        yield Entry(each.created_at, "checkpoint", title_of(each), origin, each.id, each.metadata)
+
+
+def title_of(checkpoint: Checkpoint) -> str:
+    """Return a checkpoint's name for people."""
+    return f"#{checkpoint.id.partition('-')[0]} {checkpoint.tag or ''}".strip()
+
+
+def workflow_keys(visitor: Visitor, arguments: Any) -> list[Span]:
+    """Return the keys that `workflow` shows."""
+    name = arguments.name
+    rows = prefix_range(CheckpointRows(visitor.store, name).prefix)
+    return [rows, visitor.client.workflow(name).events.interval, span_about(visitor, _subject(name))]
+
+
+async def checkpoint(visitor: Visitor, *, name: Name, id: Which = "") -> State:
+    """Show the state of a checkpoint."""
+    restored = await _restore(visitor.client.workflow(name), id)
+    return State(restored.checkpoint, restored.state)
+
+
+async def compare(visitor: Visitor, *, name: Name, old: Which = "", new: Which = "") -> Comparison:
+    """Show two checkpoints of a workflow, and what differs between them."""
+    left, right, choices = await asyncio.gather(
+        checkpoint(visitor, name=name, id=old),
+        checkpoint(visitor, name=name, id=new),
+        visitor.client.workflow(name).list(_CHOICES_MAX),
+    )
+    found = [
+        Difference(path_text(it.path), it.kind, it.old, it.new) for it in differences(left.state, right.state)
+    ]
+    return Comparison(left, right, found, choices)
+
+
+async def step(visitor: Visitor, *, name: Name, step: Name) -> StepResult:
+    """Show the stored result of a step."""
+    rows = CheckpointRows(visitor.store, name)
+    record = await get_step(rows, step_key(rows, step), None)
+    if record is None or await WorkflowLife(visitor.store, name).has_expired(None):
+        raise OutOfRangeError(f"workflow {name!r:.80} has no result of a step {step!r:.80}", field="step")
+    return StepResult(record.done_at, kept_in(record).value, record.error)
+
+
+async def _restore(workflow: AsyncWorkflow, which: str) -> Restored[Any]:
+    restored = await (
+        workflow.restore(which) if is_checkpoint_id(which) else workflow.restore(tag=which or None)
+    )
+    if restored is None:
+        raise OutOfRangeError(f"workflow {workflow.name!r:.80} has no checkpoint", field="name")
+    return restored
+
+
+def _status(worker: str | None) -> Status:
+    return "idle" if worker is None else "running"
+
+
+def _subject(name: str) -> Subject:
+    return Subject("workflow", {"name": name})
+
+
+class _OnCheckpoint(StepIn, frozen=True):
+    name: Name
+    checkpoint: Annotated[str, Meta(min_length=1, description="The id or tag of a checkpoint.")]
+
+    @property
+    def subject(self) -> Subject:
+        return _subject(self.name)
+
+
+class RestoreWorkflow(_OnCheckpoint, frozen=True):
+    """Save the state of a checkpoint again, as the newest."""
+
+    label: ClassVar = "Restore"
+
+    @property
+    def what(self) -> str:
+        """See `StepIn`."""
+        return f"restored checkpoint {self.checkpoint}"
+
+    async def will(self, visitor: Visitor) -> str:
+        """See `StepIn`."""
+        opened = visitor.client.workflow(self.name)
+        title = title_of((await _restore(opened, self.checkpoint)).checkpoint)
+        if (worker := await opened.owner()) is not None:
+            raise ConflictError(
+                f"{worker} runs this workflow, and would write over the restored state. Stop it, or fork"
+            )
+        return (
+            f"The state of checkpoint {title} will become the newest of “{self.name}”, and the next worker"
+            " will go on from it. Later checkpoints stay. Finished steps will not run again; to repeat them,"
+            " fork."
+        )
+
+    async def do(self, visitor: Visitor) -> None:
+        """See `StepIn`."""
+        opened = visitor.client.workflow(self.name)
+        restored = await _restore(opened, self.checkpoint)
+        await opened.checkpoint(restored.state, restored.checkpoint.metadata)
+
+
+class ForkWorkflow(_OnCheckpoint, frozen=True):
+    """Make another workflow that goes on from a checkpoint."""
+
+    new_name: str = ""
+
+    label: ClassVar = "Fork"
+    inputs: ClassVar = (Input("new_name", "Name of the new workflow"),)
+
+    @property
+    def what(self) -> str:
+        """See `StepIn`."""
+        return f"forked checkpoint {self.checkpoint} to “{self.new_name}”"
+
+    @property
+    def then(self) -> Subject:
+        """See `StepIn`."""
+        return _subject(self.new_name)
+
+    async def will(self, visitor: Visitor) -> str:
+        """See `StepIn`."""
+        title = title_of((await _restore(visitor.client.workflow(self.name), self.checkpoint)).checkpoint)
+        return (
+            f"A new workflow will begin with the state of checkpoint {title}, and with the steps and events"
+            f" from before it. “{self.name}” stays as it is."
+        )
+
+    async def do(self, visitor: Visitor) -> None:
+        """See `StepIn`."""
+        opened = visitor.client.workflow(self.name)
+        await opened.fork(self.new_name, (await _restore(opened, self.checkpoint)).checkpoint.id)

@@ -1,0 +1,161 @@
+"""The clients of the server: one of its own, and one for each token with which somebody has logged in.
+
+The nodes check every request of these clients. The server itself decides nothing about rights. It uses them
+only to leave out what would be refused.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import getpass
+import secrets
+import socket
+import time
+from collections.abc import Awaitable, Callable
+from typing import Any, NamedTuple, cast
+
+from raftstate.calls.types import RightStatus
+from raftstate.client import AsyncClient
+from raftstate.client.url import parse_url
+from raftstate.connecting import certificates_for, connect_async
+from raftstate.errors import UnauthenticatedError
+from raftstate.models.store import Store
+from raftstate.ui.pulse import EVERY_S, Pulse
+from raftstate.ui.spans import Span, overlap, span_of
+
+LOGIN_S = 12 * 3_600
+_LOGINS_MAX = 10_000
+_IDLE_S = 900
+"""A token's client is closed when no page has used it for so long. Its logins stay."""
+
+
+class Visitor:
+    """Somebody who looks at pages, with the client that has their rights."""
+
+    def __init__(self, client: AsyncClient, url: str | None) -> None:
+        self.client = client
+        self.store = cast(Store, client)
+        self.pulse = Pulse(client, guesses=not url)
+        self.has_tls = bool(certificates_for(parse_url(url)))
+        self.used_at = time.monotonic()
+        self.kept: dict[Callable[..., Awaitable[Any]], tuple[float, Any]] = {}
+        """See `live.seldom`."""
+
+    @property
+    def user(self) -> str:
+        """The user's name; empty: the cluster is open, or no node has answered yet."""
+        return next((node.user for node in self.pulse.nodes if node.user), "")
+
+    @property
+    def rights(self) -> tuple[RightStatus, ...] | None:
+        """The user's rights; None: there is no user."""
+        return next((node.rights for node in self.pulse.nodes if node.user), None)
+
+    @property
+    def name(self) -> str:
+        """The name for notes. Without users, only this machine's own visitor gets in."""
+        try:
+            return self.user or f"{getpass.getuser()} on {socket.gethostname()}"
+        except (KeyError, OSError):  # a container may run under a number without a name
+            return f"somebody on {socket.gethostname()}"
+
+    def readable(self, span: Span) -> list[Span]:
+        """Return the parts of a span that the visitor may read, in order."""
+        rights = self.rights
+        if rights is None:
+            return [span] if span[0] < span[1] else []
+        return overlap(span, (span_of(right.prefix) for right in rights if right.action == "r"))
+
+
+class _Login(NamedTuple):
+    token: str
+    ends_at: float
+
+
+class Visitors:
+    """All visitors of a server.
+
+    Args:
+        url: the cluster; see `raftstate.connect`.
+        timeout_s: the timeout of each request to it.
+        must_log_in: nobody gets the rights of this process.
+    """
+
+    def __init__(self, url: str | None, timeout_s: float, *, must_log_in: bool) -> None:
+        self._url = url
+        self._timeout_s = timeout_s
+        self.must_log_in = must_log_in
+        self._by_token: dict[str | None, Visitor] = {}
+        """None is the token of this process, wherever `connect` finds it."""
+        self._logins: dict[str, _Login] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def start(self) -> None:
+        """Begin to watch the cluster, so that the first page has a past to show. Raises `ConfigError`."""
+        if not self.must_log_in:
+            self._open(None)
+
+    async def close(self) -> None:
+        """Close all clients."""
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    def _open(self, token: str | None) -> Visitor:
+        """Return the visitor with a token. All clients of the server are made here."""
+        if token not in self._by_token:
+            client = connect_async(self._url, timeout=self._timeout_s, token=token)
+            self._by_token[token] = Visitor(client, self._url)
+            task = asyncio.create_task(self._serve(token))
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
+        return self._by_token[token]
+
+    async def _serve(self, token: str | None) -> None:
+        visitor = self._by_token[token]
+        try:
+            await visitor.pulse.ask()
+            while token is None or (visitor.user and time.monotonic() - visitor.used_at < _IDLE_S):
+                await asyncio.sleep(EVERY_S)
+                await visitor.pulse.ask()
+        finally:
+            del self._by_token[token]
+            visitor.pulse.has_asked.set()
+            await visitor.client.close()
+
+    async def with_token(self, token: str | None) -> Visitor:
+        """Return the visitor with a token; None: the one of this process.
+
+        Raises:
+            UnauthenticatedError: the token is no user's.
+            NoLeaderError: no node answers, so nobody can tell.
+        """
+        if token is None and self.must_log_in:
+            raise UnauthenticatedError("log in with your token")
+        visitor = self._open(token)
+        visitor.used_at = time.monotonic()
+        await visitor.pulse.has_asked.wait()
+        error = visitor.pulse.error
+        if isinstance(error, UnauthenticatedError):
+            raise UnauthenticatedError("this token belongs to no user" if token else "log in with your token")
+        if token is not None and not visitor.user:
+            raise error or UnauthenticatedError("this cluster is open, so it knows nobody by a token")
+        return visitor
+
+    async def log_in(self, token: str) -> str:
+        """Return the secret for a cookie that stands for a token. Raises as `with_token`."""
+        await self.with_token(token)
+        if len(self._logins) >= _LOGINS_MAX:
+            del self._logins[next(iter(self._logins))]
+        secret = secrets.token_urlsafe(32)
+        self._logins[secret] = _Login(token, time.monotonic() + LOGIN_S)
+        return secret
+
+    def log_out(self, secret: str) -> None:
+        """End a login."""
+        self._logins.pop(secret, None)
+
+    def token_of(self, secret: str) -> str | None:
+        """Return the token of a login; None: there is no such login any more."""
+        login = self._logins.get(secret)
+        return login.token if login and login.ends_at > time.monotonic() else None

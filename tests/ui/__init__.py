@@ -1,0 +1,1 @@
+"""Tests of `raftstate ui`: over HTTP, and in a real browser."""

@@ -1,0 +1,30 @@
+"""A node with the shop's data, and a server in front of it: one of each for a file of tests."""
+
+from __future__ import annotations
+
+import pytest
+
+import raftstate
+from raftstate.supervisor import LocalCluster
+from tests.ui import shop
+from tests.ui.serving import PATIENCE_S, serving
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with LocalCluster(tmp_path_factory.mktemp("ui"), nodes=1, port=0) as cluster:
+        cluster.wait_for_leader()
+        shop.fill(cluster.url)
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def store(cluster):
+    with raftstate.connect(cluster.url, timeout=PATIENCE_S) as store:
+        yield store
+
+
+@pytest.fixture(scope="module")
+def server(cluster):
+    with serving(cluster.url, "--timeout", PATIENCE_S) as server:
+        yield server

@@ -1,0 +1,89 @@
+"""Takes pictures of the pages, on three nodes with the data of `shop`.
+
+python -m tests.ui.pictures                 the two in docs/
+python -m tests.ui.pictures --all FOLDER    every page: light and dark, wide and narrow
+"""
+
+from __future__ import annotations
+
+import argparse
+import base64
+import math
+import tempfile
+import time
+from pathlib import Path
+
+import raftstate
+from raftstate.cli.app import app
+from raftstate.supervisor import LocalCluster
+from tests.ui import shop
+from tests.ui.browser import Browser, chromium
+from tests.ui.serving import close, serving
+
+DOCS = Path(__file__).resolve().parents[2] / "docs"
+
+
+def take(browser: Browser, url: str, file: Path, *, width: int, dark: bool) -> None:
+    """Save a page in its whole height."""
+    browser.look(width=width, height=500, dark=dark)
+    browser.open(url)
+    browser.look(
+        width=width, height=min(1_500, browser.js("document.documentElement.scrollHeight")), dark=dark
+    )
+    picture = browser.driver.execute_cdp_cmd("Page.captureScreenshot", {"format": "png"})
+    file.write_bytes(base64.b64decode(picture["data"]))
+
+
+def keep_busy(store: raftstate.Client, seconds: float) -> None:
+    """Write in waves, so that the charts have something to show."""
+    began = time.monotonic()
+    while (passed := time.monotonic() - began) < seconds:
+        count = round(12 + 7 * math.sin(passed / 3) + 4 * math.sin(passed * 1.3))
+        store.put_many({f"stock/berlin/{number:04}": b"11" for number in range(count)}.items())
+        time.sleep(0.1)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("--all", type=Path, metavar="FOLDER")
+    folder = parser.parse_args().all
+    with (
+        tempfile.TemporaryDirectory() as scratch,
+        LocalCluster(Path(scratch, "cluster"), nodes=3, port=0) as cluster,
+        chromium(Path(scratch)) as browser,
+    ):
+        cluster.wait_for_leader()
+        shop.fill(cluster.url)
+        app(["backup", str(Path(scratch, "backups")), "--url", cluster.url], standalone_mode=False)
+        token = close(cluster, ingest=["rw stock/", "r config/"])["alice"]
+        with (
+            serving(cluster.url, token=token) as server,
+            raftstate.connect(cluster.url, token=token) as store,
+        ):
+            server.post(
+                "workflow/fork",
+                name="invoices/march",
+                checkpoint="start",
+                new_name="invoices/again",
+                why="to try other rates",
+            )
+            keep_busy(store, 10 if folder else 60)
+            if folder is None:
+                take(browser, server.url, DOCS / "ui-home.png", width=1_000, dark=False)
+                take(
+                    browser,
+                    f"{server.url}/workflow?name=invoices/march",
+                    DOCS / "ui-workflow.png",
+                    width=1_000,
+                    dark=True,
+                )
+                return
+            folder.mkdir(parents=True, exist_ok=True)
+            for name, path in shop.pages(server).items():
+                for width, dark in ((1_200, False), (1_200, True), (390, False), (390, True)):
+                    file = folder / f"{name.replace('/', '-')}-{width}-{'dark' if dark else 'light'}.png"
+                    take(browser, server.url + path, file, width=width, dark=dark)
+
+
+if __name__ == "__main__":
+    main()

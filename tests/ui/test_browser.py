@@ -1,0 +1,343 @@
+"""The pages in Chromium."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from selenium.webdriver import ActionChains, Keys
+
+import raftstate
+from raftstate.supervisor import LocalCluster
+from raftstate.ui.formats import link
+from tests.ui import shop
+from tests.ui.browser import MISSING, chromium
+from tests.ui.serving import PATIENCE_S, close, serving
+
+pytestmark = [
+    pytest.mark.processes,
+    pytest.mark.skipif(bool(MISSING), reason="needs Debian's chromium and chromium-driver"),
+]
+
+EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
+MARKUP = "\"'></title></pre></textarea><script>window.hit=1</script><img src=x id=hit>{{7*7}}"
+SHOWN = {
+    "home": "All is well",
+    "workflows": "invoices/march",
+    "workflow": "rates loaded",
+    "workflow/checkpoint": '"stage": "reminding"',
+    "workflow/compare": "5 differences",
+    "workflow/step": '"orders": 1204',
+    "queues": "thumbnails",
+    "jobs": "550 no such mailbox",
+    "job": "the server has refused the address",
+    "agents": "asks a human",
+    "agent": "refunds above 20 need approval",
+    "conversations": "Charged too much",
+    "conversation": "When will I have it?",
+    "memories": "ann",
+    "memory": "a customer since 2019",
+    "remembered": "likes tea",
+    "sessions": "bo",
+    "session": "lamp",
+    "notes": "Who stepped in",
+    "keys": "stock/",
+    "key": '"orders_per_minute": 400',
+    "question": "A new workflow will begin",
+    "login": "Token",
+    "api": "/api/follow/conversation",
+}
+
+
+@pytest.fixture(scope="module")
+def _chromium(tmp_path_factory):
+    with chromium(tmp_path_factory.mktemp("chromium")) as browser:
+        yield browser
+
+
+@pytest.fixture
+def browser(_chromium):
+    _chromium.look()
+    _chromium.complaints()
+    yield _chromium
+    _chromium.open("about:blank")
+
+
+@pytest.fixture(scope="module")
+def server(cluster):
+    with serving(cluster.url, "--timeout", PATIENCE_S, "--app", EXAMPLES) as server:
+        yield server
+
+
+def test_each_page_shows_its_data_and_fits_on_a_phone(browser, server):
+    browser.look(width=360)
+    for name, path in shop.pages(server).items():
+        browser.open(server.url + path)
+        assert SHOWN[name] in browser.js("document.querySelector('main').textContent"), name
+        assert browser.js("document.documentElement.scrollWidth") <= 360, name
+    assert browser.complaints() == []
+
+
+def test_a_job_is_retried_by_keyboard(browser, server, store):
+    def tab_to(text):
+        for _ in range(25):
+            if browser.js("document.activeElement.innerText") == text:
+                return
+            ActionChains(browser.driver).send_keys(Keys.TAB).perform()
+        pytest.fail(f"Tab does not reach {text!r}")
+
+    job = store.queue("keyboard").add(id="j")
+    job.cancel()
+    browser.open(server.url + link("job", queue="keyboard", id="j"))
+    tab_to("Retry…")
+    ActionChains(browser.driver).send_keys(Keys.ENTER).perform()
+    browser.sees("will go back into the queue “keyboard”", "dialog")
+    job.refresh()
+    assert job.status == "cancelled"
+    ActionChains(browser.driver).send_keys("the server is back", Keys.ENTER).perform()
+    browser.sees("retried the job the server is back", ".timeline")
+    assert "waiting" in browser.text(".facts")
+
+
+def test_an_answer_grows_on_an_open_page_and_a_person_takes_over_when_it_is_cut_off(browser, server, store):
+    chat = store.conversation("growing")
+    chat.append({"role": "user", "content": "When?"}, id="q", pending=True)
+    browser.open(server.url + link("conversation", name="growing"))
+    with pytest.raises(ZeroDivisionError), chat.answer("q") as answer:  # noqa: PT012
+        answer.write("On ")
+        browser.sees("On", ".growing")
+        answer.write("Tues")
+        browser.sees("On Tues", ".growing")
+        raise ZeroDivisionError
+    browser.sees("cut off", ".chat")
+    browser.click("Answer…")
+    browser.find("dialog textarea").send_keys("On Tuesday.\nSorry!")
+    browser.click("Send answer", "dialog")
+    browser.sees("On Tuesday.\nSorry!", ".chat")
+    assert (chat.latest(1)[0].content["content"], chat.pending()) == ("On Tuesday.\nSorry!", [])
+
+
+def store_markup(store):
+    """Store markup in every name and value that a page shows. Return the addresses of these pages."""
+    name, data = MARKUP, {MARKUP: MARKUP}
+    store.put(f"markup/{name}", name.encode())
+    with store.workflow(name).claim() as run:
+        run.step(name, lambda: data)
+        run.checkpoint({}, tag="first")
+        run.checkpoint(data, data, tag=name, events=[{"type": name, "data": data, "correlation_id": name}])
+    store.queue("markup").add(data, id=name, group=name)
+    store.agent(name, states={name: {name: name}}, owner=name).send(name, data, by=name, why=name)
+    store.conversation(name, owner=name, title=name).append({"role": name, "content": name, **data}, by=name)
+    memory = store.memory(name).add(name, because=name, metadata=data)
+    with store.session() as session:
+        session.log_in(name)
+        session[name] = name
+    return [
+        link("key", key=f"markup/{name}"),
+        link("workflow", name=name),
+        link("conversation", name=name),
+        link("keys", prefix=f"markup/{name}"),
+        link("workflows", prefix=name),
+        link("workflow/checkpoint", name=name),
+        link("workflow/compare", name=name, old="first"),
+        link("workflow/step", name=name, step=name),
+        link("jobs", queue="markup"),
+        link("job", queue="markup", id=name),
+        link("agents", owner=name),
+        link("agent", name=name),
+        link("conversations", owner=name),
+        link("memories", prefix=name),
+        link("memory", owner=name),
+        link("remembered", owner=name, id=memory.id),
+        link("sessions", owner=name),
+        link("session", handle=session.handle),
+        link("do/job/cancel", queue="markup", id=name),
+        link("key", key=f"missing/{name}"),
+    ]
+
+
+@pytest.fixture(scope="module")
+def markup(store):
+    return store_markup(store)
+
+
+@pytest.mark.parametrize("part", [slice(3), pytest.param(slice(3, None), marks=pytest.mark.slow)], ids=["some", "all"])
+def test_markup_and_scripts_are_shown_as_text(browser, server, markup, part):
+    for path in markup[part]:
+        browser.open(server.url + path)
+        assert "<img src=x id=hit>" in browser.js("document.querySelector('main').textContent"), path
+        # An element with this id would be window.hit, too.
+        assert browser.js("[window.hit ?? null, document.scripts.length]") == [None, 1], path
+    assert [each for each in browser.complaints() if "missing/" not in each] == []
+
+
+def test_changes_of_keys_appear_as_text_and_leave_what_was_typed(browser, server, store):
+    browser.open(server.url + link("keys", prefix="live/"))
+    browser.find("input[name=prefix]").send_keys("half")
+    browser.until(lambda: store.put("live/a", MARKUP.encode()) and MARKUP in browser.text("#changes"), "no change")
+    browser.sees("version", "#tree")
+    store.delete("live/a")
+    browser.sees("deleted", "#changes")
+    assert browser.js("[window.hit ?? null, document.activeElement.value]") == [None, "live/half"]
+
+
+@pytest.mark.slow
+def test_a_value_is_shown_as_json_text_or_bytes(browser, server):
+    browser.open(server.url + link("key", key="config/limits"))
+    for form, text in (("Text", '{"orders_per_minute": 400'), ("Bytes", "7b 22 6f"), ("JSON", '{\n  "orders')):
+        assert text not in browser.text("#value") or form == "JSON"
+        browser.click(form)
+        browser.sees(text, "#value")
+    browser.click("Version 1")
+    browser.sees('"orders_per_minute": 100', "#value")
+
+
+@pytest.mark.slow
+def test_the_colours_follow_the_system_until_somebody_chooses(browser, server):
+    def is_dark():
+        return int(browser.js("getComputedStyle(document.body).backgroundColor.match(/\\d+/)[0]")) < 128
+
+    browser.open(server.url)
+    assert not is_dark()
+    browser.look(dark=True)
+    assert is_dark()
+    browser.find("#theme").click()
+    browser.open(server.url + "/keys")
+    assert not is_dark()
+    browser.js("localStorage.clear()")
+
+
+@pytest.mark.slow
+def test_a_refused_step_leaves_the_dialog_open_with_what_was_typed(browser, server, store):
+    browser.open(server.url + link("workflow", name="invoices/march"))
+    browser.click("Fork…")
+    browser.find("dialog [name=new_name]").send_keys("reports/weekly", Keys.ENTER)
+    browser.sees("a workflow 'reports/weekly' already", "dialog")
+    browser.find("dialog [name=new_name]").send_keys(" 2", Keys.ENTER)
+    browser.sees("reports/weekly 2", "h1")
+    assert store.workflow("reports/weekly 2").restore().state["stage"] == "reminding"
+
+
+@pytest.mark.slow
+def test_a_person_approves_what_an_agent_asks(browser, server, store):
+    agent = store.agent("asking", states=shop.STATES)
+    agent.send("invoice")
+    browser.open(server.url + link("agent", name="asking"))
+    agent.send("unsure")
+    browser.click("Send “approve”…")
+    browser.sees("go from “asks a human” to “checking”", "dialog")
+    browser.find("dialog textarea").send_keys('{"refund": 30}')
+    browser.click("Send event", "dialog")
+    browser.sees("asks a human → checking", ".timeline")
+    assert agent.data() == {"refund": 30}
+    browser.until(lambda: browser.js("document.querySelector('.drawing img').naturalWidth"), "no drawing")
+
+
+@pytest.mark.slow
+def test_the_example_chat_misses_and_doubles_nothing_over_a_reload(browser, server, store):
+    assert len((EXAMPLES / "chat.html").read_text().splitlines()) <= 60
+    chat = store.conversation("browser")
+    browser.open(server.url + "/app/chat.html")
+    browser.find("input").send_keys(MARKUP, Keys.ENTER)
+    browser.sees(MARKUP, "#messages")
+    with chat.answer(chat.pending()[0].id) as answer:
+        answer.write("one ")
+        browser.sees("one", "#growing")
+        browser.driver.refresh()
+        answer.write("two")
+        browser.sees("one two", "#growing")
+    browser.sees("one two", "#messages")
+    assert browser.js("[...document.querySelectorAll('p')].map((p) => p.textContent)") == [MARKUP, "one two"]
+    assert browser.complaints() == []
+
+
+@pytest.mark.slow
+def test_100_000_keys_under_one_prefix_come_in_pages(browser, server, store):
+    store.put_many((f"many/{number:06}", b"") for number in range(100_000))
+    browser.open(server.url + "/keys")
+    assert "many/\tover 100 keys" in browser.text("#tree")
+    browser.click("many/")
+    browser.sees("000049", "#tree")
+    assert browser.js("document.querySelectorAll('.leaf').length") == 50
+    browser.click("Next page")
+    browser.sees("000099", "#tree")
+    browser.find("input[name=prefix]").send_keys("09999", Keys.ENTER)
+    browser.sees("099999", "#tree")
+    assert browser.js("document.querySelectorAll('.leaf').length") == 10
+
+    def has_skipped():
+        store.put_many((f"many/09999{number % 10}", b"") for number in range(100))
+        return "too fast to show" in browser.text("#changes")
+
+    browser.until(has_skipped, "the page does not say that it skips changes")
+
+
+@pytest.mark.slow
+def test_a_filter_says_that_it_has_looked_at_only_a_part(browser, server, store):
+    for number in range(2_100):
+        store.workflow(f"part/{number:04}").checkpoint(number)
+    with store.workflow("part/last").claim():
+        browser.open(server.url + link("workflows", prefix="part/", status="running"))
+        assert "only a part of the list" in browser.text("main")
+        while onward := browser.js("document.querySelector('.partial a')?.href"):
+            browser.open(onward)
+        assert "part/last" in browser.text("table")
+
+
+@pytest.mark.slow
+def test_open_pages_go_on_when_the_leader_is_killed(browser, tmp_path):
+    with LocalCluster(tmp_path, nodes=3, port=0) as cluster:
+        leader = cluster.wait_for_leader()
+        with serving(cluster.url) as server, raftstate.connect(cluster.url, timeout=PATIENCE_S) as store:
+            browser.open(server.url)
+            browser.js("window.same = true")
+            browser.sees(f"3 of 3 nodes answer, and {leader} leads")
+            cluster.kill(leader)
+            browser.sees(f"{leader}\tunreachable", "#nodes")
+            browser.sees("raftstate member replace", ".verdict")
+            browser.sees("leader", "#nodes")
+            cluster.restart(leader)
+            browser.sees("All is well")
+            assert browser.js("window.same")
+
+            chat = store.conversation("c")
+            chat.append("before")
+            browser.open(server.url + link("conversation", name="c"))
+            browser.sees("Live", "footer")
+            cluster.kill(dead := cluster.wait_for_leader())
+            chat.append("after")
+            browser.sees("after", ".chat")
+
+            for node in cluster.nodes:
+                if node.name != dead:
+                    cluster.kill(node.name)
+            browser.sees("This page is not up to date")
+            browser.open(server.url)
+            browser.sees("0 of 3 nodes answer")
+        browser.sees("the server does not answer")
+
+
+@pytest.mark.slow
+def test_a_user_logs_in_and_sees_only_what_the_token_may_read(browser, tmp_path):
+    with LocalCluster(tmp_path, nodes=1, port=0) as cluster:
+        cluster.wait_for_leader()
+        shop.fill(cluster.url)
+        with raftstate.connect(cluster.url) as store:
+            store.put("jobs/1", b"queued")
+        token = close(cluster, reader=["r jobs/"])["reader"]
+        with serving(cluster.url, "--login") as server:
+            browser.open(server.url + "/keys")
+            browser.find("[name=token]").send_keys(token, Keys.ENTER)
+            browser.sees("jobs/", "#tree")
+            assert browser.js("document.cookie") == ""
+            seen, to_visit = set(), {"/"}
+            while to_visit:
+                seen.add(path := to_visit.pop())
+                browser.open(server.url + path)
+                html = browser.js("document.documentElement.outerHTML")
+                assert [name for name in ("config", "stock", "mail", "invoices", "alice", "x07") if name in html] == []
+                links = browser.js("[...document.links].map((each) => each.pathname + each.search)")
+                to_visit |= {each for each in links if not each.startswith("/api/")} - seen
+            assert {each.partition("?")[0] for each in seen} == {"/", "/keys", "/key"}
+            browser.click("Log out")
+            browser.sees("Log in", "h1")
