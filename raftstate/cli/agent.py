@@ -13,11 +13,11 @@ from rich.text import Text
 
 from raftstate.cli.agent_metrics import metrics
 from raftstate.cli.common import group, new_table, print_json, print_table, print_text, printable
-from raftstate.models.filters import seconds_of
 from raftstate.cli.remote import ClusterOptions
 from raftstate.client import Client
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError, OutOfRangeError
 from raftstate.models import AgentStatus, Transition, agent_drawing
+from raftstate.models.filters import seconds_of
 
 app = group("agent", "Look at agents, send them events, and draw their tables.")
 

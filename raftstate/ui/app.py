@@ -19,7 +19,13 @@ from starlette.routing import BaseRoute, Mount, Route
 from starlette.staticfiles import StaticFiles
 from starlette.types import Receive, Scope, Send
 
-from raftstate.errors import InvalidArgumentError, OutOfRangeError, RaftstateError, UnauthenticatedError
+from raftstate.errors import (
+    InvalidArgumentError,
+    NoLeaderError,
+    OutOfRangeError,
+    RaftstateError,
+    UnauthenticatedError,
+)
 from raftstate.ui import openapi, pages
 from raftstate.ui.arguments import checked, from_json, in_form, in_json, in_query
 from raftstate.ui.events import EventStream, Sent, as_json
@@ -102,7 +108,8 @@ class Site:
                     if (html := pages.live_part(name, shown, arguments, frame)) != last:
                         yield Sent(last := html)
 
-        return self._stream(request, visitor, changed())
+        # A watch waits in silence while no node answers. Home says that itself.
+        return self._stream(request, visitor, changed(), needs_nodes=name != "home")
 
     async def _ask(self, kind: type[StepIn], request: Request) -> Response:
         visitor, step = await self._guard.visitor(request), checked(in_query(request), kind)
@@ -193,12 +200,16 @@ class Site:
             async for update in updates:
                 yield Sent(update, update.id)
 
-        return self._stream(request, visitor, events())
+        return self._stream(request, visitor, events(), needs_nodes=False)
 
-    def _stream(self, request: Request, visitor: Visitor, events: AsyncGenerator[Sent]) -> Response:
+    def _stream(
+        self, request: Request, visitor: Visitor, events: AsyncGenerator[Sent], *, needs_nodes: bool
+    ) -> Response:
         async def check() -> None:
             if await self._guard.visitor(request) is not visitor:
                 raise UnauthenticatedError("your login has ended")
+            if needs_nodes and isinstance(visitor.pulse.error, NoLeaderError):
+                raise NoLeaderError("no node answers")
 
         return EventStream(events, check, self.closing)
 

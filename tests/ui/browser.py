@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 from selenium import webdriver
 from selenium.common import StaleElementReferenceException
@@ -85,14 +86,15 @@ def chromium(folder: Path) -> Iterator[Browser]:
     """Start a browser that keeps all its files in a folder."""
     options = webdriver.ChromeOptions()
     options.binary_location = shutil.which("chromium")
-    options.ignore_local_proxy_environment_variables()
     options.set_capability("goog:loggingPrefs", {"browser": "SEVERE"})
     for option in (*_OPTIONS, f"--user-data-dir={folder / 'profile'}"):
         options.add_argument(option)
     homes = dict.fromkeys(("HOME", "XDG_CONFIG_HOME", "XDG_CACHE_HOME"), str(folder))
     # With the driver's path, Selenium neither looks for one nor reports to anybody.
     service = webdriver.ChromeService(shutil.which("chromedriver"), env=os.environ | homes)
-    with webdriver.Chrome(options, service) as driver:
+    with patch.dict(os.environ, no_proxy="*"):  # the driver is on this machine
+        driver = webdriver.Chrome(options, service)
+    with driver:
         browser = Browser(driver)
         browser.look()
         yield browser

@@ -6,8 +6,12 @@ import asyncio
 import json
 from datetime import UTC, datetime, timedelta
 
-from raftstate import AsyncClient, connect_async
+from msgspec.structs import replace
+
+from raftstate import AsyncClient, Client, connect_async
 from raftstate.models import AsyncWorkflow
+from raftstate.models.checkpoints import decode_record, encode_row
+from raftstate.models.rows import CheckpointRows
 from raftstate.ui.formats import link
 from raftstate.ui.routes import VIEWS
 from tests.ui.serving import Server
@@ -130,6 +134,19 @@ async def _sessions(store: AsyncClient) -> None:
         async with store.session() as session:
             session.log_in(owner)
             session["cart"] = [{"item": "lamp", "count": 1}]
+
+
+def add_workflows(store: Client, prefix: str, count: int) -> None:
+    """Store many workflows quickly: copy the row of a real checkpoint, each time with another name."""
+    saved = store.workflow(f"{prefix}0").checkpoint({"done": True, "files": 12}, {"team": "billing"})
+    record = decode_record("", store.get(CheckpointRows(store, f"{prefix}0").key(saved.id)).value)
+    store.put_many(
+        (
+            CheckpointRows(store, name).key(saved.id),
+            encode_row(replace(record, workflow=name), record.payload),
+        )
+        for name in (f"{prefix}{number}" for number in range(1, count))
+    )
 
 
 def pages(server: Server) -> dict[str, str]:

@@ -10,6 +10,7 @@ from selenium.webdriver import ActionChains, Keys
 import raftstate
 from raftstate.supervisor import LocalCluster
 from raftstate.ui.formats import link
+from raftstate.ui.views.lists import LOOKS_MAX
 from tests.ui import shop
 from tests.ui.browser import MISSING, chromium
 from tests.ui.serving import PATIENCE_S, close, serving
@@ -161,7 +162,9 @@ def markup(store):
     return store_markup(store)
 
 
-@pytest.mark.parametrize("part", [slice(3), pytest.param(slice(3, None), marks=pytest.mark.slow)], ids=["some", "all"])
+@pytest.mark.parametrize(
+    "part", [slice(3), pytest.param(slice(3, None), marks=pytest.mark.slow)], ids=["some", "all"]
+)
 def test_markup_and_scripts_are_shown_as_text(browser, server, markup, part):
     for path in markup[part]:
         browser.open(server.url + path)
@@ -174,7 +177,9 @@ def test_markup_and_scripts_are_shown_as_text(browser, server, markup, part):
 def test_changes_of_keys_appear_as_text_and_leave_what_was_typed(browser, server, store):
     browser.open(server.url + link("keys", prefix="live/"))
     browser.find("input[name=prefix]").send_keys("half")
-    browser.until(lambda: store.put("live/a", MARKUP.encode()) and MARKUP in browser.text("#changes"), "no change")
+    browser.until(
+        lambda: store.put("live/a", MARKUP.encode()) and MARKUP in browser.text("#changes"), "no change"
+    )
     browser.sees("version", "#tree")
     store.delete("live/a")
     browser.sees("deleted", "#changes")
@@ -184,7 +189,11 @@ def test_changes_of_keys_appear_as_text_and_leave_what_was_typed(browser, server
 @pytest.mark.slow
 def test_a_value_is_shown_as_json_text_or_bytes(browser, server):
     browser.open(server.url + link("key", key="config/limits"))
-    for form, text in (("Text", '{"orders_per_minute": 400'), ("Bytes", "7b 22 6f"), ("JSON", '{\n  "orders')):
+    for form, text in (
+        ("Text", '{"orders_per_minute": 400'),
+        ("Bytes", "7b 22 6f"),
+        ("JSON", '{\n  "orders'),
+    ):
         assert text not in browser.text("#value") or form == "JSON"
         browser.click(form)
         browser.sees(text, "#value")
@@ -274,8 +283,7 @@ def test_100_000_keys_under_one_prefix_come_in_pages(browser, server, store):
 
 @pytest.mark.slow
 def test_a_filter_says_that_it_has_looked_at_only_a_part(browser, server, store):
-    for number in range(2_100):
-        store.workflow(f"part/{number:04}").checkpoint(number)
+    shop.add_workflows(store, "part/", LOOKS_MAX + 100)
     with store.workflow("part/last").claim():
         browser.open(server.url + link("workflows", prefix="part/", status="running"))
         assert "only a part of the list" in browser.text("main")
@@ -335,7 +343,9 @@ def test_a_user_logs_in_and_sees_only_what_the_token_may_read(browser, tmp_path)
                 seen.add(path := to_visit.pop())
                 browser.open(server.url + path)
                 html = browser.js("document.documentElement.outerHTML")
-                assert [name for name in ("config", "stock", "mail", "invoices", "alice", "x07") if name in html] == []
+                assert [
+                    name for name in ("config", "stock", "mail", "invoices", "alice", "x07") if name in html
+                ] == []
                 links = browser.js("[...document.links].map((each) => each.pathname + each.search)")
                 to_visit |= {each for each in links if not each.startswith("/api/")} - seen
             assert {each.partition("?")[0] for each in seen} == {"/", "/keys", "/key"}

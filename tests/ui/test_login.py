@@ -143,8 +143,10 @@ def test_streams_end_with_the_login_and_with_the_user(cluster, server, tokens):
             assert [*events][-1]["data"]["status"] == 401
 
 
-def test_other_machines_are_not_served_in_plain_text_or_without_users(run, cluster, tmp_path):
-    """The command refuses before it listens."""
+def test_other_machines_are_not_served_in_plain_text_or_without_users(run, cluster, tmp_path, monkeypatch):
+    monkeypatch.setattr(
+        "raftstate.ui.server._listen", lambda *_: pytest.fail("it must refuse before it listens")
+    )
     assert "give --https" in run("ui", "--url", cluster.url, "--host", "0.0.0.0", "--port", 0).err.lower()
     embedded = run("ui", "--url", f"embedded:{tmp_path}", "--host", "0.0.0.0", "--port", 0, "--insecure")
     assert (embedded.code, "nobody can log in" in embedded.err) == (1, True)
