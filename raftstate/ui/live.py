@@ -10,8 +10,10 @@ import asyncio
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack
+from functools import partial
 from typing import Any, TypeVar
 
+from raftstate.client import WatchEvent
 from raftstate.ui.spans import Span
 from raftstate.ui.visitors import Visitor
 
@@ -20,7 +22,10 @@ Read = Callable[[], Awaitable[T]]
 Live = Callable[[Visitor, Read[Any], Any], AsyncGenerator[Any]]
 """Takes a visitor, a function that reads a view, and the view's arguments. Yields the view again and again.
 """
+Patch = Callable[[Any, WatchEvent], Any]
+"""Returns a view as it is after a change; None: it must be read again."""
 
+_GAP_S = 1.0
 _REST = 150
 _PAUSE_S_MAX = 30.0
 """A read that took longer has mostly waited, for a leader or for a busy machine."""
@@ -42,41 +47,46 @@ def polled(every_s: float) -> Live:
     return again
 
 
-def watched(spans_of: Callable[[Visitor, Any], Sequence[Span]], gap_s: float = 1.0) -> Live:
-    """Read a view when one of its keys changes, but at most every `gap_s` seconds.
+def watched(spans_of: Callable[[Visitor, Any], Sequence[Span]], patch: Patch | None = None) -> Live:
+    """Read a view when one of its keys changes, unless `patch` can do without a read.
 
-    The watches end with the first change, so a node sends nothing during the pause.
+    The watches end with such a change, so a node sends nothing during the pause.
     """
 
     async def again(visitor: Visitor, read: Read[T], arguments: object) -> AsyncGenerator[T]:
         paid_until = 0.0
+        watch = partial(visitor.client.watch, prev_kv=patch is not None)
         while True:
             async with AsyncExitStack() as stack:
                 watches = [
-                    await stack.enter_async_context(visitor.client.watch(start, range_end=end))
+                    await stack.enter_async_context(watch(start, range_end=end))
                     for span in spans_of(visitor, arguments)
                     for start, end in visitor.readable(span)
                 ]
+                view: T | None
                 view, rest_s = await timed(read)
                 read_at = time.monotonic()
                 paid_until = max(paid_until, read_at - _CREDIT_S) + rest_s
-                yield view
-                await first_of([watch.next() for watch in watches])
-            await asyncio.sleep(max(paid_until, read_at + gap_s) - time.monotonic())
+                while view is not None:
+                    yield (shown := view)
+                    while view is shown:
+                        for event in await first_of([each.next() for each in watches]):
+                            view = patch(view, event) if patch and view else None
+            await asyncio.sleep(max(paid_until, read_at + _GAP_S) - time.monotonic())
 
     return again
 
 
-async def first_of(waits: Sequence[Awaitable[object]]) -> None:
-    """Wait until one of these has ended, and cancel the others. Without any, wait for ever."""
-    tasks = [asyncio.ensure_future(each) for each in (*waits, asyncio.Event().wait())]
+async def first_of(waits: Sequence[Awaitable[T]]) -> list[T]:
+    """Return the results of those that end first, and cancel the others. Without any, wait for ever."""
+    tasks: list[asyncio.Future[T]] = [*map(asyncio.ensure_future, waits), asyncio.Future()]
     try:
-        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
     finally:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-    done.pop().result()
+    return [task.result() for task in tasks if not task.cancelled()]
 
 
 async def seldom(visitor: Visitor, read: Callable[[Visitor], Awaitable[T]], every_s: float) -> T:

@@ -23,7 +23,7 @@ _JSON, _EVENTS = "application/json", "text/event-stream"
 
 
 class Me(msgspec.Struct, frozen=True):
-    """Say who you are, and what you may do. `rights`: null if the cluster is open.
+    """The caller. `rights`: null if the cluster is open.
 
     A POST without `Authorization` needs `page_token` in the header X-Page-Token.
     """
@@ -43,7 +43,7 @@ class _Call(NamedTuple):
 
 
 def _calls() -> Iterator[_Call]:
-    yield _Call("get", "me", _text(Me), msgspec.defstruct("Nothing", []), Me)
+    yield _Call("get", "me", "Say who you are, and what you may do.", msgspec.defstruct("Nothing", []), Me)
     for name, (read, _, _) in VIEWS.items():
         yield _Call("get", name, _text(read), arguments_of(read), get_type_hints(read)["return"])
     for name, step in STEPS.items():

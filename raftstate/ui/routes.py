@@ -60,7 +60,9 @@ VIEWS = {
     "agent": View(agents.agent, "agents", watched(agents.agent_keys)),
     "conversations": View(conversations.conversations, "conversations", _LIST),
     "conversation": View(
-        conversations.conversation, "conversations", watched(conversations.conversation_keys, gap_s=0.5)
+        conversations.conversation,
+        "conversations",
+        watched(conversations.conversation_keys, conversations.grown),
     ),
     "memories": View(memories.owners, "memories", _LIST),
     "memory": View(memories.memory, "memories", _LIST),

@@ -22,7 +22,7 @@ from urllib.parse import urlsplit
 import raftstate
 from bench.output import commit, describe_machine, progress, write_json
 from bench.processes import cpu_seconds
-from raftstate.supervisor import LocalCluster
+from raftstate.supervisor import SERVE_COMMAND, LocalCluster
 from tests.ui import shop
 from tests.ui.serving import Server, serving
 
@@ -130,9 +130,11 @@ def main() -> None:
     )
     parser.add_argument("--json", metavar="FILE|-", help="write the figures there")
     args, costs = parser.parse_args(), {}
+    # The scrub comes and goes with some percent of a core, which would hide what is measured.
+    command = ("env", "RAFTSTATE_SCRUB_RATE_BYTES_PER_S=0", *SERVE_COMMAND)
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        cluster = stack.enter_context(LocalCluster(folder, nodes=3, port=0))
+        cluster = stack.enter_context(LocalCluster(folder, nodes=3, port=0, command=command))
         cluster.wait_for_leader()
         store = stack.enter_context(raftstate.connect(cluster.url, timeout=60))
         progress("filling the cluster")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+from contextlib import nullcontext
 from itertools import islice
 from urllib.parse import urlencode
 
@@ -11,8 +12,11 @@ import jsonschema
 import pytest
 
 from raftstate.calls.operations import Put
+from raftstate.supervisor import LocalCluster
 from raftstate.ui.routes import FOLLOWS, STEPS, VIEWS, WRITES
+from tests.etcd_server import EtcdServer, needs_etcd
 from tests.ui import shop
+from tests.ui.serving import PATIENCE_S, serving
 
 pytestmark = pytest.mark.processes
 
@@ -57,7 +61,9 @@ def test_home_says_what_doctor_says(server):
     assert [(node["name"], node["role"], node["lag"] is None) for node in home["nodes"]] == [
         ("n1", "leader", False)
     ]
-    assert {each["name"]: each["stats"]["waiting"] for each in home["contents"]["queues"]}["thumbnails"] == 12
+    assert {each["name"]: each["stats"]["waiting"] for each in home["contents"]["queues"]["items"]}[
+        "thumbnails"
+    ] == 12
 
 
 @pytest.mark.parametrize(
@@ -246,6 +252,20 @@ def test_the_other_models_can_be_followed(server, store):
         assert [each.get("event") or each["data"]["kind"] for each in events] == ["log", "status", "end"]
 
 
+def test_an_open_chat_shows_each_part_of_an_answer_once_and_an_edit(server, store):
+    def until(text):
+        return next(each["data"] for each in events if f"<p>{text}</p>" in each["data"])
+
+    chat = store.conversation("parts")
+    chat.append("question", id="q", pending=True)
+    with chat.answer("q") as answer, server.events("/live/conversation", name="parts") as events:
+        for part in ("a", "é😀", "b"):
+            answer.write(part)
+            until(answer.text)
+        chat.edit("q", "edited")
+        assert "<p>aé😀b</p>" in until("edited")
+
+
 def test_an_open_page_hears_that_its_thing_is_gone(server, store):
     store.put("fleeting", b"1")
     with server.events("/live/key", key="fleeting") as events:
@@ -332,3 +352,29 @@ def test_every_answer_has_a_strict_policy(server):
             "nosniff",
             None,
         )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["embedded", pytest.param("etcd", marks=needs_etcd)])
+def test_the_pages_work_on_other_stores(kind, tmp_path):
+    with EtcdServer(tmp_path) if kind == "etcd" else nullcontext() as etcd:
+        url = etcd.url if etcd else f"embedded:{tmp_path / 'store'}"
+        shop.fill(url)
+        with serving(url, "--timeout", PATIENCE_S) as server:
+            assert {server.ask(path).status for path in shop.pages(server).values()} == {200}
+            assert server.get("home")["verdict"] == "note"
+            with server.events("/live/job", queue="mail", id="receipt-1042") as events:
+                next(events)
+                server.post("job/retry", queue="mail", id="receipt-1042")
+                assert "retried the job" in next(events)["data"]
+
+
+@pytest.mark.slow
+def test_a_server_may_start_before_its_cluster(tmp_path):
+    with LocalCluster(tmp_path, nodes=1, port=0) as cluster:
+        cluster.kill("n1")
+        with serving(cluster.url, "--timeout", 2) as server, server.events("/live/home") as events:
+            assert "start its nodes" in server.ask("/").text
+            assert server.ask("/api/keys").status == 503
+            cluster.restart("n1")
+            assert any("All is well" in each["data"] for each in events)

@@ -18,6 +18,7 @@ from raftstate.ui.live import seldom
 from raftstate.ui.pulse import Sample
 from raftstate.ui.spans import span_of
 from raftstate.ui.views import jobs
+from raftstate.ui.views.lists import Page
 from raftstate.ui.visitors import Visitor
 
 _CONTENTS_EVERY_S = 5.0
@@ -64,7 +65,7 @@ class Contents(msgspec.Struct, frozen=True):
     `backup`: the check of backups. `backup_at`: when the last one ended.
     """
 
-    queues: list[jobs.Queue] | None = None
+    queues: Page[jobs.Queue] | None = None
     backup: Check | None = None
     backup_at: datetime | None = None
     users: list[User] | None = None
@@ -157,8 +158,8 @@ async def _contents(visitor: Visitor) -> Contents:
     return Contents(queues, backup, backup_at, users)
 
 
-async def _queues(visitor: Visitor) -> list[jobs.Queue] | None:
-    return (await jobs.queues(visitor, limit=500)).items if visitor.readable(jobs.KEYS) else None
+async def _queues(visitor: Visitor) -> Page[jobs.Queue] | None:
+    return await jobs.queues(visitor) if visitor.readable(jobs.KEYS) else None
 
 
 async def _backup(visitor: Visitor) -> tuple[Check | None, datetime | None]:

@@ -42,6 +42,8 @@ _CHANGES_MAX = 12
 _TICK_S = 0.25
 _BURST, _BURST_S = 20, 2.0
 """So many changes within this time are too many to show all."""
+_BEHIND_MODELS = b"\x08"
+"""The keys of models sort first. At the root they come last, because people look for their own."""
 _NAME_OF_MODEL = re.compile(rb"\x07[^\x00]*\x00")
 
 KeyText = Annotated[str, Meta(min_length=1, description=r"A key. \xNN is any byte, and \\ a backslash.")]
@@ -141,7 +143,9 @@ async def tree(visitor: Visitor, *, prefix: PrefixText = "", after: After = "", 
         listed.add((branch.key, branch.keys is None))
         return branch if is_new else None
 
-    return Tree(_path(stem), await lists.page(visitor, [span_of(stem)], branches, shown, after, limit))
+    start, end = span_of(stem)
+    spans = [(start, end)] if stem else [(_BEHIND_MODELS, end), (start, _BEHIND_MODELS)]
+    return Tree(_path(stem), await lists.page(visitor, spans, branches, shown, after, limit))
 
 
 def _ends(key: bytes) -> list[int]:
