@@ -14,7 +14,7 @@ from raftstate.cli.remote import ClusterOptions
 from raftstate.errors import FailedPreconditionError
 
 _PACKAGES = ("jinja2", "starlette", "uvicorn")
-_Folder = Annotated[Path | None, typer.Option(exists=True, file_okay=False, show_default=False)]
+_Folder = Annotated[Path | None, typer.Option(metavar="DIR", show_default=False)]
 
 
 def ui(

@@ -43,7 +43,9 @@ class Settings(NamedTuple):
 
 
 def check(settings: Settings) -> None:
-    """Raise an error if a server with these settings would let strangers in, or show them tokens."""
+    """Raise an error if the settings are wrong, would let strangers in, or would show them tokens."""
+    if settings.app is not None and not settings.app.is_dir():
+        raise ConfigError(f"--app takes a folder with your pages, and {settings.app} is none")
     if not (is_loopback(settings.host) or settings.https or settings.insecure):
         raise ConfigError(
             f"other machines can reach {settings.host or 'every address'}, and tokens would travel there in"

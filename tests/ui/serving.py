@@ -8,6 +8,7 @@ import ssl
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from http.client import HTTPConnection, HTTPMessage, HTTPResponse, HTTPSConnection
@@ -60,6 +61,14 @@ class Server(NamedTuple):
         answer = self.ask(f"/api/{name}", **query)
         assert answer.status == 200, answer.text
         return answer.json
+
+    def home(self) -> Any:
+        """Return Home once it has all its figures. It does not wait for a store that is slow."""
+        deadline = time.monotonic() + PATIENCE_S
+        while (home := self.get("home"))["contents"]["queues"] is None:
+            assert time.monotonic() < deadline, home
+            time.sleep(0.1)
+        return home
 
     def post(self, name: str, /, **arguments: Any) -> Answer:
         with_token = self.having(X_Page_Token=self.get("me")["page_token"])

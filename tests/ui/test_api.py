@@ -51,7 +51,7 @@ def test_each_view_is_a_page_and_json_that_fits_the_openapi_document(server):
 
 
 def test_home_says_what_doctor_says(server):
-    home = server.get("home")
+    home = server.home()
     assert (home["verdict"], home["is_open"]) == ("note", True)
     assert {each["check"] for each in home["checks"] if each["verdict"] != "ok"} == {
         "members",
@@ -362,7 +362,7 @@ def test_the_pages_work_on_other_stores(kind, tmp_path):
         shop.fill(url)
         with serving(url, "--timeout", PATIENCE_S) as server:
             assert {server.ask(path).status for path in shop.pages(server).values()} == {200}
-            assert server.get("home")["verdict"] == "note"
+            assert server.home()["verdict"] == "note"
             with server.events("/live/job", queue="mail", id="receipt-1042") as events:
                 next(events)
                 server.post("job/retry", queue="mail", id="receipt-1042")

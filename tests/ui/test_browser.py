@@ -72,6 +72,7 @@ def server(cluster):
 
 def test_each_page_shows_its_data_and_fits_on_a_phone(browser, server):
     browser.look(width=360)
+    server.home()
     for name, path in shop.pages(server).items():
         browser.open(server.url + path)
         assert SHOWN[name] in browser.js("document.querySelector('main').textContent"), name

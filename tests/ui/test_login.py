@@ -98,6 +98,7 @@ def test_a_token_that_may_read_one_prefix_is_shown_nothing_else(server, tokens):
         "/sessions",
         "/notes",
     ]
+    alice.home()
     for path in paths:
         for form in (path, "/api" + (path.rstrip("/") or "/home")):
             answer = reader.ask(form)
