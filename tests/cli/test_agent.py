@@ -5,6 +5,9 @@ from __future__ import annotations
 import json
 from dataclasses import dataclass
 
+import pytest
+from prometheus_client.parser import text_string_to_metric_families
+
 import raftstate
 from tests.models import queues
 
@@ -56,3 +59,18 @@ def test_an_operator_finds_a_stuck_agent_and_steps_in(tmp_path, run, monkeypatch
     assert lines("delete", "b") == [{"deleted": "b"}]
     unknown = run("agent", "hand-over", "a[b]", "b")
     assert (unknown.code, "there is no agent 'b'" in unknown.err) == (1, True)
+
+
+@pytest.mark.slow
+def test_odd_names_stay_text(tmp_path, run, monkeypatch):
+    odd = 'a"\\\n[/b]\x1b[2J'
+    monkeypatch.setenv("RAFTSTATE_URL", f"embedded:{tmp_path / 'store'}")
+    with raftstate.connect(timeout=60) as store:
+        agent = store.agent(odd, states={odd: {odd: odd}}, owner=odd)
+        agent.send(odd, {odd: b"\xff", 1: odd, b"\xff": None}, by=odd, why=odd)
+    for command in ("list",), ("stats",), ("show", odd), ("history", odd), ("draw", odd):
+        done = run("agent", *command)
+        assert (done.code, b"\x1b[2J" in done.out) == (0, False)
+        assert json.loads(run("agent", *command, "--json").out)
+    families = text_string_to_metric_families(run("agent", "metrics").out.decode())
+    assert next(families).samples[0].labels == {"state": odd}
