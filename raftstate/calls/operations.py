@@ -84,8 +84,8 @@ class Put:
     value: bytes
     lease: int
     prev_kv: bool
-    needs: bytes
-    owner: str | None
+    needs: bytes = field(repr=False)
+    owner: str | None = field(repr=False)
     size_bytes: int = field(repr=False, compare=False)
 
     def __init__(

@@ -20,8 +20,9 @@ of a fact is keyed with the head's `birth`, so it tells nothing once the owner i
 
 from __future__ import annotations
 
-import unicodedata
-from collections.abc import AsyncIterator
+import asyncio
+from collections.abc import AsyncIterator, Iterable
+from heapq import nlargest
 
 import msgspec
 
@@ -29,14 +30,17 @@ from raftstate.calls.sealed import Owner
 from raftstate.models.arguments import owner_component, plain_owner, text_component
 from raftstate.models.change import Change
 from raftstate.models.codec import decode_row
-from raftstate.models.filters import Period, microseconds
+from raftstate.models.filters import Period, microseconds, moment_of
 from raftstate.models.names import asked, names
 from raftstate.models.records import ListRow, Record, Records, id_component
+from raftstate.models.scan import scan
 from raftstate.models.store import Row, Store, encryption_of, is_moving
 from raftstate.models.tuples import pack
+from raftstate.models.words import normalized
 
 KIND = "memory"
 CHANGES_KEPT = 1_000
+_PAGE_ROWS_MAX = 1_000
 
 
 class MemoryRecord(Record, frozen=True, omit_defaults=True, gc=False):
@@ -74,7 +78,7 @@ class Head(msgspec.Struct, array_like=True, frozen=True, tag=1):
         count: the number of memories, with those that have expired and are not yet deleted.
         serial: the number of the last commit.
         mark: random, and new in each commit. After a restore from a backup, serials are used again.
-        time_us: the latest time that a memory has got.
+        time_us: the latest `updated_us` of any memory.
     """
 
     owner: str
@@ -132,9 +136,10 @@ class MemoryRows(Records[MemoryRecord]):
             self.move_to(in_clear)
 
     def use_hashed_place(self) -> None:
-        """Use the place of an encrypted store."""
-        self.is_hashed = True
-        self.move_to((KIND, owner_component(self.owner, KIND, self.store)))
+        """Use the place of the owner's hash, if the store is encrypted."""
+        component = owner_component(self.owner, KIND, self.store)
+        self.is_hashed = component != owner_component(self.owner, KIND)
+        self.move_to((KIND, component))
 
     async def head_row(self) -> Row | None:
         """Find the place, and return the row of the head."""
@@ -181,22 +186,46 @@ class MemoryRows(Records[MemoryRecord]):
             "same", text_component(fact.decode(), self.owner, head.birth if self.is_hashed else b"")
         )
 
-    async def newest(self, limit: int, kind: str | None, period: Period) -> list[MemoryRecord]:
-        """Return the memories that were written last, the newest first."""
-        await self.find_place()
+    def list_of(self, kind: str | None, period: Period) -> tuple[bytes, bytes]:
+        """Return the interval that lists the memories of a kind and a period, the newest first."""
         place: ListRow = ("newest",) if kind is None else ("kind", id_component(kind, KIND, "kind"))
         start, end = self.span(*place)
         if period.until is not None:
             start = self.key(*place, 1 - microseconds(period.until))
         if period.since is not None:
             end = self.key(*place, 1 - microseconds(period.since))
-        found: list[MemoryRecord] = []
+        return start, end
+
+    async def newest(self, limit: int, kind: str | None, period: Period) -> list[MemoryRecord]:
+        """Return the memories that were written last, the newest first."""
+        await self.find_place()
+        start, end = self.list_of(kind, period)
+        found: dict[str, MemoryRecord] = {}
+        count = min(limit, _PAGE_ROWS_MAX)
         while start < end and len(found) < limit:
-            count = min(limit, 1_000)
             page = await self.store.range(start, end, limit=count, skip_count=True, timeout=self.timeout)
-            found += [each for each in await self.of(page.kvs, timeout=self.timeout) if not each.has_expired]
+            # A memory that was written to since the page was read has a new time, but still belongs here.
+            listed = await self.living(map(self.id_in, page.kvs))
+            found |= {each.id: each for each in listed if period.has(moment_of(each.updated_us))}
             start = page.kvs[-1].key + b"\x00" if page.more else end
-        return found[:limit]
+            count = min(2 * count, _PAGE_ROWS_MAX)  # there may be many expired ones to pass
+        return nlargest(limit, found.values(), key=lambda each: each.updated_us)
+
+    async def ids(self) -> list[str]:
+        """Return the ids of all memories, expired ones included."""
+        if await self.head() is None:
+            return []
+        found = scan(self.store, *self.span("record"), keys_only=True, timeout=self.timeout)
+        return [self.id_in(row) async for row in found]
+
+    def id_in(self, row: Row) -> str:
+        """Return the id at the end of a row's key."""
+        return str(self.elements(row.key)[-1])
+
+    async def living(self, ids: Iterable[str]) -> list[MemoryRecord]:
+        """Return the memories with these ids, except those that are gone or have expired."""
+        found = await asyncio.gather(*(self.stored(id, timeout=self.timeout) for id in ids))
+        return [each for each in found if each is not None and not each.has_expired]
 
 
 def head_of(row: Row | None) -> Head | None:
@@ -205,8 +234,8 @@ def head_of(row: Row | None) -> Head | None:
 
 
 def _plain(text: str) -> str:
-    """Return a text without what makes no other fact of it: case, spacing, and a full stop at the end."""
-    return " ".join(unicodedata.normalize("NFC", text.casefold()).split()).rstrip(".\u3002")
+    """Return a text in lower case, with single spaces, and without a full stop at the end."""
+    return " ".join(normalized("NFC", text.casefold()).split()).rstrip(". \u3002")
 
 
 async def owners(store: Store, timeout: float | None) -> AsyncIterator[str]:

@@ -91,12 +91,15 @@ class SessionRows(Expiring[SessionRecord]):
         values = {str(unpack(row.key[len(key) :])[0]): row for row in rows[1:]}
         return Found(self.decode(rows[0].value, rows[0].mod_revision), values)
 
+    def list_of(self, owner: str | None) -> tuple[bytes, bytes]:
+        """Return the interval that lists the sessions of an owner; None: all that have not expired."""
+        if owner is None:
+            return self.key("until", records.now_ms()), self.span("until")[1]
+        return self.span("owner", owner_component(owner, "session", self.store))
+
     async def living(self, owner: str | None) -> AsyncIterator[SessionRecord]:
         """Yield the sessions of an owner; None: all, those that end soonest first."""
-        if await is_moving(self.store, self.timeout) or owner is None:
-            span = self.key("until", records.now_ms()), self.span("until")[1]
-        else:
-            span = self.span("owner", owner_component(owner, "session", self.store))
+        span = self.list_of(None if await is_moving(self.store, self.timeout) else owner)
         seen: set[str] = set()  # a session that is used meanwhile moves down the list
         async for record in self.listed(*span, timeout=self.timeout):
             if not record.has_expired and record.id not in seen and owner in (None, record.owner):

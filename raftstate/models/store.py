@@ -196,7 +196,7 @@ class Encryption(Protocol):
 
     def hashed(self, owner: str) -> bytes | None:
         """Return what stands for an owner's name in keys; None: the store still writes in clear. This needs
-        an earlier call to the store, or to `phase`.
+        an earlier call to the store, or `load_keys`.
         """
         ...
 
@@ -213,6 +213,12 @@ HASHED_OWNER_BYTES = 16
 def encryption_of(store: Store) -> Encryption | None:
     """Return the keys of a store's client; None: it has none."""
     return getattr(store, "encryption", None)
+
+
+async def load_keys(store: Store, timeout: float | None) -> None:
+    """Prepare for `Encryption.hashed`, if the store's client has keys."""
+    if (encryption := encryption_of(store)) is not None:
+        await encryption.phase(timeout)
 
 
 async def is_moving(store: Store, timeout: float | None) -> bool:

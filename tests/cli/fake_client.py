@@ -139,7 +139,7 @@ class FakeClient:
             for number in (1, 2, 3)
         )
 
-    def put(self, key: bytes, value: bytes, *, lease: int = 0) -> PutResult:
+    def put(self, key: bytes, value: bytes, *, lease: int = 0, owner: str | None = None) -> PutResult:
         self._fail()
         self.revision += 1
         self.rows[key] = KeyValue(

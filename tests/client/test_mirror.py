@@ -66,15 +66,15 @@ async def test_a_mirror_never_understates_its_age(url: str, monkeypatch: pytest.
     async def write(store: raftstate.AsyncClient) -> None:
         while True:
             await store.put("n", b"%d" % len(acknowledged))
-            acknowledged.append(module._now_ns())
+            acknowledged.append(module.now_ns())
 
     async with raftstate.connect_async(url) as store:
         await store.put("n", b"0")
-        acknowledged.append(module._now_ns())
+        acknowledged.append(module.now_ns())
         async with store.mirror("") as copy:
             writing = asyncio.create_task(write(store))
             for _ in range(500):
-                now_ns, age_ms, shown = module._now_ns(), copy.staleness_ms, int(copy["n"])
+                now_ns, age_ms, shown = module.now_ns(), copy.staleness_ms, int(copy["n"])
                 missed = acknowledged[shown + 1] if shown + 1 < len(acknowledged) else now_ns
                 assert (now_ns - missed) / 1e6 <= age_ms
                 await asyncio.sleep(0.001)
