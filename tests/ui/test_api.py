@@ -83,7 +83,7 @@ def test_home_says_what_doctor_says(server):
         ("conversations", {"prefix": "support/", "waiting": "true"}, "name", ["support/1187"]),
         ("conversations", {"owner": "bo"}, "title", ["Where is my parcel?"]),
         ("conversations", {"owner": "bo", "waiting": "true"}, "name", []),
-        ("memories", {}, "owner", ["ann", "bo"]),
+        pytest.param("memories", {}, "owner", ["ann", "bo"], marks=pytest.mark.in_clear),
         ("memory", {"owner": "ann"}, "kind", ["decision", "fact", "preference"]),
         ("memory", {"owner": "ann", "words": "TEA green"}, "text", ["likes green tea"]),
         ("sessions", {"owner": "bo"}, "owner", ["bo"]),
