@@ -1,7 +1,7 @@
 """The place of the encryption keys in a store. Clients write them there, wrapped by a master key.
 
-They are ordinary rows, with two exceptions: no range delete removes them, and a backup keeps only their
-current values. This module imports none of our modules.
+They are ordinary rows, with three exceptions: no range delete removes them, a delete of one also erases its
+history, and a backup keeps only their current values. This module imports none of our modules.
 """
 
 PREFIX = b"\x07keys\x00"

@@ -84,6 +84,7 @@ ALLOWED: dict[str, set[str]] = {
     },
     "rpc": {
         "rpc",
+        "wrapped_keys",
         "node",
         "machine",
         "core.types",

@@ -18,7 +18,7 @@ import msgspec
 
 from raftstate.errors import InvariantError
 from raftstate.machine.budget import answer_bytes, answer_pairs, names
-from raftstate.machine.erasing import erase_alone
+from raftstate.machine.erasing import erase_alone, erase_deleted
 from raftstate.machine.hot_rows import StoredAnswers
 from raftstate.machine.keyspace import Keyspace
 from raftstate.machine.limits import (
@@ -126,6 +126,9 @@ def run_batch(
             forgotten |= _forgotten(command.erase.key, answers)
         else:
             answer = _run(keyspace, at, command)
+            if keyspace.to_erase:
+                for key in erase_deleted(keyspace):
+                    forgotten |= _forgotten(key, (*answers, answer))
         has_many_pairs = budget.has_many_pairs(repeated_pairs)
         results[serial] = answer
         answers.append(answer)

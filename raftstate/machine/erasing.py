@@ -47,6 +47,18 @@ def erase_alone(keyspace: Keyspace, key: bytes) -> bool:
     return existed
 
 
+def erase_deleted(keyspace: Keyspace) -> list[bytes]:
+    """Erase the wrapped keys that the last command has deleted, and return them. Raises as `erase_alone`.
+
+    A transaction can't erase. With a second command for that, a client could die between the two.
+    """
+    keys = [key for key in keyspace.to_erase if keyspace.find(key) is None]
+    keyspace.to_erase.clear()
+    for key in keys:
+        erase_alone(keyspace, key)
+    return keys
+
+
 def _erase_life(keyspace: Keyspace, key: bytes, deletion: tuple[int, int]) -> None:
     """Remove the values of the puts before a deletion, back to the key's creation or the compaction."""
     tables, at = keyspace.tables, deletion

@@ -87,6 +87,8 @@ class Keyspace:
         self.milestones: list[tuple[bytes, bytes]] = []
         self.erased: list[bytes] = []
         """Erased keys that stored answers must not contain, until `take_erased`."""
+        self.to_erase: list[bytes] = []
+        """Wrapped keys that the current command has deleted, even if it was undone later."""
         self.sum_changes: list[tuple[bytes, int]] | None = None
         """If not None: each changed key, with the difference that it made to its bucket's sum."""
         self.checksums: list[int] = []
@@ -241,6 +243,11 @@ class Keyspace:
             " value or backup can be read; nothing was deleted; delete the ranges before and after them",
             "range_end",
         )
+
+    def note_delete(self, key: bytes) -> None:
+        """Note that a command deletes a single key that exists, because a wrapped key is then erased, too."""
+        if self._guards_wrapped_keys and key.startswith(PREFIX):
+            self.to_erase.append(key)
 
     def erase(self, key: bytes) -> bool:
         """Delete a key, if it exists, and add a revision that changes nothing. Return whether it existed.

@@ -144,6 +144,8 @@ class Step:
         else:
             own = self.find(key)
             found = [] if own is None else [(key, own)]
+            if found:
+                self._keyspace.note_delete(key)
         pairs: list[KeyValue] = []
         if want_previous:
             for each, live in found:

@@ -41,7 +41,7 @@ BIRTH_SINCE = 5
 """The first machine version in which a cluster has a birth."""
 KEYS_SINCE = 6
 """The first machine version in which a put can need a key, an erase can keep the history of other keys, and
-no range delete removes wrapped keys.
+the rules of `wrapped_keys` hold.
 """
 
 

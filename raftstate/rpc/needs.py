@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
+from raftstate import wrapped_keys
 from raftstate.machine.types import covers
 from raftstate.machine.users import READ, WRITE, Need
 from raftstate.pb.v1 import kv_pb2, pipeline_pb2, txn_pb2, watch_pb2
@@ -32,6 +33,8 @@ def _put(put: txn_pb2.PutCommand | kv_pb2.PutRequest) -> Iterator[Need]:
 
 
 def _delete(delete: txn_pb2.DeleteCommand | kv_pb2.DeleteRequest) -> Iterator[Need]:
+    if not delete.range_end and delete.key.startswith(wrapped_keys.PREFIX):
+        yield Need("erase")  # the machine erases such a key
     yield keys_need(WRITE, delete.key, delete.range_end)
     yield keys_need(READ, delete.key, delete.range_end)
 

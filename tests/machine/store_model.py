@@ -9,6 +9,7 @@ from typing import NamedTuple
 from raftstate.machine.types import Code, KeyValue
 from raftstate.pb.v1.pipeline_pb2 import Command
 from raftstate.pb.v1.txn_pb2 import Compare, RangeOp, RequestOp, TxnCommand
+from raftstate.wrapped_keys import PREFIX
 
 Keys = dict[bytes, KeyValue]
 ZERO = KeyValue(b"", b"", 0, 0, 0)
@@ -48,11 +49,17 @@ class StoreModel:
         return sorted(key for key, pair in self.keys.items() if pair.lease == lease)
 
     def run(self, command: Command) -> Outcome:
+        before, operation = self.keys, str(command.WhichOneof("op"))
         try:
-            said = getattr(self, str(command.WhichOneof("op")))(command)
+            said = getattr(self, operation)(command)
         except Refusal as refusal:
             return Outcome(self.revision, refusal.code)
-        return Outcome(self.revision, None, said)
+        outcome = Outcome(self.revision, None, said)
+        if operation in ("delete", "txn"):
+            for key in before.keys() - self.keys.keys():
+                if key.startswith(PREFIX):
+                    self.erase(Command(erase={"key": key, "keep_other_history": True}))
+        return outcome
 
     # -- commands, by their names on the wire
 
@@ -159,6 +166,8 @@ class StoreModel:
 
     def bury(self, keys: Keys, delete) -> tuple[int, list[KeyValue]]:  # type: ignore[no-untyped-def]
         pairs = [keys.pop(pair.key) for pair in within(keys, delete.key, delete.range_end)]
+        if delete.range_end and any(pair.key.startswith(PREFIX) for pair in pairs):
+            raise Refusal(Code.FAILED_PRECONDITION)
         return len(pairs), pairs if delete.prev_kv else []
 
     def read(self, keys: Keys, read: RangeOp) -> tuple[list[KeyValue], bool, int]:

@@ -29,6 +29,7 @@ from raftstate.machine.types import (
 from raftstate.machine.verify import check_state
 from raftstate.pb.v1.pipeline_pb2 import Command
 from raftstate.pb.v1.txn_pb2 import RequestOp
+from raftstate.wrapped_keys import PREFIX
 from tests.machine.rig import (
     CLUSTER,
     MEMBERS,
@@ -48,7 +49,7 @@ from tests.machine.rig import (
 from tests.machine.store_model import Outcome, StoreModel
 from tests.seeds import seeds
 
-KEYS = [b"a", b"aa", b"b", b"b\x00", b"c", b"d" * 40]
+KEYS = [PREFIX + b"ann", b"a", b"aa", b"b", b"b\x00", b"c", b"d" * 40]
 ENDS = [b"", b"", b"b", b"c", b"e", b"\x00"]
 LEASES = [1, 2, 3]
 

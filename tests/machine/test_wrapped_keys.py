@@ -27,7 +27,7 @@ from tests.machine.rig import (
 )
 from tests.machine.test_erase import MARK, rows_with, sweep_all
 
-KEY = PREFIX + b"ann"
+KEY, PLAIN = PREFIX + b"ann", b"ann"
 MISSING, REFUSED = Code.NEEDED_KEY_MISSING, Code.FAILED_PRECONDITION
 
 
@@ -109,19 +109,47 @@ def test_the_rules_count_only_from_their_machine_version_on() -> None:
     rig.write(put(1, KEY), put(2, REQUIRED))
     new = (put(1, b"a", needs=KEY), txn(2, [], [], [op_put(b"a", needs=KEY)]), forget(3))
     assert set(codes(rig.write(*new)).values()) == {Code.UNIMPLEMENTED}
-    assert codes(rig.write(put(1, b"a"), delete(2, b"\0", b"\0"), put(3, KEY))) == {1: None, 2: None, 3: None}
+    found = rig.write(put(1, b"a"), delete(2, KEY), delete(3, b"\0", b"\0"), put(4, KEY))
+    assert (set(codes(found).values()), rig.machine.last_erase_index) == ({None}, 0)
     rig.run(MoveTo(KEYS_SINCE))
     assert set(codes(rig.write(*new)).values()) == {None}
 
 
+@pytest.mark.parametrize(
+    "ending", [delete(2, KEY, prev_kv=True), txn(2, [], [op_put(b"tombstone"), op_delete(KEY)])]
+)
+def test_deleting_a_wrapped_key_erases_it_in_the_same_entry(ending) -> None:
+    rig = Rig()
+    session = rig.register()
+    rig.write(put(1, KEY, MARK), put(2, b"other"))
+    found = rig.write(put(1, KEY, MARK, prev_kv=True), ending, session=session)
+    assert (found[2].fault, found[2].revision) == (None, 5)
+    assert rows_with(rig.tables) == []
+    assert rig.machine.last_erase_index == rig.machine.applied_index
+    assert rig.reader.get(b"other", revision=3) is not None
+    check_state(rig.tables)
+
+
+def test_a_delete_that_is_undone_or_not_chosen_erases_nothing() -> None:
+    rig = Rig()
+    rig.write(put(1, KEY, MARK), put(2, REQUIRED))
+    found = rig.write(
+        txn(1, [compare(KEY, version=0)], [op_delete(KEY)]),
+        txn(2, [], [op_delete(KEY), op_delete(REQUIRED, b"a")]),
+        delete(3, PREFIX + b"none"),
+    )
+    assert codes(found) == {1: None, 2: REFUSED, 3: None}
+    assert (rig.reader.get(KEY).value, rig.machine.last_erase_index) == (MARK, 0)
+
+
 def with_three_lives() -> Rig:
-    """Each put of KEY is followed by one of another key, whose value is its revision."""
+    """Each put of PLAIN is followed by one of another key, whose value is its revision."""
     rig = Rig()
     for life in range(3):
         if life:
-            rig.write(delete(1, KEY))
+            rig.write(delete(1, PLAIN))
         for _ in range(20):
-            rig.write(put(1, KEY, MARK), put(2, b"other", b"%d" % (rig.machine.revision + 2)))
+            rig.write(put(1, PLAIN, MARK), put(2, b"other", b"%d" % (rig.machine.revision + 2)))
     return rig
 
 
@@ -130,14 +158,14 @@ def with_three_lives() -> Rig:
 def test_an_erase_takes_all_values_of_its_key_and_no_other_history(compacted: int, is_deleted: bool) -> None:
     rigs = swept, unswept = with_three_lives(), with_three_lives()
     for rig in rigs:
-        rig.write(compact(1, compacted), delete(2, KEY if is_deleted else b"none"))
+        rig.write(compact(1, compacted), delete(2, PLAIN if is_deleted else b"none"))
     sweep_all(swept)
     past = range(max(1, compacted), swept.machine.revision + 1)
     others = [swept.reader.get(b"other", revision=each) for each in past]
     for rig in rigs:
-        assert rig.write(forget(1))[1].deleted == (not is_deleted)
+        assert rig.write(forget(1, PLAIN))[1].deleted == (not is_deleted)
         check_state(rig.tables)
-        assert {rig.reader.get(KEY, revision=each) for each in past} == {None}
+        assert {rig.reader.get(PLAIN, revision=each) for each in past} == {None}
         assert [rig.reader.get(b"other", revision=each) for each in past] == others
         assert (rig.machine.compacted_revision, rig.machine.last_erase_index) == (
             compacted,
@@ -148,25 +176,25 @@ def test_an_erase_takes_all_values_of_its_key_and_no_other_history(compacted: in
     assert swept.machine.digest == unswept.machine.digest
     assert swept.tables.dump() == unswept.tables.dump()
 
-    swept.write(forget(1), put(2, b"other"), compact(3, swept.machine.revision + 2))
+    swept.write(forget(1, PLAIN), put(2, b"other"), compact(3, swept.machine.revision + 2))
     sweep_all(swept)
-    assert rows_with(swept.tables, KEY) == []
+    assert rows_with(swept.tables, PLAIN) == []
     assert swept.tables.count(Table.CHANGES) == 1
 
 
 def test_an_erased_key_is_not_counted_in_the_past_of_a_large_range() -> None:
     rig = Rig()
-    rig.write(*(put(number, b"%d" % number) for number in range(1, 101)), put(101, KEY))
+    rig.write(*(put(number, b"%d" % number) for number in range(1, 101)), put(101, PLAIN))
     past = rig.machine.revision
-    rig.write(forget(1))
+    rig.write(forget(1, PLAIN))
     assert rig.reader.range(b"\0", None, revision=past, count_only=True).count == 100
 
 
 def test_stored_answers_lose_the_erased_value() -> None:
     rig = Rig()
     session = rig.register()
-    rig.write(put(1, KEY, MARK), put(2, KEY, MARK, prev_kv=True), session=session)
-    rig.write(forget(1))
+    rig.write(put(1, PLAIN, MARK), put(2, PLAIN, MARK, prev_kv=True), session=session)
+    rig.write(forget(1, PLAIN))
     assert rows_with(rig.tables) == []
 
 
@@ -174,7 +202,7 @@ def test_a_long_history_is_erased_where_nobody_waits() -> None:
     rig = with_three_lives()
     with pytest.raises(LongApply), rig.tables.write() as tables:
         rig.machine.apply(
-            tables, [entry(rig.machine.applied_index + 1, batch(forget(1)))], keys_at_once_max=30
+            tables, [entry(rig.machine.applied_index + 1, batch(forget(1, PLAIN)))], keys_at_once_max=30
         )
 
 
@@ -182,4 +210,4 @@ def test_an_erase_that_misses_a_change_reports_the_damage() -> None:
     rig = with_three_lives()
     rig.tables.delete(Table.CHANGES, change_key(10, 0))
     with pytest.raises(DataLossError, match=r"change 10\.0 .* is missing"):
-        rig.write(forget(1))
+        rig.write(forget(1, PLAIN))

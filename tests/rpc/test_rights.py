@@ -9,8 +9,9 @@ import grpc
 import pytest
 
 import raftstate
+from raftstate import wrapped_keys
 from raftstate.errors import UnauthenticatedError
-from raftstate.machine.user_records import PutRole, RemoveUser, Right, RotateToken
+from raftstate.machine.user_records import PutRole, PutUser, RemoveUser, Right, RotateToken
 from raftstate.pb.v1 import (
     cluster_pb2,
     common_pb2,
@@ -89,6 +90,17 @@ async def test_a_put_takes_the_right_to_read_the_key_that_it_needs(
     for name, request in (("KV/Put", kv_pb2.PutRequest(key=KEY, needs=needs)), ("Pipeline/Write", batch)):
         refused = await guarded.ask(name, request, token_of(right))
         assert common_pb2.ErrorCode.Name(refused.code) == f"ERROR_CODE_{code}"
+
+
+async def test_deleting_a_wrapped_key_takes_the_right_to_erase(guarded: Guarded) -> None:
+    await guarded.change(PutRole("keys", [Right("rw", wrapped_keys.PREFIX)]))
+    await guarded.change(PutUser("app", ["keys"], is_new=True, token_hash=hash_of("app's")))
+    delete = {"key": wrapped_keys.PREFIX + b"ann"}
+    batch = pipeline_pb2.CommandBatch(commands=[{"serial": 1, "txn": {"success": [{"delete": delete}]}}])
+    for name, request in (("KV/Delete", kv_pb2.DeleteRequest(**delete)), ("Pipeline/Write", batch)):
+        refused = await guarded.ask(name, request, "app's")
+        assert refused.code == common_pb2.ERROR_CODE_PERMISSION_DENIED
+        assert "erase" in refused.message
 
 
 async def test_the_log_does_not_name_a_key_that_a_user_may_not_erase(
