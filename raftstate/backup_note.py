@@ -18,6 +18,8 @@ FAILED_PREFIX = PREFIX + b"failed/"
 """Below it, each place whose last backup failed has a key. The next one that succeeds deletes the key."""
 FAILED_END = PREFIX + b"failed0"
 """The end of the range of these keys."""
+KEYS_PREFIX = PREFIX + b"keys/"
+"""Below it, each place with a key file has an empty key, which is put whenever that file is replaced."""
 HOURS_MAX = 26
 """The last backup is too old after this time: a day, plus the time that a backup takes. Older failures don't
 count, so that a place that nobody uses any more needs no attention. docs/alerts.yml has the same limit.

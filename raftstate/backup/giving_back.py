@@ -8,11 +8,12 @@ from dataclasses import dataclass
 
 from raftstate import wrapped_keys
 from raftstate.backup.catalog import Catalog
+from raftstate.backup.keeping_keys import has_had_keys
 from raftstate.backup.layout import Record
 from raftstate.backup.reading import Selection, read_parts
 from raftstate.backup_note import PREFIX
 from raftstate.client import AsyncClient, Put, where
-from raftstate.errors import PermissionDeniedError, UnimplementedError
+from raftstate.errors import PermissionDeniedError
 
 _BATCH_KEYS = 500
 _BATCH_BYTES = 8 << 20
@@ -83,31 +84,29 @@ async def _needed_key(client: AsyncClient) -> bytes | None:
 
 
 async def _give_keys(client: AsyncClient, selection: Selection, prefix: bytes, done: GivenBack) -> None:
-    """Copy the key file's rows, if the prefix covers them, into another cluster that has no other keys.
+    """Copy the key file's rows, if the prefix covers them, into a cluster that lost them or never had them.
 
-    Anywhere else, they could bring back a key that was forgotten since, or mix the keys of two stores.
+    It must have no other keys. Otherwise they could bring back a key that was forgotten since, or mix the
+    keys of two stores.
     """
-    keys = selection.keys
-    if keys is None or await _is_cluster(client, keys.cluster_id):
-        return  # it has all keys that were not forgotten
-    if not wrapped_keys.PREFIX.startswith(prefix):
-        done.encryption_keys_left_out = len(keys.records)
+    keys, is_covered = selection.keys, wrapped_keys.PREFIX.startswith(prefix)
+    if keys is None:
         return
+    try:
+        present = {pair.key: pair.value async for pair in client.scan(prefix=wrapped_keys.PREFIX)}
+        if present and await has_had_keys(client, keys.place_id, keys.revision):
+            return  # it has all keys that were not forgotten
+    except PermissionDeniedError:
+        if is_covered:
+            raise
+        return  # a user may restore the keys of one prefix without the right to read others
     saved = {record.key: record.value for record in keys.records}
-    present = {pair.key: pair.value async for pair in client.scan(prefix=wrapped_keys.PREFIX)}
     lacking = [record for record in keys.records if record.key not in present]
-    if not present.items() <= saved.items():
+    if not is_covered or not present.items() <= saved.items():
         done.encryption_keys_left_out = len(lacking)
         return
     for records in _batches(lacking):
         await _write(client, records, done, overwrite=False, needs=None)
-
-
-async def _is_cluster(client: AsyncClient, cluster_id: int) -> bool:
-    try:
-        return any(node.cluster_id == cluster_id for node in await client.status())
-    except UnimplementedError:
-        return False  # an etcd
 
 
 def _batches(records: Iterable[Record]) -> Iterator[list[Record]]:

@@ -3,7 +3,7 @@
     keys/<W>-a, keys/<W>-b      two copies. W is the writer's fencing token, as in `layout`
 
 A forgotten key must leave the place, but parts never change. So the rows under `wrapped_keys.PREFIX` enter no
-part, and this file is replaced instead. Every restore takes it, whatever revision it restores.
+part, and this file is replaced instead. Every restore takes it, unless the store was still plain.
 
 A writer replaces one copy, then the other, and then removes the files of earlier writers. Only after that
 does it save a chain with later changes. So after a crash, each of its copies opens all data that can be
@@ -33,9 +33,10 @@ _CHECKSUM_BYTES = hashlib.sha256().digest_size
 
 
 class KeyFile(msgspec.Struct, frozen=True):
-    """The rows under `wrapped_keys.PREFIX` at a revision, in order."""
+    """The rows under `wrapped_keys.PREFIX` at a revision, in order. `place_id`: see `PlaceNote`."""
 
     cluster_id: int
+    place_id: str
     revision: int
     records: list[Record]
 
@@ -57,13 +58,18 @@ def has_key_file(files: Files) -> bool:
     return bool(_listed(files, temporary=True))
 
 
+def newest_key_file(files: Files, cluster_id: int) -> KeyFile | None:
+    """Return the newest undamaged copy, however old it is; None: there is none."""
+    return _newest(_read_copies(files, cluster_id)[0])
+
+
 def read_key_file(files: Files, chain: Chain) -> KeyFile | None:
     """Return the newest undamaged copy. None: there is none, and the chain needs none.
 
     Raises `DataLossError` if no copy opens the chain's data.
     """
     copies, problems = _read_copies(files, chain.cluster_id)
-    newest = max(copies.values(), key=attrgetter("revision"), default=None)
+    newest = _newest(copies)
     if chain.keys_revision > (0 if newest is None else newest.revision):
         problems += _outdated(files, copies, chain.keys_revision)
         raise DataLossError(
@@ -88,6 +94,10 @@ def check_key_file(files: Files, chains: Iterable[Chain]) -> list[str]:
             problems = [f"{files.name}/{path} is missing" for path in missing or [FOLDER]]
     left = "The other copy of the key file is whole" if usable else "No encrypted value can be restored"
     return [f"{problem}. {left}; the next backup writes both copies again" for problem in problems]
+
+
+def _newest(copies: dict[str, KeyFile]) -> KeyFile | None:
+    return max(copies.values(), key=attrgetter("revision"), default=None)
 
 
 def _outdated(files: Files, copies: dict[str, KeyFile], revision: int) -> list[str]:

@@ -8,6 +8,8 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from operator import attrgetter
 
+import msgspec
+
 from raftstate.backup.catalog import PLACE_LOST, Catalog
 from raftstate.backup.key_file import KeyFile, check_key_file, read_key_file
 from raftstate.backup.layout import Chain, Moment, Part, PartNote, Record
@@ -20,7 +22,7 @@ class Selection:
     """A chain, and the revision up to which a restore reads it.
 
     `time_ms`: a time at which that revision existed. None: the user asked for a revision, not a time.
-    `keys`: the place's key file, which has the current keys whatever the revision is. None: it has none.
+    `keys`: the place's key file, with the current keys unless the revision is older than all. None: no file.
     """
 
     chain: Chain
@@ -54,7 +56,11 @@ def select(
     else:
         found = _select_revision(catalog, chains, revision)
     # After the chains, so that a backup that runs meanwhile can only make the keys newer than the data.
-    return replace(found, keys=read_key_file(catalog.files, found.chain)) if with_keys else found
+    keys = read_key_file(catalog.files, found.chain) if with_keys else None
+    if keys is not None and all(record.create_revision > found.revision for record in keys.records):
+        # The store was plain then. With keys, it would refuse its own values.
+        keys = msgspec.structs.replace(keys, records=[])
+    return replace(found, keys=keys)
 
 
 def _finished_chains(catalog: Catalog) -> list[Chain]:

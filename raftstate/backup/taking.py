@@ -28,6 +28,7 @@ from raftstate.backup.layout import (
     Moment,
     Part,
     PartNote,
+    PlaceNote,
     Record,
     base_name,
     changes_name,
@@ -93,7 +94,7 @@ class Backup:
         client: a client of the cluster.
         catalog: the catalog of the place.
         lock: the lock on the place. It must be held.
-        cluster_id: the id of the cluster.
+        place: the ids of the place and of the cluster.
         tell: called with warnings for the user.
         progress: called after each part of a full copy.
     """
@@ -103,17 +104,17 @@ class Backup:
         client: AsyncClient,
         catalog: Catalog,
         lock: AsyncLock,
-        cluster_id: int,
+        place: PlaceNote,
         tell: Callable[[str], None],
         progress: Callable[[Progress], None],
     ) -> None:
         self._client = client
         self._catalog = catalog
         self._lock = lock
-        self._cluster_id = cluster_id
+        self._cluster_id = place.cluster_id
         self._tell = tell
         self._progress = progress
-        self._keys = KeyKeeper(client, catalog.files, cluster_id, lock.token, self._confirm_lock)
+        self._keys = KeyKeeper(client, catalog.files, place, lock.token, self._confirm_lock)
         self._ttls: dict[int, int] = {}
         """The times to live of leases, in ms, by their ids."""
         self._is_provisional = False
@@ -131,7 +132,7 @@ class Backup:
 
         Raises:
             StorageError: the place failed.
-            FailedPreconditionError: the place holds later revisions than the cluster.
+            FailedPreconditionError: the place holds later revisions than the cluster, or keys that it lost.
             LockLostError: the cluster was unreachable for so long that the lock expired.
             OutOfRangeError: the cluster's history was compacted before everything was copied.
             RaftstateError: the cluster did not answer.
@@ -527,9 +528,8 @@ async def begin_backup(
     if followers:
         with suppress(InvalidArgumentError):  # the node has just been removed; then any other node will do
             client.read_from(max(followers, key=lambda node: node.applied_index).endpoint)
-    cluster_id = nodes[0].cluster_id
     catalog = Catalog(files, tell)
-    place = await aside(catalog.claim, cluster_id)
+    place = await aside(catalog.claim, nodes[0].cluster_id)
     lock = client.lock(PREFIX + f"lock/{place.id}".encode(), ttl=LOCK_TTL_S)
     try:
         await lock.acquire(LOCK_WAIT_S)
@@ -538,7 +538,7 @@ async def begin_backup(
             f"another backup into {files.name} is running, or the cluster does not answer"
         ) from error
     try:
-        yield Backup(client, catalog, lock, cluster_id, tell, progress)
+        yield Backup(client, catalog, lock, place, tell, progress)
     except BaseException:
         with suppress(RaftstateError):  # the first error matters more, and the lock expires by itself
             await lock.release()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import shutil
 import subprocess
 from pathlib import Path
 
@@ -53,7 +54,7 @@ async def values(files: Files, folder: Path, revision: int | None = None) -> dic
 async def test_after_an_erase_and_one_more_run_no_file_gives_the_key_back(
     client: AsyncClient, files: Files, tmp_path: Path
 ) -> None:
-    await client.put(ANN, ANNS)
+    await client.put_many([(ANN, ANNS), (BOB, b"an earlier one")])
     await client.put("words", b"sealed by ann", needs=ANN)
     first = await take(client, files)
     await client.put(ANN, ANNS + b" wrapped anew")
@@ -242,6 +243,52 @@ async def test_keys_are_given_back_only_to_another_cluster_without_keys(
         await other.delete(BOB)
         assert (await give(other)).written == 3
         assert (await other.get(ANN)).value == ANNS
+
+
+async def test_a_restore_as_of_a_time_before_the_first_key_is_a_plain_store(
+    client: AsyncClient, files: Files, tmp_path: Path
+) -> None:
+    await client.put("words", b"in clear")
+    plain = await take(client, files)
+    await client.put_many([(ANN, ANNS), (REQUIRED, b"")])
+    await take(client, files)
+    assert await values(files, tmp_path / "then", plain.last) == {b"words": b"in clear"}
+
+
+@pytest.mark.parametrize("is_emptied", [False, pytest.param(True, marks=pytest.mark.slow)])
+async def test_a_cluster_that_lost_keys_leaves_the_key_file_alone_and_can_get_them_back(
+    files: Files, tmp_path: Path, is_emptied: bool
+) -> None:
+    """It has the same id: it began anew with its settings, or went back to an old copy of its data."""
+    folder, old = tmp_path / "store", tmp_path / "old"
+    async with connect_async(f"embedded:{folder}") as client:
+        await client.put("first", b"")
+        if not is_emptied:
+            await client.put(ANN, ANNS)
+            await take(client, files)
+    shutil.copytree(folder, old)
+    async with connect_async(f"embedded:{folder}", keys=False) as client:
+        await client.put_many([(ANN, ANNS), (BOB, BOBS)])
+        chain = await take(client, files)
+    catalog = Catalog(files)
+    async with connect_async(f"embedded:{old}", keys=False) as client:
+        await client.put_many((b"%d" % number, b"") for number in range(chain.last + 10))
+        with pytest.raises(FailedPreconditionError, match="would destroy keys"):
+            await take(client, files)
+        assert (holding(files, BOBS), select(catalog).revision) == (copies(files), chain.last)
+        await give_back(client, catalog, select(catalog), b"", overwrite=False)
+        assert [pair.value async for pair in client.scan(prefix=PREFIX)] == [ANNS, BOBS]
+
+
+async def test_backups_go_on_when_their_notes_were_deleted_and_no_key_is_lost(
+    client: AsyncClient, files: Files
+) -> None:
+    await client.put(ANN, ANNS)
+    await take(client, files)
+    await client.delete("raftstate/", prefix=True)
+    await client.put(BOB, BOBS)
+    await take(client, files)
+    assert holding(files, BOBS) == copies(files)
 
 
 @pytest.mark.slow
