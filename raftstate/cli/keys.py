@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import shlex
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime
-from typing import Annotated
+from typing import Annotated, cast
 
 import msgspec
 import typer
 from rich.text import Text
 
+from raftstate.calls.escapes import escaped
+from raftstate.calls.sealed import checked_owner
 from raftstate.cli.common import JsonOption, group, new_table, print_json, print_table, print_text, printable
 from raftstate.cli.erase import members_after_erase
 from raftstate.cli.remote import ClusterOptions
@@ -20,6 +23,10 @@ from raftstate.client.url import ETCD
 from raftstate.encryption import managing, moving
 from raftstate.encryption.client import EncryptingClient
 from raftstate.encryption.keyring import Keyring, new_master_key
+from raftstate.models.arguments import owner_component
+from raftstate.models.memory_rows import KIND as MEMORY
+from raftstate.models.store import Store
+from raftstate.models.tuples import pack
 from raftstate.sync_face import SyncIterator
 
 app = group(
@@ -103,6 +110,21 @@ def init(options: ClusterOptions, move: bool = False, wait: bool = False) -> Non
 
 
 @app.command()
+def add(options: ClusterOptions, owner: Annotated[str, typer.Argument(show_default=False)]) -> None:
+    """Give OWNER a key now, and print the right that covers the owner's memories.
+
+    Programs make a key with an owner's first write. This is for those whose role may not.
+    """
+    with _with_keys(options) as (client, inner):
+        key = client._run(inner.encryption.owner(checked_owner(owner), None))
+        right = "rw " + escaped(pack((MEMORY, owner_component(owner, MEMORY, cast(Store, inner)))))
+    options.tell(
+        {"id": key.key_id.hex(), "memory_right": right},
+        f"{owner!r} has the key {key.key_id.hex()}. The right to the owner's memories: {shlex.quote(right)}",
+    )
+
+
+@app.command()
 def rotate(
     options: ClusterOptions,
     to: Annotated[str | None, typer.Option(metavar="NAME", show_default="the first master key")] = None,
@@ -155,7 +177,7 @@ def list_keys(
 def forget(
     options: ClusterOptions,
     owner: Annotated[str, typer.Argument(show_default=False)],
-    sweep: bool = True,
+    no_sweep: bool = False,
     wait: bool = False,
 ) -> None:
     """Destroy the key of OWNER, and with it all that was encrypted under it. This can't be undone.
@@ -164,11 +186,11 @@ def forget(
     with its next run. Everybody else keeps their history. If this is interrupted, repeat it.
 
     Args:
-        sweep: Delete the owner's rows now, which reads the whole store. Otherwise the next upkeep does.
+        no_sweep: Leave the owner's rows to the next upkeep. Deleting them reads the whole store.
         wait: Wait until every member has removed the key from its files, also those that are down.
     """
     with _with_keys(options) as (client, _):
-        done = client.forget(owner, sweep=sweep)
+        done = client.forget(owner, sweep=not no_sweep)
         fields = msgspec.to_builtins(done)
         if not done.index:
             options.tell(fields, f"{owner!r} never had a key; `raftstate keys list` shows all owners")
