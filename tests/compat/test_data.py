@@ -17,7 +17,7 @@ import pytest
 
 import raftstate
 from raftstate.pb.v1 import kv_pb2
-from tests.compat import held, runs
+from tests.compat import held, runs, with_keys
 from tests.compat.lost import check_kept
 from tests.etcd_server import EtcdServer, needs_etcd
 
@@ -72,6 +72,12 @@ def test_an_embedded_store_opens_with_all_its_contents(release: Path, name: str,
 @pytest.mark.parametrize("release", with_file("backup.tar.xz"), ids=lambda path: path.name)
 def test_a_backup_can_be_restored(release: Path, tmp_path: Path) -> None:
     assert held.restored(release / "backup.tar.xz", tmp_path) == contents(release, "backup")
+
+
+@pytest.mark.parametrize("release", with_file("keys.json"), ids=lambda path: path.name)
+def test_a_store_and_a_backup_with_wrapped_keys_keep_their_contents(release: Path, tmp_path: Path) -> None:
+    before, found = json.loads((release / "keys.json").read_text()), with_keys.read(release, tmp_path)
+    assert (topics(found["store"], before["store"]), found["backup"]) == (before["store"], before["backup"])
 
 
 @needs_etcd
