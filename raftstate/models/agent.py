@@ -436,7 +436,9 @@ class AsyncAgent:
                 self._rules.check_owner(record)
             return record is not None and record.has_expired
 
-        return follow_log(self._store, self._log, after, "transition", transition_of, has_expired)
+        return follow_log(
+            self._store, self._log, after, "transition", transition_of, has_expired, self._rules.owner
+        )
 
     async def stats(self, *, timeout: float | None = None) -> AgentStats:
         """Return how often it made each transition, how long it was in each state, and what it refused."""

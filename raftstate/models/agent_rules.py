@@ -103,7 +103,7 @@ class Rules:
         self._name = name
         self._what = f"agent {name!r}"
         self._schema = schema_of(kind)
-        self._owner = owner
+        self.owner = owner
         if owner is not None:
             owner_component(owner, "agent")
 
@@ -121,10 +121,10 @@ class Rules:
 
     def check_owner(self, record: AgentRecord) -> None:
         """Raise InvalidArgumentError if the agent belongs to somebody else."""
-        if self._owner not in (None, record.owner) and (record.table or record.owner is not None):
+        if self.owner not in (None, record.owner) and (record.table or record.owner is not None):
             whose = "nobody" if record.owner is None else f"{record.owner!r:.80}"
             raise InvalidArgumentError(
-                f"{self._what} belongs to {whose}, not to {self._owner!r:.80}; choose another name, or open"
+                f"{self._what} belongs to {whose}, not to {self.owner!r:.80}; choose another name, or open"
                 " it without an owner",
                 field="owner",
             )
@@ -142,7 +142,7 @@ class Rules:
                 f"{self._what} is in state {state!r}, which this program's table lacks. Keep that state in"
                 " the table, with an event that leads out of it"
             )
-        owner = record.owner if self._owner is None else self._owner
+        owner = record.owner if self.owner is None else self.owner
         record = replace(record, table=table, schema=schema, state=state, owner=owner)
         return record if old is not None else self.kept(record, now_ms)
 

@@ -42,6 +42,7 @@ def follow_log(
     kind: str,
     shown: Callable[[Entry], Any],
     has_expired: Callable[[], Awaitable[bool]],
+    owner: str | None = None,
 ) -> AsyncFollower:
     """Return a follower of a log's entries.
 
@@ -52,6 +53,7 @@ def follow_log(
         kind: the kind of the updates.
         shown: makes their data of an entry.
         has_expired: returns whether readers must take the log for deleted.
+        owner: the owner that `has_expired` insists on. Readers that name another one share no reads.
     """
 
     async def look(at: str, revision: int) -> News:
@@ -65,4 +67,5 @@ def follow_log(
         mark = mark_of(head.branch)
         return News([Found(f"{each.position}-{mark}", kind, partial(shown, each)) for each in entries], more)
 
-    return AsyncFollower(store, [log.head_key], look, position_of(after, partial(numbers_in, count=2)))
+    position = position_of(after, partial(numbers_in, count=2))
+    return AsyncFollower(store, [log.head_key], look, position, owner)

@@ -397,3 +397,12 @@ def test_the_documented_rights_are_enough_to_answer_and_to_follow(tmp_path):
                 while (told := follower.next(WAIT_S).kind) == "part":
                     pass
                 assert told == kind
+
+
+async def test_a_reader_that_names_another_owner_gets_nothing_from_the_reads_of_others(store):
+    right, wrong = (store.agent("a", owner=owner).follow() for owner in ("ann", "bob"))
+    assert await is_waiting(right)
+    assert await is_waiting(wrong)
+    told = asyncio.gather(right.next(WAIT_S), wrong.next(WAIT_S), return_exceptions=True)
+    await store.agent("a", states={"on": {"tick": "on"}}, owner="ann").send("tick")
+    assert [*map(type, await told)] == [Update, InvalidArgumentError]
