@@ -15,6 +15,9 @@ from raftstate.errors import PermissionDeniedError
 from raftstate.models.cache_rows import CacheRows, Entry
 from raftstate.owner import read_owner_token
 from raftstate.supervisor import free_ports
+from raftstate.ui.views.jobs import CancelJob
+from raftstate.ui.views.notes import notes
+from raftstate.ui.visitors import Visitor
 from tests.docs.pages import ROOT
 from tests.models.older import Clock
 
@@ -85,6 +88,16 @@ async def one_memory(store: raftstate.Client, _: raftstate.AsyncClient) -> None:
 
 async def together(store: raftstate.Client, _: raftstate.AsyncClient) -> None:
     store.together(lambda t: t.put(b"\x07together\x00own key", b""))
+
+
+async def step_in(store: raftstate.Client, its: raftstate.AsyncClient) -> None:
+    visitor, job = Visitor(its, None), store.queue("mail").add()
+    await visitor.pulse.ask()
+    await CancelJob(queue="mail", id=job.id, why="too late").run(visitor)
+    job.refresh()
+    assert job.status == "cancelled"
+    [note] = (await notes(visitor)).items
+    assert (note.who, note.why, note.outcome) == ("step_in", "too late", "done")
 
 
 async def files(store: raftstate.Client, _: raftstate.AsyncClient) -> None:
@@ -189,6 +202,7 @@ USES: dict[str, Use] = {
     "all agents; to hand a conversation over, also the rights to conversations": agents,
     "the queue `mail`: to add jobs and to work": one_queue,
     "`together`, besides the keys that its function uses": together,
+    "to step in on [the pages](ui.md#step-in), besides the rights to the thing": step_in,
     "all files": files,
     "all web sessions, also those of Django": web_sessions,
     "the memories of `ann`, also through `raftstate mcp`, and `erase` to erase them": one_memory,
@@ -236,6 +250,8 @@ async def test_the_rights_in_the_docs_are_enough(closed: Closed, what: str) -> N
     if USES[what] is one_memory and closed.root._async.encryption is not None:
         pytest.skip("with keys, `raftstate keys add` tells the right to an owner's memories")
     rights = [*shlex.split(ROWS[what]), *(["erase"] if "`erase`" in what else [])]
+    if USES[what] is step_in:
+        rights += shlex.split(ROWS["the queue `mail`: to add jobs and to work"])
     token = closed.token_for(USES[what].__name__, rights)
     with raftstate.connect(closed.address, token=token) as store:
         async with raftstate.connect_async(closed.address, token=token) as async_store:
