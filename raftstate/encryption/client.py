@@ -126,6 +126,5 @@ class EncryptingClient(AsyncClient):
 
     async def upkeep(self, *, timeout: float | None = None) -> dict[str, int]:
         """See `AsyncClient.upkeep`."""
-        await forgetting.finish_erasing(self.encryption, b"", timeout)
         swept = await forgetting.sweep(self.encryption, timeout)
         return await super().upkeep(timeout=timeout) | {"rows of forgotten owners": swept}

@@ -2,11 +2,9 @@
 
 1. One transaction deletes the owner's key, writes its tombstone, and changes the root row. From then on the
    owner is forgotten: nodes refuse writes under the key, and clients drop it (see `keys`).
-2. An erase removes the key from the history, the logs and the free pages of all nodes.
-3. A sweep deletes the owner's rows, which nobody can open any more.
-
-The tombstone says whether step 2 was done, and the row `SWEPT` does so for step 3. So another forget or an
-upkeep finishes what was interrupted.
+   The machine erases the key in the same step, so each node then removes it from its files.
+2. A sweep deletes the owner's rows, which nobody can open any more. The row `SWEPT` says whether that was
+   done. So another forget or an upkeep finishes what was interrupted.
 """
 
 from __future__ import annotations
@@ -35,8 +33,11 @@ _PAGE_ROWS = 1_000
 async def forget(keys: Keys, owner: str, sweeps: bool, timeout: float | None) -> ForgetResult:
     """Forget an owner; see `AsyncClient.forget`."""
     had_key = await _destroy_key(keys, owner, timeout)
+    was_known = (
+        had_key or (await keys.raw.range(prefix=FORGOTTEN + keys.id_start(owner), timeout=timeout)).kvs
+    )
+    index = keys.raw._connected().tracker.applied_index if was_known else 0
     try:
-        index = await finish_erasing(keys, keys.id_start(owner), timeout, again=True)
         await keys.outlast_trust()
         return ForgetResult(had_key, index, await sweep(keys, timeout) if sweeps else 0)
     except RaftstateError as error:
@@ -62,30 +63,11 @@ async def _destroy_key(keys: Keys, owner: str, timeout: float | None) -> bool:
             if not found.kvs:
                 return False
             key = found.kvs[0].key
-            tombstone = _put(FORGOTTEN + key.removeprefix(KEYS), Tombstone(time.time_ns() // 1_000_000))
+            when = msgspec.msgpack.encode(Tombstone(time.time_ns() // 1_000_000))
+            tombstone = Put(FORGOTTEN + key.removeprefix(KEYS), when)
             root = replace(known.root, forgets=known.root.forgets + 1)
             if await keys.replace_root(known, root, Delete(key), tombstone, timeout=timeout):
                 return True
-
-
-async def finish_erasing(keys: Keys, id_start: bytes, timeout: float | None, *, again: bool = False) -> int:
-    """Erase the forgotten keys whose ids begin like this, and return the index for `erase_progress`; 0: there
-    are none. `again`: return an index for those that are erased already, too.
-    """
-    index = 0
-    async for row in keys.raw.scan(prefix=FORGOTTEN + id_start, timeout=timeout):
-        tombstone = key_rows.decode(row, Tombstone)
-        if not tombstone.is_erased:
-            key = KEYS + row.key.removeprefix(FORGOTTEN)
-            index = (await keys.raw.erase(key, keep_other_history=True, timeout=timeout)).index
-            await keys.raw._execute(_put(row.key, replace(tombstone, is_erased=True)), timeout)
-        elif again:
-            index = keys.raw._connected().tracker.applied_index
-    return index
-
-
-def _put(key: bytes, tombstone: Tombstone) -> Put:
-    return Put(key, msgspec.msgpack.encode(tombstone))
 
 
 async def sweep(keys: Keys, timeout: float | None) -> int:

@@ -61,10 +61,9 @@ class StoredKey(msgspec.Struct, frozen=True):
 
 
 class Tombstone(msgspec.Struct, frozen=True):
-    """The row of a forgotten key. `is_erased`: the nodes were told to remove the key from their files."""
+    """The row of a forgotten key."""
 
     forgotten_ms: int
-    is_erased: bool = False
 
 
 class Wrapped(msgspec.Struct, array_like=True, frozen=True, tag=1):

@@ -198,15 +198,17 @@ def test_an_interrupted_forget_counts_and_upkeep_finishes_it(store, other, raw, 
     store.put("a", b"1", owner=ANN)
     row = raw.get(KEYS + store.get("a").owner.key_id)
     with monkeypatch.context() as patched:
-        patched.setattr(forgetting, "finish_erasing", dies)
+        patched.setattr(forgetting, "sweep", dies)
         with pytest.raises(
             raftstate.NoLeaderError, match="is deleted, but the rest of the forget is not done"
         ):
             store.forget(ANN)
     assert other.get("a") is None
-    assert raw.get(row.key, revision=row.mod_revision) == row
-    other.upkeep()
     assert raw.get(row.key, revision=row.mod_revision) is None
+    assert data_keys(raw) == {b"a"}
+    other.upkeep()
     assert not data_keys(raw)
-    again = store.forget(ANN)
-    assert (again.had_key, again.index > 0, store.forget("nobody").index) == (False, True, 0)
+    [node] = raw.status()
+    again = other.forget(ANN)
+    assert (again.had_key, store.forget("nobody").index) == (False, 0)
+    assert again.index >= node.last_erase_index > 0

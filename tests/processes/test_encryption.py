@@ -174,9 +174,9 @@ async def test_one_owner_among_ten_thousand_is_forgotten_and_all_others_keep_the
             assert await for_all(read, owners, revisions) == expected
 
 
-@pytest.mark.parametrize("writes_before", [0, 1, 2, 3])
+@pytest.mark.parametrize("writes_before", [0, 1, 2])
 async def test_a_forget_whose_leader_is_killed_is_done_or_not_done(cluster, monkeypatch, writes_before):
-    """The leader dies while the transaction, the erase, its note or the sweep is on its way."""
+    """The leader dies while the transaction or a delete of the sweep is on its way."""
     async with (
         raftstate.connect_async(cluster.url, timeout=60, keys=keyring()) as store,
         raftstate.connect_async(cluster.url, timeout=60, keys=keyring()) as other,
