@@ -244,6 +244,7 @@ ALLOWED: dict[str, set[str]] = {
         "connecting",
         "compression",
         "loop_calls",
+        "threads",
         "errors",
     },
     "ui": {

@@ -41,9 +41,11 @@ from raftstate.models.scan import scan
 from raftstate.models.search import NUMBER_BYTES, matches_all, nearest, packed
 from raftstate.models.store import Row
 from raftstate.models.tuples import pack, prefix_range, unpack
+from raftstate.threads import aside
 
 _KIND = "langgraph-item"
-_RANKED_TOGETHER = 500
+_RANKED_TOGETHER = 1_000
+"""As many as a scan reads at once."""
 
 
 class _Value(msgspec.Struct, array_like=True, frozen=True, tag=1):
@@ -212,15 +214,27 @@ class RaftStore(WithClient, BaseStore):
         Items without an embedding come last.
         """
         count = operation.offset + operation.limit
-        best: list[_Ranked] = []
-        items: list[tuple[Row, _Value]] = []
-        async for row in scan(self._store, *prefix_range((_KIND, *operation.namespace_prefix))):
-            value = _value(row)
-            if not self._is_expired(value) and _matches(value, operation.filter):
-                items.append((row, value))
-            if len(items) == _RANKED_TOGETHER:
-                best, items = nlargest(count, best + _ranked(items, query, count)), []
-        found = nlargest(count, best + _ranked(items, query, count))[operation.offset :]
+
+        def best_of(best: list[_Ranked], rows: list[Row]) -> list[_Ranked]:
+            items = [
+                (row, value)
+                for row in rows
+                if not self._is_expired(value := _value(row)) and _matches(value, operation.filter)
+            ]
+            return nlargest(count, best + _ranked(items, query, count))
+
+        # A thread ranks the rows that have come, while the store reads the next ones.
+        ranking: asyncio.Future[list[_Ranked]] | None = None
+        rows: list[Row] = []
+        try:
+            async for row in scan(self._store, *prefix_range((_KIND, *operation.namespace_prefix))):
+                rows.append(row)
+                if len(rows) == _RANKED_TOGETHER:
+                    ranking, rows = aside(best_of, await ranking if ranking else [], rows), []
+            found = best_of(await ranking if ranking else [], rows)[operation.offset :]
+        finally:
+            if ranking is not None:
+                ranking.cancel()
         if operation.refresh_ttl:
             await asyncio.gather(*(self._refresh(row, value) for *_, row, value in found))
         return [

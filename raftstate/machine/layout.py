@@ -210,6 +210,13 @@ def read_live_change(tables: ReadTables, key: bytes, live: IndexRow) -> Change:
 
     Raises `DataLossError` if it is missing, damaged, or not the change that the index row belongs to.
     """
+    (own, kind, _, *numbers), value = read_live_value(tables, key, live)
+    create, version, lease, previous_revision, previous_sub = numbers
+    return Change(_KINDS[kind], key, value, create, version, lease, previous_revision, previous_sub, own)
+
+
+def read_live_value(tables: ReadTables, key: bytes, live: IndexRow) -> tuple[ChangeHead, bytes]:
+    """Do the same as `read_live_change`, but return the head and the value. That is faster."""
     revision, sub, _, _, _, expected = live
     row_key = change_key(revision, sub)
     row = tables.get(Table.CHANGES, row_key)
@@ -218,14 +225,13 @@ def read_live_change(tables: ReadTables, key: bytes, live: IndexRow) -> Change:
             f"the index says that {name_key(key)} is at revision {revision}.{sub}, but there is no such "
             "change"
         )
-    change = read_change(row_key, row)
-    if change.checksum != expected or change.key != key:
+    head, found_key = read_head(row_key, row)
+    if head[0] != expected or found_key != key:
         raise DataLossError(
             f"the index says that {name_key(key)} is at revision {revision}.{sub} with checksum "
-            f"{expected:016x}, but that change is of {name_key(change.key)} and has checksum "
-            f"{change.checksum:016x}"
+            f"{expected:016x}, but that change is of {name_key(found_key)} and has checksum {head[0]:016x}"
         )
-    return change
+    return head, row[_CHANGE_KEY_AT + len(key) :]
 
 
 def index_row(key: bytes, live: IndexRow) -> bytes:

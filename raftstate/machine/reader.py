@@ -37,7 +37,7 @@ from raftstate.machine.layout import (
     change_key,
     read_head,
     read_index,
-    read_live_change,
+    read_live_value,
 )
 from raftstate.machine.limits import PAIR_OVERHEAD_BYTES_MAX, SORT_KEYS_MAX
 from raftstate.machine.tables import CommittedTables, ReadTables, Table
@@ -308,7 +308,7 @@ def _sorted(tables: ReadTables, rows: Iterable[FoundRow], sort: Sort) -> Iterato
                 field="sort_target",
             )
         if sort.target is SortTarget.VALUE:
-            value = (change or read_live_change(tables, key, live)).value
+            value = (change or _pair(tables, key, live)).value
             values_bytes += len(value)
             if values_bytes > SORT_VALUES_BYTES_MAX:
                 raise ResourceExhaustedError(
@@ -325,7 +325,8 @@ def _sorted(tables: ReadTables, rows: Iterable[FoundRow], sort: Sort) -> Iterato
 
 
 def _pair(tables: ReadTables, key: bytes, live: IndexRow) -> KeyValue:
-    return key_value(read_live_change(tables, key, live), live[0])
+    (_, _, _, create, version, lease, _, _), value = read_live_value(tables, key, live)
+    return KeyValue(key, value, create, live[0], version, lease)
 
 
 def _lease_status(row_key: bytes, row: bytes, clock_ms: int) -> LeaseStatus:

@@ -122,14 +122,15 @@ class ReadHandlers:
         self, read: kv_pb2.ReadCommand, timeout_s: float, replies: _Replies, send: _Send
     ) -> None:
         async with replies.ranges:
-            answer = kv_pb2.ReadAnswer(serial=read.serial)
+            reply = kv_pb2.ReadReply()
+            answer = reply.answers.add(serial=read.serial)  # in place, because each copy of a page takes time
             try:
                 if not read.HasField("range"):
                     raise InvalidArgumentError("a read needs `get` or `range`", field="reads.op")
                 answer.range.CopyFrom(await self._kv.range(read.range, timeout_s))
             except Exception as error:  # noqa: BLE001 - becomes the answer, and unexpected errors are logged
                 answer.error.CopyFrom(refusal_of_error(error, write=False).error)
-            await send(kv_pb2.ReadReply(answers=[answer]))
+            await send(reply)
 
     async def _get(self, gets: list[_Get], timeout_s: float, send: _Send) -> None:
         """Answer gets that have the same freshness requirements."""

@@ -23,6 +23,7 @@ from langgraph.store.base import GetOp, ListNamespacesOp, PutOp, SearchOp
 from langgraph.store.memory import InMemoryStore
 from langgraph.types import CachePolicy
 
+from raftstate.integrations import langgraph_store
 from raftstate.integrations.expiry import Sweeper
 from raftstate.integrations.langgraph_cache import RaftCache
 from raftstate.integrations.langgraph_store import RaftStore
@@ -58,8 +59,10 @@ def test_many_large_items_can_be_put_at_once(store: raftstate.Client) -> None:
 
 
 def test_the_nearest_of_many_items_with_several_texts_are_those_of_the_store_in_memory(
-    store: raftstate.Client,
+    store: raftstate.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(langgraph_store, "_RANKED_TOGETHER", 200)
+
     def scattered(texts: list[str]) -> list[list[float]]:
         return [[Random(f"{text[:4]} {at}").gauss(0, 1) for at in range(4)] for text in texts]
 
@@ -70,6 +73,18 @@ def test_the_nearest_of_many_items_with_several_texts_are_those_of_the_store_in_
         memory.batch([PutOp(("ann",), item["text"], item) for item in items])
         pages.append([item.key for item in memory.search(("ann",), query="cat", offset=5, limit=30)])
     assert pages[0] == pages[1]
+
+
+@pytest.mark.parametrize("damaged", "abcde")
+def test_a_search_names_a_damaged_item_on_any_page(
+    store: raftstate.Client, monkeypatch: pytest.MonkeyPatch, damaged: str
+) -> None:
+    monkeypatch.setattr(langgraph_store, "_RANKED_TOGETHER", 2)
+    memory = RaftStore(store)
+    memory.batch([PutOp(("ann",), key, {}) for key in "abcde"])
+    store.put(pack(("langgraph-item", "ann", (damaged,))), b"no item")
+    with pytest.raises(raftstate.DataLossError, match=f"item '{damaged}'"):
+        memory.search(("ann",))
 
 
 def test_results_equal_those_of_the_store_in_memory(store: raftstate.Client) -> None:
