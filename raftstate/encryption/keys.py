@@ -226,20 +226,22 @@ class Keys:
         return not (await self.raw.range(limit=1, keys_only=True, skip_count=True, timeout=timeout)).kvs
 
     async def begin(self, phase: Phase, timeout: float | None) -> None:
-        """Give a store its first keys, unless it has some."""
+        """Give a store its first keys, unless it has some. Only an empty store can begin as "encrypted"."""
         root, master = Root(token_bytes(KEY_BYTES), token_bytes(ID_BYTES), phase), self.keyring.name
         puts = [
             Put(ROOT, await key_rows.wrap(self.keyring, master, ROOT, root)),
             await self._new_key(master, root.store_key_id, ""),
             *([Put(REQUIRED, b"")] if phase == "encrypted" else []),
         ]
-        await self.raw.txn().when(where(START, range_end=END).missing()).then(*puts).commit(timeout=timeout)
+        rows = where(prefix=b"") if phase == "encrypted" else where(START, range_end=END)
+        await self.raw.txn().when(rows.missing()).then(*puts).commit(timeout=timeout)
 
     async def replace_root(
         self, known: Known, root: Root, *beside: Put | Delete, master: str = "", timeout: float | None = None
     ) -> bool:
         """Write the root row, unless it has changed since it was `known`. Return whether it was written."""
-        put = Put(ROOT, await key_rows.wrap(self.keyring, master or known.master, ROOT, root))
+        # A cluster with nodes that are too old refuses `needs`. So no move begins that would stop all writes.
+        put = Put(ROOT, await key_rows.wrap(self.keyring, master or known.master, ROOT, root), needs=ROOT)
         txn = self.raw.txn().when(where(ROOT).mod_revision == known.revision).then(put, *beside)
         return (await txn.commit(timeout=timeout)).succeeded
 

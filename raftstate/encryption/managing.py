@@ -35,7 +35,9 @@ class Listed(NamedTuple):
 async def init(keys: Keys) -> Phase:
     """Give a store keys, unless it has some. Return how far it is."""
     if await keys.raw.get(ROOT) is None:
-        await keys.begin("encrypted" if await keys.is_empty(None) else "announced", None)
+        if await keys.is_empty(None):
+            await keys.begin("encrypted", None)
+        await keys.begin("announced", None)  # it has values, which may have come just now
     return (await keys.look(None)).root.phase
 
 

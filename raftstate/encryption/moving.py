@@ -4,7 +4,7 @@
 2. Nodes begin to refuse values in clear.
 3. Each row in clear is written again, unless somebody was faster. It keeps its lease and its create revision,
    so locks and fencing tokens stay. This is repeated until a whole pass finds nothing to do.
-4. The store becomes "encrypted", and an erase removes the old values from the history and the nodes' files.
+4. An erase removes the old values from the history and the nodes' files. Only then is the store "encrypted".
 
 If this is interrupted, the store goes on serving, and the next call continues.
 """
@@ -28,9 +28,9 @@ from raftstate.errors import InvalidArgumentError, LeaseNotFoundError
 from raftstate.models.hooked import send
 from raftstate.models.moving import Mover
 from raftstate.models.store import Store
-from raftstate.wrapped_keys import REQUIRED
+from raftstate.wrapped_keys import CLEAR_TEXT, REQUIRED
 
-_LOCK, _NOBODYS = "raftstate/keys/move", "raftstate/keys/erased"
+_LOCK = "raftstate/keys/move"
 _AT_ONCE = 100
 _PAUSE_S = 0.5
 
@@ -62,9 +62,9 @@ async def move(client: EncryptingClient, tell: Callable[[Progress], None]) -> tu
                 break
             if done.written == before:
                 await asyncio.sleep(_PAUSE_S)
+        erased = await keys.raw.erase(CLEAR_TEXT)  # this erases the history of all keys
         await _enter(keys, "encrypted")
-    # Erasing any key erases the history of all keys. Nobody writes this one.
-    return done.written, (await client.erase(_NOBODYS)).index
+    return done.written, erased.index
 
 
 async def _enter(keys: Keys, phase: Phase) -> None:

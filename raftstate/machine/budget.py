@@ -254,9 +254,9 @@ def answer_pairs(answer: Answer) -> list[KeyValue]:
     return [pair for response in answer.txn.responses for pair in _pairs(response)]
 
 
-def names(answer: Answer, keys: Collection[bytes]) -> bool:
-    """Return whether an answer contains a pair of one of these keys."""
-    return any(pair.key in keys for pair in answer_pairs(answer))
+def names(answer: Answer, keys: Collection[bytes] | None) -> bool:
+    """Return whether an answer contains a pair of one of these keys; None: of any key."""
+    return any(keys is None or pair.key in keys for pair in answer_pairs(answer))
 
 
 def _pairs(response: OperationDone) -> list[KeyValue]:

@@ -56,6 +56,7 @@ from raftstate.machine.types import (
     plain,
 )
 from raftstate.machine.users import OWNER, WRITE, Rights, Users, changed, check_change
+from raftstate.wrapped_keys import CLEAR_TEXT
 
 
 class Items:
@@ -168,7 +169,8 @@ class Items:
         """Remove the keys erased by a batch from all stored answers."""
         keys = keyspace.take_erased()
         if keys:
-            self._sessions.erase(keyspace.tables, keys, keyspace.budget)
+            takes_all = keyspace.requires_needs and CLEAR_TEXT in keys
+            self._sessions.erase(keyspace.tables, None if takes_all else keys, keyspace.budget)
             self.last_erase_index = index
 
     def _register(self, index: int, item: Register) -> Registered | Fault:

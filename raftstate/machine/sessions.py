@@ -214,8 +214,8 @@ class Sessions:
         session.adopt(row_key, row, answers)
         self._write(row_key, row)
 
-    def erase(self, tables: WriteTables, keys: Collection[bytes], budget: Budget) -> None:
-        """Remove the pairs of these keys from all stored answers.
+    def erase(self, tables: WriteTables, keys: Collection[bytes] | None, budget: Budget) -> None:
+        """Remove the pairs of these keys from all stored answers; None: of all keys.
 
         This rewrites whole rows, including answers below the floor that are no longer in memory. Raises
         `LongApply`.
@@ -231,7 +231,7 @@ class Sessions:
                     self._erase_from(session, row_key, stored, keys)
 
     def _erase_from(
-        self, session: Session, row_key: bytes, stored: StoredAnswers, keys: Collection[bytes]
+        self, session: Session, row_key: bytes, stored: StoredAnswers, keys: Collection[bytes] | None
     ) -> None:
         kept = StoredAnswers(stored.serials, stored.revisions, [])
         for answer in stored.answers:

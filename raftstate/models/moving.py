@@ -65,8 +65,12 @@ class Mover:
             return await self._record_list(self._agents, row)
         if kind == MEMORY and _is_name(names[1]):
             return await self._memory(row, names[1])
-        if kind == "queue" and names[2] in ("record", "waiting", "with") and is_clear:
-            return None if names[2] == "with" else await self._job(row, names[1])
+        if kind == "queue" and is_clear:
+            jobs = JobRows(self._store, names[1])
+            if names[2] in ("record", "waiting"):
+                return await self._job(jobs, row)
+            if names[2] == "with" and await self._is_alive(jobs, names[3]):
+                return None
         owner = await self._owner(row, names) if row.owner is None or kind == "agent" else None
         if row.owner is None and (is_clear or owner is not None):
             return Change((unmoved(row.key, row),), (Put(row.key, row.value, lease=row.lease, owner=owner),))
@@ -135,13 +139,15 @@ class Mover:
         lists = tuple(each for each in rows.change(None, record).operations if each.key != key)
         return change + Change((), lists).owned_by(record.owner)
 
-    async def _job(self, row: Row, queue: Element) -> Change | None:
+    async def _job(self, rows: JobRows, row: Row) -> Change | None:
         """Write a job together with its copy in a list: workers take the revision of one for the other's."""
-        rows = JobRows(self._store, queue)
         job = await rows.stored(rows.decode(row.value, 0).id)
-        if job is None or job.status == "running":
+        if job is None or (job.status == "running" and await self._is_alive(rows, job.worker)):
             return None  # its worker would take the new revision for the loss of the job
         return rows.change(job, job)
+
+    async def _is_alive(self, rows: JobRows, worker: Element) -> bool:
+        return await self._store.get(rows.key("workers", worker)) is not None
 
     async def _memory(self, row: Row, name: Element) -> Change | None:
         """Copy an owner's memories to their hashed place, and return the change that switches over."""

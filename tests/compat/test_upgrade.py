@@ -14,9 +14,11 @@ import pytest
 import raftstate
 from chaos.live.released import released_command
 from raftstate.client import Client
+from raftstate.encryption import managing, moving
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError, UnimplementedError
 from raftstate.machine.types import MACHINE_VERSION
 from raftstate.supervisor import SERVE_COMMAND, LocalCluster
+from tests.encryption.conftest import keyring
 
 
 def versions(client: Client) -> set[int]:
@@ -35,7 +37,7 @@ def test_new_features_work_only_after_the_last_node_is_upgraded(
         released = released_command(tmp_path / "released", release)
     except FailedPreconditionError as error:
         pytest.skip(error.message)  # a copy without the git history
-    cluster = LocalCluster(tmp_path / "cluster", command=released)
+    cluster = LocalCluster(tmp_path / "cluster", command=released, port=0)
     with cluster, raftstate.connect(cluster.url, timeout=30) as client:
         client.put("k", b"old")
         wait_until(lambda: versions(client) == {version})  # a new cluster begins with an older one
@@ -54,6 +56,12 @@ def test_new_features_work_only_after_the_last_node_is_upgraded(
         with pytest.raises(errors, match=says):
             client.erase("k", keep_other_history=True)
         assert client.get("k").value == b"n2"
+        with raftstate.connect(cluster.url, timeout=30, keys=keyring()) as with_keys:
+            with_keys._run(managing.init(with_keys._async.encryption))
+            with pytest.raises(errors, match=says):
+                with_keys._run(moving.move(with_keys._async, lambda _: None))
+            with_keys._run(with_keys._async.encryption.outlast_trust())
+            with_keys.put("k", b"still in clear")
 
         cluster.kill("n3")
         cluster.restart("n3", command=SERVE_COMMAND)
@@ -83,7 +91,7 @@ def test_nodes_of_two_releases_found_a_cluster_and_add_members_of_the_older_one(
         released = released_command(tmp_path / "released", "316fe7e")
     except FailedPreconditionError as error:
         pytest.skip(error.message)  # a copy without the git history
-    cluster = LocalCluster(tmp_path / "cluster")
+    cluster = LocalCluster(tmp_path / "cluster", port=0)
     commands: dict[str, Sequence[str]] = {"n1": SERVE_COMMAND, "n2": released, "n3": SERVE_COMMAND}
     try:
         with ThreadPoolExecutor() as threads:  # each waits for the others

@@ -116,6 +116,7 @@ def run(name: str, framework: Framework) -> bool:
         "tests/examples",
         "tests/models/test_streams.py",
         "tests/compat/test_frameworks.py",
+        "tests/compat/test_move.py",
     )
     chosen = "integrations or agents.md or langgraph.md or sessions.md or _agent or frameworks or objects"
     ours = (*tests, *shared, "-k", chosen)

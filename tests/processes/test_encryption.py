@@ -255,6 +255,15 @@ def test_an_etcd_is_encrypted_and_moved_but_forgets_nobody(tmp_path):
             store.forget(ANN)
 
 
+@needs_etcd
+def test_an_empty_etcd_becomes_encrypted_also_if_it_was_used_before(tmp_path):
+    with EtcdServer(tmp_path) as etcd, raftstate.connect(etcd.url, timeout=60) as plain:
+        plain.put("a", b"1")
+        plain.delete("a")
+        with raftstate.connect(etcd.url, timeout=60, keys=keyring()) as store:
+            assert store._run(managing.init(store._async.encryption)) == "encrypted"
+
+
 def test_the_rights_in_the_docs_are_enough_and_needed(tmp_path, run, monkeypatch):
     read, make, manage = r"r \x07keys", r"w \x07keys\x00key/", r"rw \x07keys"
     monkeypatch.setenv("RAFTSTATE_KEYS", new_master_key("one"))
