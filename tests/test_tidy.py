@@ -188,6 +188,7 @@ ALLOWED: dict[str, set[str]] = {
         "calls",
         "client",
         "compression",
+        "encryption",
         "errors",
         "permissions",
         "syncing",

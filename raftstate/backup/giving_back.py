@@ -13,7 +13,9 @@ from raftstate.backup.layout import Record
 from raftstate.backup.reading import Selection, read_parts
 from raftstate.backup_note import PREFIX
 from raftstate.client import AsyncClient, Put, where
-from raftstate.errors import PermissionDeniedError
+from raftstate.encryption.key_rows import KEYS, SWEPT
+from raftstate.encryption.sealing import ID, is_sealed
+from raftstate.errors import NeededKeyMissingError, PermissionDeniedError
 
 _BATCH_KEYS = 500
 _BATCH_BYTES = 8 << 20
@@ -23,13 +25,16 @@ _BATCH_BYTES = 8 << 20
 class GivenBack:
     """Counts of keys: `written`, skipped because they are `present` in the cluster or were `leased`.
 
-    `encryption_keys_left_out`: the rows of the key file that another cluster did not get.
+    `encryption_keys_left_out`: the rows of the key file that another cluster did not get. For an encrypted
+    cluster, `without_key`: skipped because it lacks their encryption key; `in_clear`: written in clear.
     """
 
     written: int = 0
     present: int = 0
     leased: int = 0
     encryption_keys_left_out: int = 0
+    without_key: int = 0
+    in_clear: int = 0
 
 
 async def give_back(
@@ -62,7 +67,7 @@ async def give_back(
         }
     done = GivenBack()
     await _give_keys(client, selection, prefix, done)
-    needs = await _needed_key(client)
+    is_encrypted = await _is_encrypted(client)
     for part in read_parts(catalog, selection):
         wanted = [
             record
@@ -71,16 +76,15 @@ async def give_back(
             and latest.get(record.key, record.mod_revision) == record.mod_revision
         ]
         for records in _batches(record for record in wanted if record.version):
-            await _write(client, records, done, overwrite=overwrite, needs=needs)
+            await _write(client, records, done, overwrite=overwrite, is_encrypted=is_encrypted)
     return done
 
 
-async def _needed_key(client: AsyncClient) -> bytes | None:
-    """Return a key for the puts to need, if the store is encrypted. It refuses all other puts then."""
+async def _is_encrypted(client: AsyncClient) -> bool:
     try:
-        return None if await client.get(wrapped_keys.REQUIRED) is None else wrapped_keys.REQUIRED
+        return await client.get(wrapped_keys.REQUIRED) is not None
     except PermissionDeniedError:
-        return None  # users of a plain store have no reason to have this right
+        return False  # users of a plain store have no reason to have this right
 
 
 async def _give_keys(client: AsyncClient, selection: Selection, prefix: bytes, done: GivenBack) -> None:
@@ -106,7 +110,7 @@ async def _give_keys(client: AsyncClient, selection: Selection, prefix: bytes, d
         done.encryption_keys_left_out = len(lacking)
         return
     for records in _batches(lacking):
-        await _write(client, records, done, overwrite=False, needs=None)
+        await _write(client, records, done, overwrite=False, is_encrypted=False)
 
 
 def _batches(records: Iterable[Record]) -> Iterator[list[Record]]:
@@ -123,21 +127,35 @@ def _batches(records: Iterable[Record]) -> Iterator[list[Record]]:
 
 
 async def _write(
-    client: AsyncClient, records: Sequence[Record], done: GivenBack, *, overwrite: bool, needs: bytes | None
+    client: AsyncClient, records: Sequence[Record], done: GivenBack, *, overwrite: bool, is_encrypted: bool
 ) -> None:
+    async def write(record: Record) -> None:
+        needs = _needed_key(record) if is_encrypted else None
+        try:
+            if overwrite:
+                await client.put(record.key, record.value, needs=needs)
+            else:
+                put = Put(record.key, record.value, needs=needs)
+                if not (await client.txn().when(where(record.key).missing()).then(put).commit()).succeeded:
+                    done.present += 1
+                    return
+        except NeededKeyMissingError:
+            done.without_key += 1
+            return
+        done.written += 1
+        done.in_clear += needs == wrapped_keys.REQUIRED
+
     done.leased += sum(record.lease != 0 for record in records)
     free = [each for each in records if not each.lease and not each.key.startswith(PREFIX)]
-    if overwrite:
-        await asyncio.gather(*(client.put(record.key, record.value, needs=needs) for record in free))
-        done.written += len(free)
-        return
-    txns = [
-        client.txn()
-        .when(where(record.key).missing())
-        .then(Put(record.key, record.value, needs=needs))
-        .commit()
-        for record in free
-    ]
-    written = sum(result.succeeded for result in await asyncio.gather(*txns))
-    done.written += written
-    done.present += len(free) - written
+    await asyncio.gather(*map(write, free))
+
+
+def _needed_key(record: Record) -> bytes | None:
+    """Return the key that a put into an encrypted store needs.
+
+    A sealed value needs its own. So no row of a forgotten owner comes back behind the sweep, where readers
+    would not see it, and compares would.
+    """
+    if is_sealed(record.value):
+        return KEYS + record.value[ID]
+    return None if record.key == SWEPT else wrapped_keys.REQUIRED

@@ -138,6 +138,13 @@ def _give_back(
         typer.echo(f"left out {done.present:,} keys that already exist; --overwrite replaces them")
     if done.leased:
         typer.echo(f"left out {done.leased:,} keys that had a lease: their owners have to put them again")
+    if done.without_key:
+        typer.echo(f"left out {done.without_key:,} keys of forgotten owners, or of another encrypted store")
+    if done.in_clear:
+        typer.echo(
+            f"{done.in_clear:,} of the values are in clear, so this encrypted cluster's clients refuse them"
+            " until you run `raftstate keys init --move`"
+        )
     if done.encryption_keys_left_out:
         typer.echo(
             f"left out {done.encryption_keys_left_out:,} encryption keys, which the cluster needs to read"

@@ -21,6 +21,7 @@ KEYS_VARIABLE, KEYS_FILE_VARIABLE = "RAFTSTATE_KEYS", "RAFTSTATE_KEYS_FILE"
 KEY_BYTES = 32
 _NAME = re.compile(r"[A-Za-z0-9._-]{1,40}")
 _TEXT = re.compile(r"[A-Za-z0-9_-]{48}")
+_WORD = re.compile(r"""[^\s,"']+""")
 
 
 class Keyring:
@@ -73,6 +74,11 @@ class Keyring:
         The file is read again when the store names another key. So a rotation needs no restart.
         """
         source = f"the file {os.fspath(path)}"
+        if any(map(_key_in, _TEXT.findall(source))):
+            raise ConfigError(
+                f"a master key was given in place of the path of a file; put it in {KEYS_VARIABLE}",
+                field="keys",
+            )
         whole = Path(path).expanduser().absolute()
 
         def read() -> dict[str, bytes]:
@@ -140,16 +146,14 @@ def checked_name(name: str) -> str:
 def _parsed(text: str, source: str) -> dict[str, bytes]:
     lines = (line.partition("#")[0] for line in text.splitlines())
     keys: dict[str, bytes] = {}
-    for number, word in enumerate(" ".join(lines).replace(",", " ").split(), 1):
+    for number, word in enumerate(_WORD.findall(" ".join(lines)), 1):
         name, colon, letters = word.partition(":")
         if not colon or not _NAME.fullmatch(name):
             raise ConfigError(
                 f"master key number {number} in {source} is not NAME:TEXT, as `raftstate keys new` prints it",
                 field="keys",
             )
-        raw = urlsafe_b64decode(letters) if _TEXT.fullmatch(letters) else b""
-        key = raw[:KEY_BYTES]
-        if raw[KEY_BYTES:] != _checksum(key):
+        if (key := _key_in(letters)) is None:
             raise ConfigError(
                 f"master key {name!r} in {source} is damaged: a letter is wrong or missing; copy it again",
                 field="keys",
@@ -159,6 +163,11 @@ def _parsed(text: str, source: str) -> dict[str, bytes]:
     if not keys:
         raise ConfigError(f"{source} has no master key; `raftstate keys new` makes one", field="keys")
     return keys
+
+
+def _key_in(letters: str) -> bytes | None:
+    raw = urlsafe_b64decode(letters) if _TEXT.fullmatch(letters) else b""
+    return raw[:KEY_BYTES] if raw[KEY_BYTES:] == _checksum(raw[:KEY_BYTES]) else None
 
 
 def _checksum(key: bytes) -> bytes:

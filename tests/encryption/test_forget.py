@@ -212,3 +212,16 @@ def test_an_interrupted_forget_counts_and_upkeep_finishes_it(store, other, raw, 
     again = other.forget(ANN)
     assert (again.had_key, store.forget("nobody").index) == (False, 0)
     assert again.index >= node.last_erase_index > 0
+
+
+@pytest.mark.slow
+def test_a_restore_into_the_store_leaves_out_the_rows_of_forgotten_owners(url, store, raw, tmp_path, run):
+    for name, owner in (("hers", ANN), ("his", BOB)):
+        store.put(name, b"1", owner=owner)
+    assert run("backup", tmp_path / "backup", "--url", url).code == 0
+    store.forget(ANN)
+    store.delete("his")
+    done = run("restore", tmp_path / "backup", "--into", url, "--prefix", "h")
+    assert store.txn().when(raftstate.where("hers").missing()).commit().succeeded
+    assert (store.get("his").value, raw.get("hers")) == (b"1", None)
+    assert b"left out 1 keys of forgotten owners" in done.out

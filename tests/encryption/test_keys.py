@@ -21,7 +21,7 @@ def _read(url, keys=None):
 
 def test_keys_come_from_the_environment_a_file_or_a_function(url, tmp_path, monkeypatch):
     old, new, file, asked = new_master_key("old"), new_master_key("new"), tmp_path / "keys", []
-    monkeypatch.setenv("RAFTSTATE_KEYS", f"{old}, {new}")
+    monkeypatch.setenv("RAFTSTATE_KEYS", f'"{old}, {new}"')  # Docker keeps the quotes of an env file
     with raftstate.connect(url, timeout=30) as store:
         store.put("a", b"1")
         master = Keyring.from_env().master("old")
@@ -60,6 +60,7 @@ def test_a_wrong_missing_or_damaged_master_key_is_named_with_its_source(url, sto
         assert key[12:30] not in str(raised.value)
     for make, says in (
         (lambda: Keyring.from_file(tmp_path / "none"), "can't read the master keys in the file .*none"),
+        (lambda: Keyring.from_file(key), "^a master key was given in place of the path of a file;"),
         (Keyring.from_env, "set RAFTSTATE_KEYS or RAFTSTATE_KEYS_FILE"),
         (
             lambda: Keyring(unreachable, "x"),

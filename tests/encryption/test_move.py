@@ -5,11 +5,16 @@ from __future__ import annotations
 import threading
 
 import pytest
+from msgspec.structs import replace
 
 import raftstate
+from raftstate.calls.operations import Erase, Get
 from raftstate.encryption import managing, moving
+from raftstate.models.job_rows import JobRows
 from tests.encryption.conftest import data_keys, stored
 from tests.encryption.things import add_without_owner, fill, seen
+from tests.processes.test_encryption import until_erased
+from tests.processes.test_erase import files_with
 
 ANN, BOB = "ann@example.org", "bob@example.org"
 
@@ -117,3 +122,68 @@ def test_a_move_loses_no_write_and_waits_for_a_running_job(plain, store, other, 
     assert store.queue("q").stats().done == 1
     store.forget(ANN)
     assert {key[:6] for key in data_keys(raw)} == {b"\x07queue"}
+
+
+@pytest.mark.slow
+def test_no_answer_that_is_kept_for_an_idle_client_holds_a_value_in_clear(plain, store, tmp_path):
+    plain.put("a", b"secret of a")
+    assert plain.txn().then(Get("a"), raftstate.Put("b", b"")).commit()[0].value == b"secret of a"
+    assert files_with(tmp_path, b"secret of a")
+    _init(store)
+    until_erased(store, _move(store)[1])
+    assert files_with(tmp_path, b"secret of a") == set()
+
+
+def test_a_store_is_called_encrypted_only_once_its_history_is_erased(plain, store, monkeypatch):
+    execute = store._async._execute
+
+    def dies_at_the_erase(operation, timeout, *, first=False):
+        if isinstance(operation, Erase):
+            raise raftstate.NoLeaderError("no leader")
+        return execute(operation, timeout, first=first)
+
+    plain.put("a", b"secret")
+    _init(store)
+    monkeypatch.setattr(store._async, "_execute", dies_at_the_erase)
+    with pytest.raises(raftstate.NoLeaderError):
+        _move(store)
+    assert _init(store) == "moving"
+
+
+def test_a_move_does_not_wait_for_the_job_of_a_dead_worker(plain, store):
+    def tell(progress):
+        assert progress.passes < 5
+
+    plain.queue("q").add("secret", id="j")
+    rows = JobRows(plain._async, "q")
+    job = plain._run(rows.stored("j"))
+    assert plain._run(rows.move(job, replace(job, status="running", worker=77, tries=1)))
+    _init(store)
+    store._run(moving.move(store._async, tell))
+    store.queue("q").work(lambda job: job.data, until_empty=True)
+    assert store.queue("q").job("j").result() == "secret"
+
+
+def test_a_value_that_arrives_while_an_empty_store_gets_its_keys_stays_readable(plain, store, monkeypatch):
+    is_empty = store._async.encryption.is_empty
+
+    async def then_written(timeout):
+        found = await is_empty(timeout)
+        await plain._async.put("a", b"1")
+        return found
+
+    monkeypatch.setattr(store._async.encryption, "is_empty", then_written)
+    assert (_init(store), store.get("a").value) == ("announced", b"1")
+
+
+@pytest.mark.slow
+def test_a_restore_into_the_moved_store_says_that_it_wrote_values_in_clear(url, plain, store, tmp_path, run):
+    plain.put("a", b"1")
+    assert run("backup", tmp_path / "backup", "--url", url).code == 0
+    _init(store)
+    _move(store)
+    store.delete("a")
+    done = run("restore", tmp_path / "backup", "--into", url, "--prefix", "a")
+    assert b"`raftstate keys init --move`" in done.out
+    _move(store)
+    assert store.get("a").value == b"1"
