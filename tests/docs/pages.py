@@ -84,6 +84,7 @@ def commands() -> list[tuple[str, str, str]]:
 def words_of(command: str) -> list[str]:
     """Return the words of a command without redirections. The first is the program without its directory."""
     words = shlex.split(command.removesuffix("&"), comments=True)
-    if ">" in words:
-        del words[words.index(">") :]
+    for sign in (">", ">>"):
+        if sign in words:
+            del words[words.index(sign) :]
     return [Path(words[0]).name, *words[1:]]
