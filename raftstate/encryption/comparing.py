@@ -42,25 +42,35 @@ async def commit(keys: Keys, command: TxnCommand, timeout: float | None) -> TxnR
             " that transaction must name single keys, too",
             field="compares",
         )
-    async with keys.turn(("compare", ours[0].key)):
-        return await _attempts(keys, command, ours, chooses, timeout)
+    is_turn = False
+    while not is_turn:
+        async with keys.turn(("compare", ours[0].key)) as is_turn:
+            # Out of turn, it tries only once. Otherwise all that have waited would refuse each other.
+            done = await _attempts(keys, command, ours, chooses, _ATTEMPTS_MAX if is_turn else 1, timeout)
+        if done is not None:
+            return done
+    raise ConflictError(
+        f"the value of {ours[0].key!r:.200} changed {_ATTEMPTS_MAX} times while it was compared; nothing was"
+        " written"
+    )
 
 
 async def _attempts(
-    keys: Keys, command: TxnCommand, ours: Sequence[Compare], chooses: bool, timeout: float | None
-) -> TxnResult:
+    keys: Keys, command: TxnCommand, ours: Sequence[Compare], chooses: bool, count: int, timeout: float | None
+) -> TxnResult | None:
+    """Return None if a compared row has changed in each of `count` attempts."""
     remembered = (keys.trusted() or await keys.fresh(timeout)).compared
     rows: _Rows = {each.key: remembered.get(each.key) for each in ours}
     if chooses or not _hold(ours, rows):
         rows = dict(zip(rows, await asyncio.gather(*(_get(keys, key, timeout) for key in rows)), strict=True))
     others = () if chooses else tuple(each for each in command.compares if each.target != "value")
     gets = tuple(map(Get, rows))
-    for _ in range(_ATTEMPTS_MAX):
+    otherwise = gets if chooses else gets + command.failure
+    for _ in range(count):
         holds = _hold(ours, rows)
         unchanged = tuple(where(key).mod_revision == _revision(row) for key, row in rows.items())
-        branch, nodes_choose = command.success if holds else command.failure, holds and not chooses
+        branch = command.success if holds else command.failure
         compares = unchanged + others if holds else unchanged
-        otherwise = gets + command.failure if nodes_choose else gets
         done = await writing.commit(keys, compares, branch, otherwise, timeout)
         if done.succeeded:
             written = (each for each in branch if isinstance(each, Put) and each.key in rows)
@@ -68,12 +78,9 @@ async def _attempts(
             return TxnResult(done.revision, holds, done.responses)
         before = list(map(_revision, rows.values()))
         rows = {key: row if isinstance(row, KeyValue) else None for key, row in zip(rows, done, strict=False)}
-        if nodes_choose and (before == list(map(_revision, rows.values())) or not _hold(ours, rows)):
+        if not chooses and (before == list(map(_revision, rows.values())) or not _hold(ours, rows)):
             return TxnResult(done.revision, False, done.responses[len(gets) :])
-    raise ConflictError(
-        f"the value of {ours[0].key!r:.200} changed {_ATTEMPTS_MAX} times while it was compared; nothing was"
-        " written"
-    )
+    return None
 
 
 async def _get(keys: Keys, key: bytes, timeout: float | None) -> KeyValue | None:

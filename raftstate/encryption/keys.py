@@ -57,6 +57,11 @@ _TURN_S_MAX = 1.0
 """How long to wait for another task that does the same. It may have a longer timeout."""
 
 
+class _Turns(asyncio.Lock):
+    ended = 0
+    """How many turns have ended."""
+
+
 class Known:
     """What a client knows while the root row stays the same."""
 
@@ -137,25 +142,29 @@ class Keys:
         self.known: Known | None = None
         """It may be outdated; see `trusted` and `fresh`."""
         self._renew_ns = self._trusted_ns = 0
-        self._turns: WeakValueDictionary[Hashable, asyncio.Lock] = WeakValueDictionary()
+        self._turns: WeakValueDictionary[Hashable, _Turns] = WeakValueDictionary()
 
     def forget_parent(self) -> None:
         """Drop the locks after a fork. Their holders don't run here."""
         self._turns = WeakValueDictionary()
 
     @asynccontextmanager
-    async def turn(self, name: Hashable) -> AsyncIterator[None]:
-        """Let tasks that do the same take turns. This only saves work, so nobody waits for long."""
-        lock, is_held = self._turns.setdefault(name, asyncio.Lock()), False
-        if lock.locked():
+    async def turn(self, name: Hashable) -> AsyncIterator[bool]:
+        """Let tasks that do the same take turns. This only saves work, so nobody waits in a queue that stands
+        still. Yield whether it is this task's turn.
+        """
+        lock = self._turns.setdefault(name, _Turns())
+        is_held, ended = not lock.locked() and await lock.acquire(), -1
+        while not is_held and ended != lock.ended:
+            ended = lock.ended
             with suppress(TimeoutError):
-                is_held = await asyncio.wait_for(lock.acquire(), _TURN_S_MAX)
-        else:
-            is_held = await lock.acquire()
+                async with asyncio.timeout(_TURN_S_MAX):
+                    is_held = await lock.acquire()
         try:
-            yield
+            yield is_held
         finally:
             if is_held:
+                lock.ended += 1
                 lock.release()
 
     # ---- the root row

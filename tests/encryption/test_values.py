@@ -9,7 +9,7 @@ import pytest
 
 import raftstate
 from raftstate import Delete, Get, Put, Range, where
-from raftstate.encryption import sealing
+from raftstate.encryption import comparing, keys, sealing, writing
 from raftstate.encryption.writing import VALUE_BYTES_MAX
 from tests.encryption.conftest import data_keys, keyring, plant, stored
 
@@ -151,6 +151,35 @@ async def test_compares_of_values_lose_no_update(url):
         await one.put("n", b"0")
         await asyncio.gather(count(one), count(two), count(two), choose(one))
         assert [(row.key, row.value) for row in await one.range()] == [(b"n", b"30")]
+
+
+async def test_any_number_of_tasks_may_compare_one_value_that_they_all_write(url, monkeypatch):
+    async def stalls(*arguments):
+        await all_have_left_the_queue.wait()
+        monkeypatch.setattr(keys, "_TURN_S_MAX", 60)
+        monkeypatch.setattr(writing, "commit", commit)
+        return await commit(*arguments)
+
+    commit, all_have_left_the_queue = writing.commit, asyncio.Barrier(20)
+    async with raftstate.connect_async(url, timeout=30, keys=keyring()) as store:
+        await store.put("n", b"")
+        monkeypatch.setattr(comparing, "_ATTEMPTS_MAX", 5)
+        monkeypatch.setattr(keys, "_TURN_S_MAX", 0.01)
+        monkeypatch.setattr(writing, "commit", stalls)
+        txn = store.txn().when(where("n").value != b"never").then(Put("n", b""))
+        assert all(done.succeeded for done in await asyncio.gather(*(txn.commit() for _ in range(20))))
+
+
+async def test_a_compare_fails_at_once_however_often_its_value_changes(url, monkeypatch):
+    async def is_overtaken(*arguments):
+        await store.put("n", b"other")
+        return await commit(*arguments)
+
+    commit = writing.commit
+    monkeypatch.setattr(writing, "commit", is_overtaken)
+    async with raftstate.connect_async(url, timeout=30, keys=keyring()) as store:
+        done = await store.txn().when(where("n").value == b"never").otherwise(Get("n")).commit()
+    assert (done.succeeded, [row.value for row in done]) == (False, [b"other"])
 
 
 def _told(result):
