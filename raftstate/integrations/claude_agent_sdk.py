@@ -27,7 +27,7 @@ from raftstate.integrations.portions import PART_BYTES, parts
 from raftstate.models.arguments import name_component
 from raftstate.models.change import Change, commit, unmoved
 from raftstate.models.log import Append, Entry, Log
-from raftstate.models.owning import owned
+from raftstate.models.owning import OwnedThings
 from raftstate.models.scan import scan
 from raftstate.models.store import Store
 from raftstate.models.tuples import Element, pack, prefix_range
@@ -59,15 +59,12 @@ class RaftSessionStore:
     def __init__(self, store: raftstate.AsyncClient, *, owner: str | None = None) -> None:
         self._store = for_asyncio(store)
         self._owner = owner
+        self._sessions = OwnedThings(self._store, "session")
 
     async def append(self, key: Mapping[str, Any], entries: list[Any]) -> None:
         """Append entries to a transcript. Up to 50 entries and 1 MB are stored together, or not at all."""
         items = [(entry.get("uuid") or None, json.dumps(entry).encode()) for entry in entries]
-        span, what = (
-            prefix_range(("claude transcript", *_names(key)[:2])),
-            f"session {key['session_id']!r:.80}",
-        )
-        store, log = owned(self._store, span, self._owner, what=what), self._log(key)
+        store, log = self._sessions.of(_session(key), self._owner), self._log(key)
         for part in parts(items, lambda item: min(len(item[1]), PART_BYTES + 1)):
             await self._append(store, key, log, part)
 
@@ -131,9 +128,13 @@ class RaftSessionStore:
         raise DataLossError(f"entry {entry.id!r:.80} of session {key['session_id']!r:.80} is not complete")
 
     async def load(self, key: Mapping[str, Any]) -> list[Any] | None:
-        """Return the entries of a transcript in their order; None: there is none."""
+        """Return the entries of a transcript in their order; None: there is none.
+
+        A run begins with this call. So appends keep to the owner's key that it finds, or may begin anew.
+        """
+        store = self._store if key.get("subpath") else self._sessions.keep(_session(key), self._owner)
         while True:
-            entries = await self._log(key).page(limit=sys.maxsize)
+            entries = await self._log(key, store).page(limit=sys.maxsize)
             try:
                 return [json.loads(await self._text(key, each)) for each in entries] or None
             except ConflictError:
@@ -183,9 +184,9 @@ class RaftSessionStore:
         prefix = ("claude session", *map(_component, names, ("project_key", "session_id")))
         return [json.loads(row.value) async for row in scan(self._store, *prefix_range(prefix))]
 
-    def _log(self, key: Mapping[str, Any]) -> Log:
+    def _log(self, key: Mapping[str, Any], store: Store | None = None) -> Log:
         what = f"the transcript of session {key['session_id']!r:.80}"
-        return Log(self._store, ("claude transcript", *_names(key)), what=what)
+        return Log(store or self._store, ("claude transcript", *_names(key)), what=what)
 
 
 def _digest(text: bytes) -> bytes:
@@ -198,6 +199,11 @@ def _summary(key: Mapping[str, Any], before: Any, entries: list[Any]) -> bytes:
     summary = fold_session_summary(before, key, entries) if subpath is None else {}
     summary["mtime"] = time.time_ns() // 1_000_000
     return json.dumps({"subpath": subpath, "summary": summary}).encode()
+
+
+def _session(key: Mapping[str, Any]) -> tuple[Element, ...]:
+    """Return the prefix of a session's transcripts, which have one owner."""
+    return "claude transcript", *_names(key)[:2]
 
 
 def _row_key(key: Mapping[str, Any]) -> bytes:

@@ -340,7 +340,9 @@ class AsyncRaftSaver(BaseCheckpointSaver):
 
     def _get(self, config: Config) -> Coroutine[Any, Any, Entry | None]:
         place, checkpoint_id = place_of(config), config["configurable"].get("checkpoint_id") or None
-        return self._threads.found(place, checkpoint_id, begins=is_run(config))
+        return self._threads.found(
+            place, checkpoint_id, owner_of(config["configurable"]), begins=is_run(config)
+        )
 
     def _put_writes(
         self, config: Config, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str

@@ -79,17 +79,19 @@ class Reader:
         self._recent: dict[Namespace, Loaded] = {}
         self._pieces: dict[Namespace, Pieces] = {}
 
-    async def head(self, place: Namespace) -> Head:
-        """Return the newest checkpoint of a place, and whose turn it is there."""
-        rows = {row.key: row for row in (await self.store.range(*place.head_span(), limit=2)).kvs}
+    async def head(self, place: Namespace, through: Store | None = None) -> Head:
+        """Return the newest checkpoint of a place, and whose turn it is there. `through`: what reads it."""
+        rows = {row.key: row for row in await (through or self.store).range(*place.head_span(), limit=2)}
         newest, last = rows.get(place.head_key()), rows.get(place.worker_key())
         return Head(
             None if newest is None else newest.value.decode(), 0 if last is None else last.mod_revision
         )
 
-    async def get(self, place: Namespace, checkpoint_id: str | None) -> Entry | None:
+    async def get(
+        self, place: Namespace, checkpoint_id: str | None, through: Store | None = None
+    ) -> Entry | None:
         """Return a checkpoint (None: the newest), or None if there is none, or the thread has expired."""
-        head, has_expired = await asyncio.gather(self.head(place), self.has_expired(place.thread))
+        head, has_expired = await asyncio.gather(self.head(place, through), self.has_expired(place.thread))
         return None if has_expired else await self._at(place, checkpoint_id, head)
 
     async def has_expired(self, thread: str) -> bool:

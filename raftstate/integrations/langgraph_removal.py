@@ -35,6 +35,7 @@ from raftstate.models.chain import Link
 from raftstate.models.change import Change, commit_all, unmoved
 from raftstate.models.graph_life import HEAD, KIND, RUN, ThreadLife, run_keys
 from raftstate.models.keeping import WRITTEN
+from raftstate.models.owning import owned
 from raftstate.models.scan import scan
 from raftstate.models.store import Row, Store
 from raftstate.models.tuples import pack, unpack
@@ -60,9 +61,10 @@ async def remove(threads: Threads, place: Namespace, ids: Collection[str]) -> No
     """Remove checkpoints of one place, and what tasks wrote after them."""
     # In a thread that has expired, the rows that are stored again would pass for new writes.
     if ids and not await ThreadLife(threads.store, place.thread).clear(None):
-        while not await _try_remove(threads.store, place, ids):
+        store = owned(threads.store, span(place.thread), follows=True)
+        while not await _try_remove(store, place, ids):
             pass  # another one was stored meanwhile
-        while not await _try_sweep(threads.store, place):
+        while not await _try_sweep(store, place):
             pass
 
 
@@ -151,7 +153,7 @@ async def copy_thread(threads: Threads, source: str, target: str) -> None:
     if (await store.range(start, end, limit=1, keys_only=True, skip_count=True)).kvs:
         raise ConflictError(f"can't copy to thread {target!r}: there is one; delete it first")
     original = await store.range(*span(source), limit=1, skip_count=True)
-    _held = threads.owned(target, next((row.owner for row in original), None))
+    store = owned(store, (start, end), next((row.owner for row in original), None), what=f"thread {target!r}")
     puts: list[raftstate.Put] = []
     size_bytes = 0
     heads: list[Change] = []

@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Sequence
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
@@ -46,8 +46,8 @@ from raftstate.integrations.portions import parts
 from raftstate.models.chain import Link, Loaded, checksum, pack
 from raftstate.models.delta import in_thread
 from raftstate.models.graph_life import HEAD, KIND, ThreadLife, digest, run_keys
-from raftstate.models.owning import Owned, OwnedThings
-from raftstate.models.store import Store
+from raftstate.models.owning import OwnedThings, Prefix, hash_key
+from raftstate.models.store import Store, encryption_of
 
 NO_TASK = "00000000-0000-0000-0000-000000000000"
 """LangGraph's task id for what comes from outside a graph. It stores such writes again, with the new ones."""
@@ -197,16 +197,15 @@ class Threads(Reader):
     """
 
     def __init__(self, client: AsyncClient, keep_ms: int | None = None) -> None:
-        store = patient(client)
-        self._owned = None if client.encryption is None else OwnedThings(store, KIND, "thread")
-        super().__init__(store if self._owned is None else cast(Store, self._owned))
+        super().__init__(patient(client))
+        self._things = OwnedThings(self.store, "thread")
         self._keep_ms = keep_ms
         self.unfinished = unfinished_of(client)
         self._early: dict[tuple[Namespace, str], list[EarlyWrites]] = {}
         self._early_inner: dict[str, list[EarlyCheckpoint]] = {}
         self._stored_count = 0
 
-    async def begin(self, place: Namespace, checkpoint_id: str | None) -> Entry | None:
+    async def begin(self, place: Namespace, checkpoint_id: str | None, through: Store) -> Entry | None:
         """Return the checkpoint at which a run begins, as `get` does, but after this client has stored what
         earlier runs have left to it. A thread that has expired is deleted, and begins anew.
         """
@@ -215,32 +214,29 @@ class Threads(Reader):
             if place.namespace:  # the graph around it has looked at the thread
                 return await self._at(place, checkpoint_id, await self.head(place))
             life = ThreadLife(self.store, place.thread)
-            head, has_expired = await asyncio.gather(self.head(place), life.clear(None))
+            head, has_expired = await asyncio.gather(self.head(place, through), life.clear(None))
             if self._keep_ms is not None and life.seen is None:
                 await life.clear_others()
             return None if has_expired else await self._at(place, checkpoint_id, head)
 
         return await self.unfinished.settled(place, get)
 
-    def owned(self, thread: str, owner: str | None) -> Owned | None:
-        """Let the writes to a thread have an owner, as long as the caller holds the result. Without keys, a
-        config's `owner` means nothing, as it always did.
+    async def found(
+        self, place: Namespace, checkpoint_id: str | None, owner: str | None, *, begins: bool
+    ) -> Entry | None:
+        """Call `begin` or `get`. The thread's next writes keep to the key that this finds. If a run finds
+        nothing, they may begin the thread anew, also after a forget.
         """
-        return None if self._owned is None else self._owned.of(thread, owner)
-
-    async def found(self, place: Namespace, checkpoint_id: str | None, *, begins: bool) -> Entry | None:
-        """Call `begin` or `get`. If there is nothing, the thread may begin anew, also after a forget."""
-        entry = await (self.begin if begins else self.get)(place, checkpoint_id)
-        if entry is None and not place.namespace and self._owned is not None:
-            self._owned.begin_anew(place.thread)
+        named = self._named(place, owner)
+        thing = self.store if place.namespace else self._things.new(*named)
+        entry = await (self.begin if begins else self.get)(place, checkpoint_id, thing)
+        if not place.namespace and (entry is not None or begins):
+            self._things.keep(*named, None if entry is None else thing)
         return entry
 
-    async def _secret(self, thread: str) -> bytes:
-        """Return the key for the names of a thread's pieces."""
-        thing = self.owned(thread, None)
-        if thing is None or (owner := await thing.owner(None)) is None:
-            return b""
-        return await thing.encryption.hash_key(owner, None) + digest(thread.encode())
+    def _named(self, place: Namespace, owner: str | None) -> tuple[Prefix, str | None]:
+        """Return the arguments for `OwnedThings`. Without keys, a config's `owner` is the program's own."""
+        return (KIND, place.thread), None if encryption_of(self.store) is None else owner
 
     def stamp(self, thread: str) -> list[raftstate.Put]:
         """Return what lets the time to keep a thread begin anew, to go with a write."""
@@ -252,11 +248,13 @@ class Threads(Reader):
         Raises ConflictError, and stores nothing, if another worker has gone on, or the thread was deleted.
         Raises InvalidArgumentError or TranscriptConflictError when additions to transcripts don't fit.
         """
-        _held = self.owned(place.thread, draft.owner)
+        named = self._named(place, draft.owner)
         with self.unfinished.storing(place):
             if not draft.heads and draft.parent is None:  # no run, so nobody has called `begin`
                 await ThreadLife(self.store, place.thread).clear(None)
-            is_new = await self._put(place, draft)
+                if not draft.within:
+                    self._things.keep(*named)
+            is_new = await self._put(self._things.of(*named), place, draft)
             self._stored_count += 1
             self._early_inner.pop(draft.id, None)
             for early in self._early.pop((place, draft.id), ()):
@@ -266,21 +264,21 @@ class Threads(Reader):
             await check_again(self.store, place, draft.additions, stored.content.transcripts)
         return stored
 
-    async def _put(self, place: Namespace, draft: Draft) -> bool:
-        """Store a checkpoint, and return whether it is new."""
+    async def _put(self, store: Store, place: Namespace, draft: Draft) -> bool:
+        """Store a checkpoint through the store of its thread, and return whether it is new."""
         expected = Expected(place, draft)
         while True:
             last = None if draft.parent is None else await self._load(place, draft.parent)
             try:
-                change = await self._change(place, draft, last)
+                change = await self._change(place, draft, last, await _secret(store, place))
             except InvalidArgumentError:  # perhaps because what it follows is gone
                 now = await self.store.txn().then(*expected.reads()).commit()
                 if await self._is_there(expected, last, now.responses):
                     return False  # so are its additions
                 raise
             stands = expected.compares()
-            there, beside = await self._put_pieces(place, change, stands)
-            txn = self.store.txn().when(*stands, *change.compares, *there).then(*change.puts, *beside)
+            there, beside = await self._put_pieces(store, place, change, stands)
+            txn = store.txn().when(*stands, *change.compares, *there).then(*change.puts, *beside)
             txn = txn.then(
                 raftstate.Put(place.head_key(), draft.id.encode()),
                 raftstate.Delete(place.ended_key(draft.id)),
@@ -326,11 +324,11 @@ class Threads(Reader):
                 _keep(self._early_inner, outer, early)
         return False
 
-    async def _change(self, place: Namespace, draft: Draft, last: Loaded | None) -> Change:
+    async def _change(self, place: Namespace, draft: Draft, last: Loaded | None, secret: bytes) -> Change:
         """Return what stores a checkpoint. `last`: the one that it follows."""
         before = None if last is None else content_of(last)
         known = () if before is None else set(names_in(before.values))
-        cutter = Cutter(known, secret=await self._secret(place.thread))
+        cutter = Cutter(known, secret=secret)
         content = msgspec.structs.replace(draft.content, values=cutter.cut(draft.content.values))
         pointers = {} if before is None else before.transcripts
         added = await plan(self.store, place, draft.additions, pointers, cutter)
@@ -346,7 +344,7 @@ class Threads(Reader):
         return Change([*compares, *added.compares], puts, added.behind, made, cutter.made)
 
     async def _put_pieces(
-        self, place: Namespace, change: Change, stands: Sequence[raftstate.Compare]
+        self, store: Store, place: Namespace, change: Change, stands: Sequence[raftstate.Compare]
     ) -> tuple[list[raftstate.Compare], list[raftstate.Put]]:
         """Return the compares and puts that store the pieces of a checkpoint together with it.
 
@@ -361,7 +359,7 @@ class Threads(Reader):
             size_bytes += put.size_bytes
             (beside if size_bytes <= PART_BYTES else before).append(put)
         for part in parts(before, lambda put: put.size_bytes):
-            await self.store.txn().when(*stands).then(*part).commit()
+            await store.txn().when(*stands).then(*part).commit()
         return [raftstate.where(put.key).exists() for put in before], beside
 
     async def _refuse(self, place: Namespace, checkpoint_id: str, error: ConflictError) -> ConflictError:
@@ -392,12 +390,12 @@ class Threads(Reader):
 
         Raises ConflictError if the thread was deleted, or another worker has gone on.
         """
-        _held = self.owned(written.place.thread, written.owner)
         with self.unfinished.storing(written.place):
             await self._put_writes(written)
 
     async def _put_writes(self, written: Written) -> None:
-        place, checkpoint_id, within, task, new, worker, _ = written
+        place, checkpoint_id, within, task, new, worker, owner = written
+        store = self._things.of(*self._named(place, owner))
         key = place.write_key(checkpoint_id, task)
         ends = [outer.ended_key(each) for outer, each in ((place, checkpoint_id), *within)]
         checkpoint_key = place.checkpoint_key(checkpoint_id)
@@ -414,7 +412,7 @@ class Threads(Reader):
                 for each in new.writes
                 if each.number < 0 or not (has_result or each.number in merged)
             }
-            cutter = Cutter(bytes_max=PART_BYTES, secret=await self._secret(place.thread))
+            cutter = Cutter(bytes_max=PART_BYTES, secret=await _secret(store, place))
             cut = tuple(Write(each.number, each.channel, cutter.cut(each.value)) for each in merged.values())
             pieces = [
                 raftstate.Put(place.piece_key(name), shrink(each)) for name, each in cutter.made.items()
@@ -426,7 +424,7 @@ class Threads(Reader):
                 raftstate.where(checkpoint_key).exists(),
                 raftstate.where(key).mod_revision == revision,
             )
-            txn = self.store.txn().when(*stands)
+            txn = store.txn().when(*stands)
             txn = txn.then(raftstate.Put(key, value), *pieces, *self.stamp(place.thread))
             if turn is not None:
                 txn = txn.when(turn.compare()).then(*turn.change())
@@ -467,6 +465,12 @@ async def chained(
         packed.payload,
     )
     return Loaded(state, (*packed.chain, link), measured=packed.measured)
+
+
+async def _secret(store: Store, place: Namespace) -> bytes:
+    """Return the key for the names of a thread's pieces."""
+    key = await hash_key(store)
+    return key and key + digest(place.thread.encode())
 
 
 def _keep(kept: dict[Any, list[E]], key: Any, new: E) -> None:

@@ -14,7 +14,7 @@ from typing import Any, ParamSpec, Self, TypeVar, cast
 from raftstate.calls.limits import TIMEOUT_S_DEFAULT
 from raftstate.client import AsyncClient
 from raftstate.errors import DeadlineError, NoLeaderError
-from raftstate.models.store import Store, Txn, encryption_of
+from raftstate.models.store import Encryption, Store, Txn, encryption_of
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -49,7 +49,8 @@ class Patient:
         self.get, self.range = self._repeating(self.store.get), self._repeating(self.store.range)
         self.put, self.erase = self._waiting(self.store.put), self._waiting(self.store.erase)
         self.watch, self.lease = self.store.watch, self.store.lease
-        self.encryption = encryption_of(self.store)
+        keys = encryption_of(self.store)
+        self.encryption = None if keys is None else _PatientKeys(keys, self)
 
     def txn(self) -> Txn:
         """See `Store.txn`."""
@@ -76,6 +77,27 @@ class Patient:
             return await write(*args, **kwargs)
 
         return call
+
+
+class _PatientKeys:
+    """A client's `Encryption`. Models ask it before they write, and it asks the store now and then."""
+
+    def __init__(self, keys: Encryption, store: Patient) -> None:
+        self._keys = keys
+        self._store = store
+
+    async def phase(self, timeout: float | None) -> str:
+        return await self._store._repeating(self._keys.phase)(timeout=timeout)
+
+    async def owner(self, name: str | None, timeout: float | None, *, returns: bool = True) -> str:
+        return await self._store._waiting(self._keys.owner)(name, timeout=timeout, returns=returns)
+
+    async def hash_key(self, owner: str | None, timeout: float | None) -> bytes:
+        return await self._store._waiting(self._keys.hash_key)(owner, timeout=timeout)
+
+    def __getattr__(self, name: str) -> Any:
+        """Pass on the rest, which sends nothing."""
+        return getattr(self._keys, name)
 
 
 class _PatientTxn:

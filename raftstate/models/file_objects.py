@@ -20,7 +20,6 @@ from raftstate.errors import (
     OutOfRangeError,
 )
 from raftstate.models.files import Files, Head, exists_already
-from raftstate.models.owning import owned
 from raftstate.models.pieces import PIECE_BYTES, Draft
 from raftstate.models.store import Store
 
@@ -53,8 +52,7 @@ def open_file(
     owner: str | None = None,
 ) -> AsyncFileReader | AsyncFileWriter:
     """Check the arguments of `AsyncClient.file`, and return its result."""
-    key = Files(store, timeout).key(name)
-    files = Files(owned(store, key, owner, what=f"file {name!r}"), timeout)
+    files = Files(store, timeout).owned(name, owner)
     if not isinstance(mode, str) or not re.fullmatch("[rwax][bt]?", mode):
         raise InvalidArgumentError(
             f"mode must be r, w, a or x, with b after it for bytes, got {mode!r:.80}; a file can't be read"

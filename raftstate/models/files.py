@@ -24,7 +24,7 @@ from raftstate.calls.operations import Delete
 from raftstate.errors import InvalidArgumentError
 from raftstate.models import records
 from raftstate.models.change import Change, commit, commit_all
-from raftstate.models.owning import unowned
+from raftstate.models.owning import owned, unowned
 from raftstate.models.pieces import ID_BYTES, PIECE_BYTES, Draft, Pieces, tidy_up
 from raftstate.models.records import ListRow, Record, Records
 from raftstate.models.store import Store, is_together
@@ -101,6 +101,17 @@ class Files:
         """Return the key of a file's head. Raises InvalidArgumentError if the name is invalid."""
         return self.heads.key("record", records.id_component(name, "file", "name"))
 
+    def owned(self, name: str, owner: str | None) -> Files:
+        """Return the object through which one file is written; see `owning`. Raises InvalidArgumentError."""
+        store = owned(
+            self._store,
+            self.key(name),
+            owner,
+            what=f"file {name!r}",
+            has_expired=lambda row: self.heads.decode(row.value, row.mod_revision).has_expired,
+        )
+        return Files(store, self.timeout)
+
     async def find(self, name: str) -> tuple[Head, int]:
         """Return a file's head, and the revision at which it was read. Raises FileNotFoundError."""
         key = self.key(name)
@@ -124,6 +135,11 @@ class Files:
 
     def _replacing(self, old: Head | None, new: Head | None) -> Change:
         change = self.heads.change(old, new)
+        if old is not None and new is not None and old.has_expired:
+            # The new file may have another owner, so it takes over no row as it is.
+            written = {each.key for each in change.operations}
+            puts = self.heads.change(None, new).operations
+            change += Change((), tuple(each for each in puts if each.key not in written))
         return change if old is None else change + self.pieces.release(old.content, old.size, old.count)
 
     async def put(self, name: str, draft: Draft, rest: bytes, keep_ms: int, *, must_be_new: bool) -> None:

@@ -15,7 +15,6 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from typing import Any, cast
-from weakref import WeakValueDictionary
 
 from raftstate.calls.compare import where
 from raftstate.calls.operations import Get, Put
@@ -25,12 +24,13 @@ from raftstate.errors import InvalidArgumentError
 from raftstate.models.change import Change
 from raftstate.models.hooked import HookedStore, send
 from raftstate.models.store import Committed, Encryption, Row, Store, encryption_of
-from raftstate.models.tuples import pack, prefix_range, unpack
+from raftstate.models.tuples import Element, prefix_range
 
 Named = Callable[[Row], str | None]
 """Returns the owner that a thing's row names in its value."""
+Prefix = tuple[Element, ...]
 
-_THINGS_KEPT = 1_000
+_THINGS_KEPT = 10_000
 
 
 def owned(
@@ -40,6 +40,7 @@ def owned(
     *,
     what: str = "it",
     named: Named | None = None,
+    has_expired: Callable[[Row], bool] | None = None,
     follows: bool = False,
 ) -> Store:
     """Return the store through which a thing is written.
@@ -50,6 +51,7 @@ def owned(
         owner: the owner of a new thing. A write to another owner's thing raises `InvalidArgumentError`.
         what: the thing's name in messages.
         named: for a model that has owners also without keys, and stores their names.
+        has_expired: for a model whose writes replace the row of an expired thing. That row names no owner.
         follows: don't keep to an owner. This is for those who only clean up.
     """
     encryption = encryption_of(store)
@@ -59,7 +61,7 @@ def owned(
         return store
     span = (span, b"") if isinstance(span, bytes) else span
     given = None if owner is None else checked_owner(owner)
-    return cast(Store, Owned(unowned(store), encryption, span, given, what, named, follows))
+    return cast(Store, Owned(unowned(store), encryption, span, given, what, named, has_expired, follows))
 
 
 def unowned(store: Store) -> Store:
@@ -68,8 +70,15 @@ def unowned(store: Store) -> Store:
 
 
 def owner_in(store: Store) -> str | None:
-    """Return the owner that the store of a thing has met; None: it has met none."""
-    return (store.met or None) if isinstance(store, Owned) else None
+    """Return the owner of the rows that the store of a thing has last seen; None: they have none."""
+    return store._found if isinstance(store, Owned) else None
+
+
+async def hash_key(store: Store) -> bytes:
+    """Return a key for hashing the texts of a thing; empty: they are written in clear."""
+    if not isinstance(store, Owned) or (owner := await store.owner(None)) is None:
+        return b""
+    return await store.encryption.hash_key(owner, None)
 
 
 async def with_owner(store: Store, change: Change, timeout: float | None) -> Change:
@@ -88,6 +97,7 @@ class Owned(HookedStore):
         given: str | None,
         what: str,
         named: Named | None,
+        has_expired: Callable[[Row], bool] | None,
         follows: bool,
     ) -> None:
         super().__init__(store, self.commit)
@@ -96,14 +106,16 @@ class Owned(HookedStore):
         self.given = given
         self._what = what
         self._named = named
+        self._has_expired = has_expired
         self._follows = follows
         self.met: str | None = None
         """The `Owner` whose rows this has read or written; empty: the store; None: there were none."""
         self._has_looked = False
         self._row: tuple[bytes, int] | None = None
         """The key and the create revision of the row that writes compare; None: the thing has no row."""
+        self._exists = False
         self._found: str | None = None
-        """Whose that row is."""
+        """Whose the thing is."""
 
     async def get(self, key: bytes, /, **named: Any) -> Row | None:
         """See `Store.get`."""
@@ -126,13 +138,16 @@ class Owned(HookedStore):
         return self._start <= key < self._end if self._end else key == self._start
 
     def _saw(self, row: Row | None) -> None:
-        if self._end and self._has_looked and self._row is not None and row is not None:
+        if self._end and self._has_looked and self._exists and row is not None and row.owner == self._found:
             return  # one row is as good as another
         self._take(row)
 
     def _take(self, row: Row | None) -> None:
         self._has_looked = True
         self._row = None if row is None else (row.key, row.create_revision)
+        if row is not None and self._has_expired is not None and self._has_expired(row):
+            row = None
+        self._exists = row is not None
         # While a store moves to encryption, a row can name an owner under whose key it is not yet.
         self._found = None if row is None else row.owner or (self._named(row) if self._named else None)
         if row is not None and row.owner and not self.met and self.given in (None, row.owner):
@@ -142,11 +157,11 @@ class Owned(HookedStore):
         """Return the `Owner` for a write. None: the store still writes in clear."""
         if await self.encryption.phase(timeout) == "announced" and (self._named or not self.given):
             return None
-        if not self._has_looked or (self._row is not None and self.given not in (None, self._found)):
+        if not self._has_looked or (self._exists and self.given not in (None, self._found)):
             await self._look(timeout)
         of_new = self.given if self._named else self.met or self.given
-        name = of_new if self._row is None else self._found
-        if self.met and (self._row is None or name is not self.met):
+        row, name = self._row, self._found if self._exists else of_new
+        if self.met and (not self._exists or name is not self.met):
             await self.encryption.owner(self.met, timeout)  # raises after a forget
         if self.given not in (None, name):
             whose = "nobody" if name is None else f"{name!r:.80}"
@@ -156,6 +171,8 @@ class Owned(HookedStore):
                 field="owner",
             )
         owner = await self.encryption.owner(name, timeout)
+        if self._row != row:  # another task has seen the thing meanwhile, and the write will compare that row
+            return await self.owner(timeout)
         self.met = None if self._follows else owner
         return owner
 
@@ -203,41 +220,36 @@ class Owned(HookedStore):
     def _made(self, change: Change, revision: int) -> None:
         for each in change.operations:
             if type(each) is Put and self._covers(each.key):
-                self._row, self._found = (each.key, revision), each.owner or None
+                self._row, self._exists, self._found = (each.key, revision), True, each.owner or None
 
 
-class OwnedThings(HookedStore):
-    """The store of all things whose keys begin with (kind, name). Each write goes to its thing's `Owned`.
+class OwnedThings:
+    """The stores of recently used things, for an object that serves many. So each keeps to the key it met.
 
-    `what`: the name of such a thing in messages.
+    Args:
+        store: the store that holds them.
+        what: the name of such a thing in messages.
     """
 
-    def __init__(self, store: Store, kind: str, what: str) -> None:
-        super().__init__(store, self._commit)
-        self._kind, self._what = kind, what
-        self._prefix = pack((kind,))
-        self._in_use: WeakValueDictionary[str, Owned] = WeakValueDictionary()
-        self._recent: OrderedDict[str, Owned] = OrderedDict()
+    def __init__(self, store: Store, what: str) -> None:
+        self._store = store
+        self._what = what
+        self._recent: OrderedDict[tuple[Prefix, str | None], Store] = OrderedDict()
 
-    def of(self, name: str, owner: str | None = None) -> Owned:
-        """Return the store of a thing. Its writes get `owner` as long as the caller holds the result."""
-        thing = self._in_use.get(name)
-        if thing is None or owner not in (None, thing.given):
-            made = owned(self._store, prefix_range((self._kind, name)), owner, what=f"{self._what} {name!r}")
-            thing = self._in_use[name] = cast(Owned, made)
-        self._recent[name] = thing
-        self._recent.move_to_end(name)
-        if len(self._recent) > _THINGS_KEPT:
-            self._recent.popitem(last=False)
+    def new(self, prefix: Prefix, owner: str | None) -> Store:
+        """Return a store for the thing whose keys have this prefix. It has met no key yet."""
+        return owned(self._store, prefix_range(prefix), owner, what=f"{self._what} {prefix[-1]!r:.80}")
+
+    def of(self, prefix: Prefix, owner: str | None) -> Store:
+        """Return the kept store of a thing, or else keep a new one."""
+        return self.keep(prefix, owner, self._recent.get((prefix, owner)))
+
+    def keep(self, prefix: Prefix, owner: str | None, thing: Store | None = None) -> Store:
+        """Keep this store for a thing, and return it. None: a new one, so that the thing may begin anew."""
+        thing = thing or self.new(prefix, owner)
+        if isinstance(thing, Owned):
+            self._recent[prefix, owner] = thing
+            self._recent.move_to_end((prefix, owner))
+            if len(self._recent) > _THINGS_KEPT:
+                self._recent.popitem(last=False)
         return thing
-
-    def begin_anew(self, name: str) -> None:
-        """Forget whose a thing was, because a caller has found that it does not exist."""
-        self._in_use.pop(name, None)
-        self._recent.pop(name, None)
-
-    async def _commit(self, change: Change, otherwise: Sequence[Any], timeout: float | None) -> Committed:
-        for each in change.operations:
-            if type(each) is Put and each.key.startswith(self._prefix):
-                return await self.of(cast(str, unpack(each.key)[1])).commit(change, otherwise, timeout)
-        return await send(self._store, change, timeout, otherwise)

@@ -458,9 +458,9 @@ class AsyncWorkflow:
         return Merged(state, tuple(undecided))
 
     def _open(self, name: str, store: Store | None = None) -> AsyncWorkflow:
-        """Return another workflow of the same owner, in the same store unless another is given."""
+        """Return a workflow in the same store, unless another is given. A new one gets this one's owner."""
         store = store or self._store
-        store = owned_workflow(store, name, owner_in(store))
+        store = owned_workflow(store, name, None if name == self.name else owner_in(store))
         return AsyncWorkflow(
             store,
             name,

@@ -7,6 +7,7 @@ import pytest
 import raftstate
 from raftstate.encryption import forgetting, keys
 from raftstate.encryption.key_rows import KEYS
+from raftstate.models import records
 from tests.encryption.conftest import data_keys, stored
 from tests.encryption.things import STATES, add_without_owner, fill, seen
 
@@ -144,6 +145,41 @@ def test_a_write_that_loses_the_race_for_a_new_thing_gets_the_winners_owner(stor
     store.workflow("w", owner=ANN).checkpoint("hers")
     late.checkpoint("more")
     assert {row.owner for row in store.scan()} == {ANN}
+
+
+def test_a_write_keeps_its_owner_and_its_compare_together_while_another_task_reads(store, other, monkeypatch):
+    flow, owner = other.workflow("w"), keys.Keys.owner
+
+    async def is_overtaken(self, name, timeout, **named):
+        monkeypatch.setattr(keys.Keys, "owner", owner)
+        await store._async.workflow("w", owner=ANN).checkpoint("hers")
+        await flow._async.list()
+        return await owner(self, name, timeout, **named)
+
+    monkeypatch.setattr(keys.Keys, "owner", is_overtaken)
+    flow.events.append("more")
+    assert {row.owner for row in store.scan()} == {ANN}
+
+
+@pytest.mark.parametrize("named", [None, BOB])
+def test_a_fork_gets_the_owner_of_what_it_copies(store, named):
+    flow = store.workflow("w", owner=named)
+    flow.checkpoint("first")
+    store.workflow("w").delete()
+    store.workflow("w", owner=ANN).checkpoint("hers")
+    flow.fork("copy")
+    assert {row.owner for row in store.scan()} == {ANN}
+
+
+@pytest.mark.parametrize(("mode", "owner"), [("w", None), ("x", BOB), ("a", BOB)])
+def test_an_expired_file_has_no_owner(store, monkeypatch, mode, owner):
+    with store.file("f", "w", owner=ANN, keep=60) as file:
+        file.write("hers")
+    later_ms = records.now_ms() + 60_000
+    monkeypatch.setattr(records, "now_ms", lambda: later_ms)
+    with store.file("f", mode, owner=owner) as file:
+        file.write("new")
+    assert {row.owner for row in store.scan()} == {owner}
 
 
 @pytest.mark.parametrize("sweep", [True, False])

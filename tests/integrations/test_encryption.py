@@ -91,6 +91,72 @@ def test_a_run_whose_owner_is_forgotten_stores_nothing_more(store, raw):
     assert not data_keys(raw)
 
 
+def test_a_look_at_a_new_thread_does_not_take_its_owner_away(store, monkeypatch):
+    pytest.importorskip("langgraph.graph")
+    from raftstate.integrations import langgraph_threads
+    from raftstate.integrations.langgraph import RaftSaver
+
+    saver, chained = RaftSaver(store), langgraph_threads.chained
+
+    async def looks_first(*arguments):
+        await saver._get(_config("t"))
+        return await chained(*arguments)
+
+    monkeypatch.setattr(langgraph_threads, "chained", looks_first)
+    _graph(saver, lambda _: {"said": [TEXT]}).invoke({"said": []}, _config("t", owner="ann"))
+    assert {row.owner for row in store.scan()} == {"ann"}
+
+
+def test_a_saver_serves_a_thread_after_a_wrong_owner_and_after_it_has_begun_anew_elsewhere(store):
+    pytest.importorskip("langgraph.graph")
+    from raftstate.integrations.langgraph import RaftSaver
+
+    graph, other = (_graph(RaftSaver(store), lambda _: {"said": ["x"]}) for _ in range(2))
+    graph.invoke({"said": []}, _config("t", owner="ann"))
+    with pytest.raises(raftstate.InvalidArgumentError, match="belongs to 'ann'"):
+        graph.invoke({"said": []}, _config("t", owner="bob"))
+    assert graph.invoke({"said": []}, _config("t")) == {"said": ["x", "x"]}
+    store.forget("ann")
+    other.invoke({"said": []}, _config("t", owner="ann"))
+    graph.update_state(_config("t"), {"said": ["y"]})
+    assert graph.invoke({"said": []}, _config("t")) == {"said": ["x", "y", "x"]}
+    store.forget("ann")
+    graph.update_state(_config("t", owner="ann"), {"said": ["z"]}, as_node="node")
+    assert {row.owner for row in store.scan()} == {"ann"}
+
+
+@pytest.mark.parametrize("durability", ["sync", "exit"])
+def test_a_subgraph_stores_nothing_after_a_forget(store, raw, durability):
+    pytest.importorskip("langgraph.graph")
+    from raftstate.integrations.langgraph import RaftSaver
+
+    def forget(state):
+        store.forget("ann")
+        assert graph.get_state(_config("t")).values == {}
+        return inner.invoke(state)
+
+    inner = _graph(None, lambda _: {"said": [TEXT]})
+    _graph(RaftSaver(store), lambda _: {"said": [TEXT]}).invoke({"said": []}, _config("t", owner="ann"))
+    graph = _graph(RaftSaver(store), forget)
+    with pytest.raises(raftstate.NeededKeyMissingError, match="'ann' was forgotten"):
+        graph.invoke({"said": []}, _config("t"), durability=durability)
+    assert not data_keys(raw)
+
+
+def test_a_run_waits_for_silent_nodes_also_when_it_reads_keys(store, silence, monkeypatch):
+    pytest.importorskip("langgraph.graph")
+    from raftstate.integrations.langgraph import RaftSaver
+
+    def falls_silent(_):
+        silence()
+        monkeypatch.setattr(keys, "TRUST_S", 60)
+        store._async.encryption._renew_ns = store._async.encryption._trusted_ns = 0
+        return {"said": [TEXT]}
+
+    graph = _graph(RaftSaver(store), falls_silent)
+    assert graph.invoke({"said": []}, _config("t", owner="ann"), durability="sync") == {"said": [TEXT]}
+
+
 def test_items_of_langgraphs_store_get_their_owner_from_their_namespace(store):
     pytest.importorskip("langgraph.graph")
     from raftstate.integrations.langgraph_store import RaftStore
@@ -141,6 +207,13 @@ async def test_a_session_of_claudes_sdk_goes_with_its_owner(url, raw):
     key = {"project_key": "p", "session_id": "s"}
     async with raftstate.connect_async(url, timeout=30, keys=keyring()) as store:
         await RaftSessionStore(store, owner="ann").append(key, [{"type": "user", "text": TEXT * 1_000}])
-        await RaftSessionStore(store).append({**key, "subpath": "helper"}, [{"type": "user", "text": TEXT}])
+        writer, reader = RaftSessionStore(store), RaftSessionStore(store)
+        await writer.append({**key, "subpath": "helper"}, [{"type": "user", "text": TEXT}])
+        assert await reader.load(key)
         await store.forget("ann")
-    assert not data_keys(raw)
+        for each in (writer, reader):
+            with pytest.raises(raftstate.NeededKeyMissingError):
+                await each.append(key, [{"type": "user", "text": TEXT}])
+        assert not data_keys(raw)
+        assert await reader.load(key) is None
+        await reader.append(key, [{"type": "user", "text": "anew"}])
