@@ -257,6 +257,7 @@ ALLOWED: dict[str, set[str]] = {
         "client",
         "connecting",
         "backup_note",
+        "wrapped_keys",
         "port_check",
         "address",
         "errors",

@@ -17,9 +17,11 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response
 from starlette.routing import BaseRoute, Mount, Route
 from starlette.staticfiles import StaticFiles
-from starlette.types import Receive, Scope, Send
+from starlette.types import Message, Receive, Scope, Send
 
 from raftstate.errors import (
+    DeadlineError,
+    IndefiniteError,
     InvalidArgumentError,
     NoLeaderError,
     OutOfRangeError,
@@ -28,13 +30,13 @@ from raftstate.errors import (
 )
 from raftstate.ui import openapi, pages
 from raftstate.ui.arguments import checked, from_json, in_form, in_json, in_query
-from raftstate.ui.events import EventStream, Sent, as_json
+from raftstate.ui.events import EventStream, Sent, as_json, only_failure
 from raftstate.ui.failures import Failure, failure_of
 from raftstate.ui.formats import link
 from raftstate.ui.guard import APP_PATH, TOKEN_HEADER, Guard
 from raftstate.ui.routes import FOLLOWS, STEPS, VIEWS, WRITES, Function, arguments_of
 from raftstate.ui.views import agents
-from raftstate.ui.views.stepping import Plan, StepIn
+from raftstate.ui.views.stepping import StepIn
 from raftstate.ui.visitors import Visitor
 
 _OWN_PATH = re.compile(r"/(?![/\\])[!-~]*")
@@ -52,7 +54,26 @@ class Site:
         refusals: dict[Any, Any] = dict.fromkeys(
             (RaftstateError, HTTPException, ClientDisconnect), self._refusal
         )
-        self.app = Starlette(routes=self._routes(), exception_handlers=refusals)
+        self._app = Starlette(routes=self._routes(), exception_handlers=refusals)
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Answer a request, also one that the end of the server cuts off. uvicorn would log a traceback."""
+        has_begun = False
+
+        async def sending(message: Message) -> None:
+            nonlocal has_begun
+            has_begun = True
+            await send(message)
+
+        try:
+            await self._app(scope, receive, sending)
+        except asyncio.CancelledError:
+            if not self.closing.is_set():
+                raise
+            if not has_begun:
+                kind = IndefiniteError if scope["method"] == "POST" else DeadlineError
+                failure = failure_of(kind("the server has stopped before the store answered"))
+                await _json(failure, failure.status)(scope, receive, send)
 
     def _routes(self) -> list[BaseRoute]:
         def route(
@@ -114,7 +135,7 @@ class Site:
     async def _ask(self, kind: type[StepIn], request: Request) -> Response:
         visitor, step = await self._guard.visitor(request), checked(in_query(request), kind)
         frame = self._frame(request, visitor, VIEWS[step.subject.view].tab)
-        return HTMLResponse(pages.question(step, await step.will(visitor), _here(request), frame))
+        return HTMLResponse(pages.question(step, await step.plan(visitor), _here(request), frame))
 
     async def _do(self, kind: type[StepIn], request: Request) -> Response:
         visitor, typed = await self._guard.visitor(request), await in_form(request)
@@ -174,7 +195,7 @@ class Site:
 
     async def _plan(self, kind: type[StepIn], request: Request) -> Response:
         visitor = await self._guard.visitor(request)
-        return _json(Plan(await checked(in_query(request), kind).will(visitor)))
+        return _json(await checked(in_query(request), kind).plan(visitor))
 
     async def _run(self, kind: type[StepIn], request: Request) -> Response:
         visitor = await self._writer(request)
@@ -194,7 +215,10 @@ class Site:
         # A browser that connects again repeats the URL, whose `after` is then out of date.
         if last := request.headers.get("last-event-id"):
             given["after"] = last
-        updates = await _call(follow, visitor, given)
+        try:
+            updates = await _call(follow, visitor, given)
+        except (NoLeaderError, DeadlineError) as error:
+            return only_failure(error)  # a browser would never connect again after the status 503
 
         async def events() -> AsyncGenerator[Sent]:
             async for update in updates:

@@ -19,7 +19,8 @@ from raftstate.errors import RaftstateError
 from raftstate.ui.failures import failure_of
 
 _BEAT_S = 5.0
-_RETRY_MS = 1_000
+_RETRY = b"retry: 1000\n\n"
+"""A browser connects again after so many ms."""
 
 as_json = msgspec.json.Encoder(enc_hook=str).encode
 
@@ -58,7 +59,7 @@ class EventStream(Response):
             await send({"type": "http.response.body", "body": text, "more_body": True})
 
         await send({"type": "http.response.start", "status": self.status_code, "headers": self.raw_headers})
-        await write(b"retry: %d\n\n" % _RETRY_MS)
+        await write(_RETRY)
         parts = (self._pass_on(write), self._beat(write), _until_gone(receive), self._closing.wait())
         tasks = [asyncio.ensure_future(part) for part in parts]
         try:
@@ -66,7 +67,7 @@ class EventStream(Response):
             for task in done:
                 task.result()
         except RaftstateError as error:
-            await write(b"event: failure\ndata: %b\n\n" % as_json(failure_of(error)))
+            await write(_failure(error))
         finally:
             for task in tasks:
                 task.cancel()
@@ -87,6 +88,15 @@ class EventStream(Response):
             await asyncio.sleep(_BEAT_S)
             await self._check()
             await write(b":\n\n")
+
+
+def only_failure(error: RaftstateError) -> Response:
+    """Return a stream that ends with "failure" at once."""
+    return Response(_RETRY + _failure(error), media_type=EventStream.media_type)
+
+
+def _failure(error: RaftstateError) -> bytes:
+    return b"event: failure\ndata: %b\n\n" % as_json(failure_of(error))
 
 
 async def _until_gone(receive: Receive) -> None:

@@ -10,7 +10,8 @@ from jinja2 import Environment, PackageLoader, StrictUndefined
 from raftstate.ui import formats
 from raftstate.ui.failures import Failure
 from raftstate.ui.routes import VIEWS, WORK
-from raftstate.ui.views.stepping import StepIn
+from raftstate.ui.views.agents import is_drawn
+from raftstate.ui.views.stepping import Plan, StepIn
 from raftstate.ui.views.workflows import title_of
 from raftstate.ui.visitors import Visitor
 
@@ -23,7 +24,7 @@ _templates = Environment(
     auto_reload=False,
 )
 _templates.globals["link"] = formats.link
-_templates.filters |= {each.__name__: each for each in (*formats.FILTERS, title_of)}
+_templates.filters |= {each.__name__: each for each in (*formats.FILTERS, is_drawn, title_of)}
 
 
 class Frame(NamedTuple):
@@ -74,9 +75,9 @@ def _of_view(name: str, shown: object, arguments: msgspec.Struct) -> dict[str, A
     }
 
 
-def question(step: StepIn, will: str, action: str, frame: Frame) -> str:
+def question(step: StepIn, plan: Plan, action: str, frame: Frame) -> str:
     """Return the page that says what will happen, with the form that does it."""
-    return _render("question", frame, step=step, will=will, action=action)
+    return _render("question", frame, step=step, plan=plan, action=action)
 
 
 def login(onward: str, error: str, frame: Frame) -> str:

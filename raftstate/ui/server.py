@@ -89,7 +89,7 @@ async def _serve(settings: Settings, listener: socket.socket, announce: Callable
     visitors = Visitors(settings.url, settings.timeout_s, must_log_in=settings.must_log_in)
     site = Site(Guard(visitors, port), settings.app)
     config = uvicorn.Config(
-        Fence(site.app, local_only=not settings.must_log_in),
+        Fence(site, local_only=not settings.must_log_in),
         lifespan="off",
         ws="none",
         log_level="warning",

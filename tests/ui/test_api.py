@@ -227,7 +227,7 @@ def test_a_stream_goes_on_behind_the_last_event_that_the_reader_has(server, stor
 def test_a_stream_of_keys_goes_on_in_the_middle_of_a_transaction(server, store):
     with server.events("/api/follow/keys", prefix="f/") as events:
         store.txn().then(Put("f/1", b"a"), Put("f/2", b"\xff")).commit()
-        first = next(events)
+        _start, first = islice(events, 2)
     store.delete("f/1")
     with server.events("/api/follow/keys", prefix="f/", after=first["id"]) as events:
         rest = [each["data"]["data"] for each in islice(events, 2)]

@@ -136,6 +136,7 @@ def test_streams_end_with_the_login_and_with_the_user(cluster, server, tokens):
     with raftstate.connect(cluster.url, token=tokens["alice"], timeout=PATIENCE_S) as root:
         visitor = logged_in(server, tokens["leaving"])
         with visitor.events("/api/follow/keys", prefix="late") as events:
+            assert next(events)["data"]["kind"] == "start"
             visitor.ask("/logout", f"page_token={page_token(visitor)}".encode())
             root.put("late", b"not for you")
             assert [each["event"] for each in events] == ["failure"]

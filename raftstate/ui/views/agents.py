@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from typing import Annotated, Any, ClassVar
 
 import msgspec
 from msgspec import Meta
 
-from raftstate.errors import ConflictError, OutOfRangeError
+from raftstate.errors import ConflictError, InvalidArgumentError, OutOfRangeError
 from raftstate.models import AgentStatus, Transition
 from raftstate.models.agent_drawing import svg
-from raftstate.models.agent_rows import AgentRows, list_of, status_of
+from raftstate.models.agent_rows import AgentRows, Table, list_of, status_of
 from raftstate.models.filters import microseconds
 from raftstate.models.log_rows import OPEN
 from raftstate.models.store import Row, load_keys
@@ -24,6 +25,8 @@ from raftstate.ui.visitors import Visitor
 
 KEYS = lists.named("agent")
 _STATES_MAX = 20
+_DRAWN_MAX = 80
+"""The most states and events, together. More would take seconds to draw, and be too small to read."""
 
 
 class Agents(msgspec.Struct, frozen=True):
@@ -70,11 +73,13 @@ async def _states(visitor: Visitor, rows: AgentRows, owner: str) -> list[str]:
     any_state = list_of(visitor.store, owner or None, None)
     states: list[str] = []
     for start, end in visitor.readable((rows.span(*any_state)[1], rows.span(*any_state[:-1])[1])):
-        while len(states) < _STATES_MAX and (
-            first := await visitor.client.range(start, end, limit=1, skip_count=True)
-        ):
-            start = rows.span(*rows.elements(first.kvs[0].key)[: len(any_state)])[1]
-            states += [each.state for each in await rows.of(first.kvs) if each.state]
+        for _ in range(_STATES_MAX - len(states)):
+            if not (first := await visitor.client.range(start, end, limit=1, skip_count=True)):
+                break
+            start = first.kvs[0].key + b"\x00"
+            with suppress(*lists.UNREADABLE):  # the list names it
+                states += [each.state for each in await rows.of(first.kvs) if each.state]
+                start = rows.span(*rows.elements(first.kvs[0].key)[: len(any_state)])[1]
     return states
 
 
@@ -94,7 +99,15 @@ async def agent(
 
 async def drawing(visitor: Visitor, *, name: Name, state: str = "") -> str:
     """Return an agent's table as SVG, with a state highlighted."""
-    return svg((await _status(visitor, name)).states, state)
+    states = (await _status(visitor, name)).states
+    if not is_drawn(states):
+        raise InvalidArgumentError(f"agent {name!r:.80} has no table, or one too large to draw", field="name")
+    return await asyncio.to_thread(svg, states, state)
+
+
+def is_drawn(states: Table) -> bool:
+    """Return whether `drawing` takes a table."""
+    return 0 < len(states) + sum(map(len, states.values())) <= _DRAWN_MAX
 
 
 def agent_keys(visitor: Visitor, arguments: Any) -> list[Span]:
@@ -127,6 +140,10 @@ class SendEvent(StepIn, frozen=True):
     def subject(self) -> Subject:
         """See `StepIn`."""
         return Subject("agent", {"name": self.name})
+
+    def owned_keys(self, visitor: Visitor) -> Span:
+        """See `StepIn`."""
+        return agent_keys(visitor, self)[0]
 
     @property
     def what(self) -> str:

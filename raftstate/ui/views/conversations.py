@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator
-from contextlib import aclosing
 from typing import Annotated, Any, ClassVar
 
 import msgspec
@@ -18,7 +16,7 @@ from raftstate.models.cards import PENDING, RECENT, Label, component
 from raftstate.models.codec import decode_row
 from raftstate.models.conversation_notes import NOTES, with_text
 from raftstate.models.log_rows import OPEN, Head
-from raftstate.models.store import load_keys
+from raftstate.models.store import Row, load_keys
 from raftstate.models.tuples import pack, prefix_range, unpack
 from raftstate.ui.spans import Span
 from raftstate.ui.views import lists
@@ -71,27 +69,19 @@ async def conversations(
     limit: Limit = LIMIT,
 ) -> Page[ConversationLine]:
     """List conversations by name, or those of an owner with the newest first."""
-    period = lists.period_of(since, until)
+    period, store = lists.period_of(since, until), visitor.store
     if owner and not waiting:
-        await load_keys(visitor.store, None)
-        span = prefix_range((RECENT, owner_component(owner, "conversation", visitor.store)))
+        await load_keys(store, None)
+        span, source = lists.named(RECENT, owner_component(owner, "conversation", store)), lists.rows_of
     else:
-        span = lists.named(PENDING if waiting else "conversation", prefix=prefix)
+        span, source = lists.named(PENDING if waiting else "conversation", prefix=prefix), lists.first_rows_of
 
-    async def names(start: bytes, end: bytes) -> AsyncGenerator[tuple[str, bytes]]:
-        async with aclosing(lists.rows_of(visitor.store)(start, end)) as rows:
-            async for row, behind in rows:
-                place, name, *rest = unpack(row.key)
-                if place == RECENT:
-                    yield row.value.decode(), behind
-                elif row.key >= start and (waiting or rest == ["head"]):
-                    start = pack((place, name)) + b"\xff"
-                    label = row.value if waiting else decode_row(row.value, Head, "a conversation").label
-                    yield decode_row(label, Label, "the name of a conversation").name, start
-
-    async def shown(name: str) -> ConversationLine | None:
+    async def shown(row: Row) -> ConversationLine | None:
+        name = await _name_in(visitor, row)
+        if name is None or not name.startswith(prefix):
+            return None
         chat = visitor.client.conversation(name)
-        last = await chat.latest(1) if name.startswith(prefix) else []
+        last = await chat.latest(1)
         if not last or not period.has(last[0].created_at):
             return None
         whose, details, pending = await asyncio.gather(chat.owner(), chat.details(), chat.pending())
@@ -99,7 +89,21 @@ async def conversations(
             return None
         return ConversationLine(name, details.title, whose, details.assigned, len(pending), last[0])
 
-    return await lists.page(visitor, [span], names, shown, after, limit)
+    return await lists.page(visitor, [span], source(store), shown, after, limit)
+
+
+async def _name_in(visitor: Visitor, row: Row) -> str | None:
+    """Return the name of the conversation that a row lists; None: it is gone."""
+    place, name, *_ = unpack(row.key)
+    if place == RECENT:
+        return row.value.decode(errors="replace")
+    if isinstance(name, str):
+        return name
+    whole = await visitor.client.get(row.key if place == PENDING else pack((place, name, "head")))
+    if whole is None:
+        return None
+    label = whole.value if place == PENDING else decode_row(whole.value, Head, "a conversation").label
+    return decode_row(label, Label, "the name of a conversation").name
 
 
 async def conversation(
@@ -175,6 +179,10 @@ class AnswerInChat(StepIn, frozen=True):
     def subject(self) -> Subject:
         """See `StepIn`."""
         return Subject("conversation", {"name": self.name})
+
+    def owned_keys(self, _visitor: Visitor) -> Span:
+        """See `StepIn`."""
+        return lists.named("conversation", component(self.name, "conversation"))
 
     async def will(self, visitor: Visitor) -> str:
         """See `StepIn`."""

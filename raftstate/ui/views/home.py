@@ -7,12 +7,13 @@ from datetime import datetime
 
 import msgspec
 
-from raftstate import backup_note
+from raftstate import backup_note, wrapped_keys
+from raftstate.calls.sealed import NO_KEYS
 from raftstate.client import NodeStatus
 from raftstate.client.url import EMBEDDED
 from raftstate.doctor import access, cluster
 from raftstate.doctor.finding import Finding, Verdict, failed, note, warning
-from raftstate.errors import RaftstateError, UnimplementedError
+from raftstate.errors import ConfigError, RaftstateError, UnimplementedError
 from raftstate.models.web_session import time_of
 from raftstate.ui.live import seldom
 from raftstate.ui.pulse import Sample
@@ -96,11 +97,17 @@ async def home(visitor: Visitor) -> Home:
         try:
             async with asyncio.timeout(_CONTENTS_S_MAX):
                 contents = await seldom(visitor, _contents, _CONTENTS_EVERY_S)
+        except ConfigError as error:
+            findings.append(failed("keys", error.message, "then start the server again (raftstate ui)"))
         except (RaftstateError, TimeoutError) as error:
             why = error.message if isinstance(error, RaftstateError) else "no answer in time"
             findings.append(
                 warning("reads", f"jobs and backups are not known: {why}", "see the other checks")
             )
+    if contents.queues and contents.queues.damaged:
+        findings.append(
+            warning("queues", "some can't be read, and are not counted", "the tab Jobs names them")
+        )
     checks = [*(Check(*each) for each in findings), contents.backup]
     worst_first = sorted(filter(None, checks), key=lambda each: _WORST_FIRST.index(each.verdict))
     return Home(
@@ -152,6 +159,9 @@ def _nodes(known: list[NodeStatus], here: list[NodeStatus]) -> list[Node]:
 
 
 async def _contents(visitor: Visitor) -> Contents:
+    client, mark = visitor.client, wrapped_keys.REQUIRED
+    if client.encryption is None and visitor.readable(span_of(mark)) and await client.get(mark):
+        raise ConfigError(f"this store is encrypted, and this server has no keys; {NO_KEYS}")
     queues, (backup, backup_at), users = await asyncio.gather(
         _queues(visitor), _backup(visitor), _users(visitor)
     )

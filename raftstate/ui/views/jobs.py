@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Iterator
+from collections.abc import Iterator
 from datetime import datetime
-from typing import Any, ClassVar
+from typing import Any, ClassVar, cast
 
 import msgspec
 
@@ -13,7 +13,7 @@ from raftstate.errors import ConflictError, OutOfRangeError
 from raftstate.models import AsyncJob, QueueStats
 from raftstate.models.job_rows import ENDED, JobRows, Status
 from raftstate.models.store import Row
-from raftstate.models.tuples import pack, unpack
+from raftstate.models.tuples import unpack
 from raftstate.models.web_session import time_of
 from raftstate.ui.spans import Span, span_of
 from raftstate.ui.views import lists
@@ -73,16 +73,11 @@ class Job(msgspec.Struct, frozen=True):
 async def queues(visitor: Visitor, *, after: After = "", limit: Limit = LIMIT) -> Page[Queue]:
     """List the queues with their figures."""
 
-    async def names(start: bytes, end: bytes) -> AsyncGenerator[tuple[str, bytes]]:
-        while start < end and (found := await visitor.client.range(start, end, limit=1, skip_count=True)):
-            name = unpack(found.kvs[0].key)[1]
-            start = pack(("queue", name)) + b"\xff"
-            yield str(name), start
+    async def shown(row: Row) -> Queue:
+        queue = visitor.client.queue(cast(str, unpack(row.key)[1]))  # this refuses what is no name
+        return Queue(queue.name, await queue.stats())
 
-    async def shown(name: str) -> Queue:
-        return Queue(name, await visitor.client.queue(name).stats())
-
-    return await lists.page(visitor, [KEYS], names, shown, after, limit)
+    return await lists.page(visitor, [KEYS], lists.first_rows_of(visitor.store), shown, after, limit)
 
 
 async def jobs(

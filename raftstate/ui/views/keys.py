@@ -280,17 +280,23 @@ class _Sampler:
 async def follow_keys(
     visitor: Visitor, *, prefix: PrefixText = "", after: Position = ""
 ) -> AsyncGenerator[Update]:
-    """Follow all changes below a prefix, from now on. Kinds: "put" and "delete", each with a Change."""
+    """Follow all changes below a prefix, from now on. Kinds: "put" and "delete", each with a Change.
+
+    Without `after`, the first update is "start". Its id lets a reader go on who is cut off before any change.
+    """
     stem = unescaped(prefix, "prefix")
     # The position is a revision, and how many of its changes were told.
-    revision, told = numbers_in(position_of(after or None, partial(numbers_in, count=2)), 2)
-    start = revision + (not told) if revision else None
+    position = position_of(after or None, partial(numbers_in, count=2))
+    revision, told = numbers_in(position, 2)
+    start = revision + (not told) if position else None
     watch = visitor.client.watch(prefix=stem, start_revision=start)
-    await watch.begin()
+    await watch.begin(visitor.client.timeout_s)
 
     async def updates() -> AsyncGenerator[Update]:
         last, number = 0, 0
         async with watch:
+            if not position:
+                yield Update(f"{watch.revision}-0", "start", None)
             async for event in watch:
                 last, number = event.revision, number + 1 if event.revision == last else 1
                 if (last, number) > (revision, told):

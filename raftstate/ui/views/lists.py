@@ -8,21 +8,29 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
-from contextlib import aclosing
-from datetime import datetime
-from typing import Annotated, Generic, TypeVar
+from contextlib import aclosing, suppress
+from datetime import UTC, datetime
+from typing import Annotated, Generic, Protocol, TypeVar
 
 import msgspec
 from msgspec import Meta
 
-from raftstate.errors import InvalidArgumentError
+from raftstate.calls.escapes import escaped
+from raftstate.errors import DataLossError, InvalidArgumentError
 from raftstate.models.filters import MOMENT_FORMS, Period, parse_moment
+from raftstate.models.names import names_in
 from raftstate.models.store import Row, Store
-from raftstate.models.tuples import Element, pack
+from raftstate.models.tuples import Element, pack, prefix_range, unpack
 from raftstate.ui.spans import Span, span_of
 from raftstate.ui.visitors import Visitor
 
-S = TypeVar("S")
+
+class _Listed(Protocol):
+    @property
+    def key(self) -> bytes | str: ...
+
+
+S = TypeVar("S", bound=_Listed)
 T = TypeVar("T")
 
 LIMIT = 50
@@ -31,6 +39,8 @@ _LOOK_S = 0.12
 """No further portion is looked at after this time."""
 _PORTION = 50
 _ROWS_AT_ONCE = 100
+UNREADABLE = (DataLossError, InvalidArgumentError)
+"""What a damaged row raises, and a key that no model has written."""
 
 Name = Annotated[str, Meta(min_length=1)]
 Limit = Annotated[int, Meta(ge=1, le=500, description="How many, at most.")]
@@ -42,7 +52,16 @@ Since = Annotated[str, Meta(description=f"Only those that were last active from 
 Until = Annotated[str, Meta(description="Only those that were last active before then.")]
 
 Source = Callable[[bytes, bytes], AsyncGenerator[tuple[S, bytes]]]
-"""Yields what is listed in a span, each with the key at which the list goes on behind it."""
+"""Yields what is listed in a span, each with the key at which the list goes on behind it. It decodes
+nothing that may be damaged, because an error would end the list.
+"""
+
+
+class Damage(msgspec.Struct, frozen=True):
+    """An entry of a list that can't be read. `key`: where it is listed."""
+
+    key: str
+    why: str
 
 
 class Page(msgspec.Struct, Generic[T], frozen=True):
@@ -53,6 +72,7 @@ class Page(msgspec.Struct, Generic[T], frozen=True):
     """
 
     items: list[T]
+    damaged: list[Damage]
     next: str | None
     looked: int
     is_partial: bool
@@ -67,7 +87,15 @@ async def page(
     limit: int,
 ) -> Page[T]:
     """Return a page of the list that stands in some spans. `shown` returns None for what is left out."""
+
+    async def shown_or_damage(thing: S) -> T | Damage | None:
+        try:
+            return await shown(thing)
+        except UNREADABLE as error:
+            return Damage(thing.key if isinstance(thing.key, str) else escaped(thing.key), error.message)
+
     items: list[T] = []
+    damaged: list[Damage] = []
     looked, ends_at = 0, time.monotonic() + _LOOK_S
     async with aclosing(_listed(visitor, spans, source, after)) as listed:
         ahead = await anext(listed, None)
@@ -76,17 +104,20 @@ async def page(
             while ahead is not None and len(portion) < _PORTION:
                 portion.append(ahead)
                 ahead = await anext(listed, None)
-            found = await asyncio.gather(*(shown(thing) for thing, _ in portion))
+            found = await asyncio.gather(*(shown_or_damage(thing) for thing, _ in portion))
             for item, (_, place) in zip(found, portion, strict=True):
                 looked += 1
-                items += [] if item is None else [item]
+                if isinstance(item, Damage):
+                    damaged.append(item)
+                elif item is not None:
+                    items.append(item)
                 if len(items) == limit:
                     is_last = ahead is None and place == portion[-1][1]
-                    return Page(items, None if is_last else place, looked, False)
+                    return Page(items, damaged, None if is_last else place, looked, False)
             is_filtered = len(items) < looked
             if ahead is not None and is_filtered and (looked >= LOOKS_MAX or time.monotonic() > ends_at):
-                return Page(items, portion[-1][1], looked, True)
-    return Page(items, None, looked, False)
+                return Page(items, damaged, portion[-1][1], looked, True)
+    return Page(items, damaged, None, looked, False)
 
 
 async def _listed(
@@ -126,14 +157,52 @@ def rows_of(store: Store) -> Source[Row]:
     return rows
 
 
+def first_rows_of(store: Store) -> Source[Row]:
+    """Return the source of things whose keys begin with (kind, name): the first key of each."""
+
+    async def rows(start: bytes, end: bytes) -> AsyncGenerator[tuple[Row, bytes]]:
+        more = True
+        while more and start < end:
+            found = await store.range(start, end, limit=_ROWS_AT_ONCE, keys_only=True, skip_count=True)
+            for row in found.kvs:
+                if row.key >= start:
+                    start = row.key + b"\x00"
+                    with suppress(InvalidArgumentError):  # `name_in` raises it again
+                        start = pack(unpack(row.key)[:2]) + b"\xff"
+                    yield row, start
+            more = found.more
+
+    return rows
+
+
+async def name_in(store: Store, row: Row) -> str | None:
+    """Return the name of a thing from `first_rows_of`; None: it is hashed, and no row has it in full."""
+    place = unpack(row.key)[:2]
+    if isinstance(place[1], str):
+        return place[1]
+    async with aclosing(names_in(store, row.key, pack(place) + b"\xff", None)) as names:
+        async for name, _ in names:
+            return name
+    return None
+
+
 def named(*place: Element, prefix: str = "") -> Span:
     """Return the keys of a place whose next element is a name that begins with `prefix`."""
-    return span_of(pack((*place, prefix))[:-1] if prefix else pack(place))
+    return span_of(pack((*place, prefix))[:-1]) if prefix else prefix_range(place)
 
 
 def period_of(since: str, until: str) -> Period:
     """Return what the arguments say. Raises InvalidArgumentError."""
-    return Period(parse_moment(since or None, "since"), parse_moment(until or None, "until"))
+    return Period(moment_in(since, "since"), moment_in(until, "until"))
+
+
+def moment_in(text: str, field: str) -> datetime | None:
+    """Return what an argument says; None: it is empty. Raises InvalidArgumentError."""
+    moment = parse_moment(text or None, field)
+    try:
+        return moment and moment.astimezone(UTC)
+    except OverflowError:
+        raise InvalidArgumentError(f"{field} must lie in the years 1 to 9999 in UTC", field=field) from None
 
 
 def is_in(period: Period, at: datetime | None) -> bool:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from datetime import datetime
-from functools import partial
 from typing import Annotated, Any
 
 import msgspec
@@ -13,7 +12,6 @@ from raftstate.errors import OutOfRangeError
 from raftstate.models import MemoryVersion
 from raftstate.models.filters import moment_of
 from raftstate.models.memory_rows import KIND, MemoryRecord, MemoryRows
-from raftstate.models.names import names_in
 from raftstate.models.store import Row
 from raftstate.ui.spans import Span, span_of
 from raftstate.ui.views import lists
@@ -57,13 +55,15 @@ async def owners(
 ) -> Page[MemoryOwner]:
     """List those who have memories, by name."""
 
-    async def shown(owner: str) -> MemoryOwner | None:
-        head = await MemoryRows(visitor.store, owner, None).head() if owner.startswith(prefix) else None
+    async def shown(row: Row) -> MemoryOwner | None:
+        owner = await lists.name_in(visitor.store, row)
+        if owner is None or not owner.startswith(prefix):
+            return None
+        head = await MemoryRows(visitor.store, owner, None).head()
         return MemoryOwner(owner, head.count, moment_of(head.time_us)) if head and head.count else None
 
-    names = partial(names_in, visitor.store, timeout=None)
     span = lists.named(KIND, prefix="" if visitor.client.encryption else prefix)  # keys have only a hash then
-    return await lists.page(visitor, [span], names, shown, after, limit)
+    return await lists.page(visitor, [span], lists.first_rows_of(visitor.store), shown, after, limit)
 
 
 async def memory(

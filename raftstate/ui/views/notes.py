@@ -4,8 +4,8 @@
     ("ui note", "all", -time, id)             lists all
     ("ui note", "about", subject, -time, id)  lists those about one thing
 
-A note names things and people, but holds none of their contents. So erasing a conversation leaves nothing of
-it here.
+A note holds none of a thing's contents, but its reason may speak of a person. So on an encrypted store it has
+the owner of its thing, and `forget` takes it along.
 """
 
 from __future__ import annotations
@@ -13,13 +13,12 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from datetime import datetime
-from secrets import token_hex
 from typing import Literal
 
 import msgspec
 from msgspec.structs import replace
 
-from raftstate.errors import PermissionDeniedError, RaftstateError
+from raftstate.errors import ConflictError, PermissionDeniedError, RaftstateError
 from raftstate.models.change import Change, commit
 from raftstate.models.expiring import Expiring
 from raftstate.models.records import ListRow, Record, id_component, now_ms
@@ -86,9 +85,15 @@ class _Rows(Expiring[_Stored]):
 
 
 async def noted(
-    visitor: Visitor, subject: Subject, what: str, why: str, do: Callable[[], Awaitable[object]]
+    visitor: Visitor,
+    id: str,
+    owner: str | None,
+    subject: Subject,
+    what: str,
+    why: str,
+    do: Callable[[], Awaitable[object]],
 ) -> Note:
-    """Do something, and return its note.
+    """Do something, and return its note. Raises ConflictError if a note with this id may have been done.
 
     The note is written first, so nothing is ever done without one. One commit for both would not do for
     large changes, such as a fork.
@@ -96,7 +101,7 @@ async def noted(
     rows, now = _Rows(visitor), now_ms()
     who = visitor.name
     note = _Stored(
-        token_hex(8),
+        id,
         now + _KEEP_MS,
         at_ms=now,
         who=who,
@@ -108,7 +113,11 @@ async def noted(
 
     async def write(outcome: Outcome) -> None:
         async def prepare() -> Change:
-            return rows.change(await rows.stored(note.id), replace(note, outcome=outcome))
+            old = await rows.stored(id)
+            if outcome == "unknown" and old is not None and old.outcome != "refused":
+                state = "was done" if old.outcome == "done" else "may have been done"
+                raise ConflictError(f"this {state} already, and is not done a second time")
+            return rows.change(old, replace(note, outcome=outcome)).owned_by(owner)
 
         await commit(visitor.store, prepare)
 

@@ -97,6 +97,10 @@ class EndSession(StepIn, frozen=True):
         """See `StepIn`."""
         return Subject("session", {"handle": self.handle})
 
+    def owned_keys(self, visitor: Visitor) -> Span:
+        """See `StepIn`."""
+        return session_keys(visitor, self)[0]
+
     async def will(self, visitor: Visitor) -> str:
         """See `StepIn`."""
         owner = (await _record(visitor, self.handle)).owner

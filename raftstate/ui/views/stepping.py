@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from hashlib import blake2b
+from secrets import token_hex
 from typing import Annotated, ClassVar, Literal, NamedTuple
 
 import msgspec
 from msgspec import Meta
 
-from raftstate.errors import InvalidArgumentError
+from raftstate.errors import ConflictError, InvalidArgumentError
+from raftstate.ui.spans import Span
 from raftstate.ui.views.notes import Note, Subject, noted
 from raftstate.ui.visitors import Visitor
 
@@ -21,15 +24,27 @@ class Input(NamedTuple):
 
 
 class Plan(msgspec.Struct, frozen=True):
-    """`will`: what will happen, for the person who decides."""
+    """`will`: what will happen, for the person who decides. `ticket`: send it with the POST."""
 
     will: str
+    ticket: str
+
+
+Ticket = Annotated[
+    str,
+    Meta(
+        pattern=r"^([0-9a-f]{16}-[0-9a-f]{16})?$",
+        description="That of the GET. With it, the change is made only once, and only while `will` is true.",
+    ),
+]
+"""The id of the note, and a hash of the sentence."""
 
 
 class StepIn(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A change that a person makes. Its fields are its arguments."""
 
     why: Annotated[str, Meta(max_length=500, description="The reason, for the note.")] = ""
+    ticket: Ticket = ""
 
     label: ClassVar[str]
     """The words on its button."""
@@ -50,6 +65,15 @@ class StepIn(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         """What was done, for the note. It follows the person's name."""
         raise NotImplementedError
 
+    def owned_keys(self, _visitor: Visitor, /) -> Span | None:
+        """Return keys of the thing, whose first tells its owner; None: such things have no owners."""
+        return None
+
+    async def plan(self, visitor: Visitor) -> Plan:
+        """Return what will happen. Raises as `will`."""
+        will = await self.will(visitor)
+        return Plan(will, f"{token_hex(8)}-{blake2b(will.encode(), digest_size=8).hexdigest()}")
+
     async def will(self, visitor: Visitor) -> str:
         """Return what will happen. Raises if it can't be done as things are. `inputs` may be empty still."""
         raise NotImplementedError
@@ -63,5 +87,18 @@ class StepIn(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         for each in self.inputs:
             if each.kind != "json" and not getattr(self, each.field).strip():
                 raise InvalidArgumentError(f"{each.field} is empty: {each.label.lower()}", field=each.field)
-        await self.will(visitor)
-        return await noted(visitor, self.subject, self.what, self.why, lambda: self.do(visitor))
+        plan = await self.plan(visitor)
+        id, _, said = (self.ticket or plan.ticket).partition("-")
+        if not plan.ticket.endswith(said):
+            raise ConflictError("things have changed since you were asked; nothing was done. Look again")
+        owner = await self._owner(visitor)
+        return await noted(visitor, id, owner, self.subject, self.what, self.why, lambda: self.do(visitor))
+
+    async def _owner(self, visitor: Visitor) -> str | None:
+        keys = self.owned_keys(visitor)
+        if keys is None or visitor.client.encryption is None:
+            return None
+        rows = await visitor.client.range(*keys, limit=1, skip_count=True)
+        if not rows.kvs:
+            raise ConflictError(f"the {self.subject.view} is gone by now; nothing was done")
+        return rows.kvs[0].owner or None

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from datetime import datetime
-from functools import partial
 from typing import Annotated, Any, ClassVar, Literal
 
 import msgspec
@@ -15,10 +14,11 @@ from raftstate.errors import ConflictError, OutOfRangeError
 from raftstate.models import AsyncWorkflow, Checkpoint, Event, Restored, Step
 from raftstate.models.checkpoints import is_checkpoint_id
 from raftstate.models.differences import differences, path_text
+from raftstate.models.filters import Period
 from raftstate.models.log_rows import OPEN
-from raftstate.models.names import names_in
 from raftstate.models.rows import CheckpointRows
 from raftstate.models.steps import get_step, kept_in, step_key
+from raftstate.models.store import Row
 from raftstate.models.tuples import prefix_range
 from raftstate.models.workflow_life import WorkflowLife
 from raftstate.models.workflow_lists import Status, newest_of, written_at
@@ -108,7 +108,9 @@ async def workflows(
     """List workflows by name."""
     store, period = visitor.store, lists.period_of(since, until)
 
-    async def shown(name: str) -> WorkflowLine | None:
+    async def shown(row: Row) -> WorkflowLine | None:
+        if (name := await lists.name_in(store, row)) is None:
+            return None
         rows, life = CheckpointRows(store, name), WorkflowLife(store, name)
         worker = await AsyncWorkflow(store, name, life=life).owner()
         if status not in (None, _status(worker)):
@@ -121,7 +123,7 @@ async def workflows(
         return WorkflowLine(name, _status(worker), worker, id, metadata, at)
 
     spans = [lists.named("workflow", prefix=prefix)]
-    return await lists.page(visitor, spans, partial(names_in, store, timeout=None), shown, after, limit)
+    return await lists.page(visitor, spans, lists.first_rows_of(store), shown, after, limit)
 
 
 async def workflow(
@@ -132,7 +134,7 @@ async def workflow(
     limit: Limit = LIMIT,
 ) -> Workflow:
     """Show the steps, checkpoints and events of a workflow, the newest first."""
-    opened, period = visitor.client.workflow(name), lists.period_of("", before)
+    opened, period = visitor.client.workflow(name), Period(None, lists.moment_in(before, "before"))
     has_events = visitor.readable(opened.events.interval) and visitor.readable(lists.named("log"))
     worker, steps, checkpoints, events, notes = await asyncio.gather(
         opened.owner(),
@@ -236,6 +238,9 @@ class _OnCheckpoint(StepIn, frozen=True):
     def subject(self) -> Subject:
         return _subject(self.name)
 
+    def owned_keys(self, visitor: Visitor) -> Span:
+        return prefix_range(CheckpointRows(visitor.store, self.name).prefix)
+
 
 class RestoreWorkflow(_OnCheckpoint, frozen=True):
     """Save the state of a checkpoint again, as the newest."""
@@ -255,17 +260,19 @@ class RestoreWorkflow(_OnCheckpoint, frozen=True):
             raise ConflictError(
                 f"{worker} runs this workflow, and would write over the restored state. Stop it, or fork"
             )
+        newest = "".join(map(title_of, await opened.list(1)))
         return (
             f"The state of checkpoint {title} will become the newest of “{self.name}”, and the next worker"
-            " will go on from it. Later checkpoints stay. Finished steps will not run again; to repeat them,"
-            " fork."
+            f" will go on from it in place of {newest}. All checkpoints stay. Finished steps will not run"
+            " again; to repeat them, fork."
         )
 
     async def do(self, visitor: Visitor) -> None:
         """See `StepIn`."""
-        opened = visitor.client.workflow(self.name)
-        restored = await _restore(opened, self.checkpoint)
-        await opened.checkpoint(restored.state, restored.checkpoint.metadata)
+        # A worker may have come since `will` has looked.
+        async with visitor.client.workflow(self.name).claim(timeout=0) as run:
+            restored = await _restore(run, self.checkpoint)
+            await run.checkpoint(restored.state, restored.checkpoint.metadata)
 
 
 class ForkWorkflow(_OnCheckpoint, frozen=True):
