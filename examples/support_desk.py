@@ -8,12 +8,14 @@ parts yourself, on the nodes of `raftstate dev`:
 
     python examples/support_desk.py web 8000     # then: curl -N localhost:8000/case-7
     python examples/support_desk.py worker
+    raftstate ui --app examples                  # then ask at localhost:8080/app/chat.html?name=case-7
 """
 
 from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
 import tempfile
@@ -50,20 +52,21 @@ HUMAN = {"free": {"take over": "reads"}, "reads": {"hand over": "free"}}
 
 
 def agents_of(store: raftstate.Client | raftstate.Together, case: str) -> tuple[Agent, Agent, Agent]:
+    owner = store.conversation(case).owner()  # so that `store.forget(owner)` reaches the agents, too
     return (
-        store.agent(f"triage of {case}", states=TRIAGE),
-        store.agent(f"billing of {case}", states=BILLING, type=Case),
-        store.agent(f"human of {case}", states=HUMAN),
+        store.agent(f"triage of {case}", states=TRIAGE, owner=owner),
+        store.agent(f"billing of {case}", states=BILLING, type=Case, owner=owner),
+        store.agent(f"human of {case}", states=HUMAN, owner=owner),
     )
 
 
 def route(t: raftstate.Together, case: str, question: Message) -> str:
     """Give a conversation to the one who should answer, and return the name. All of this is one commit."""
     chat, (triage, billing, human) = t.conversation(case), agents_of(t, case)
-    words = question.content["content"].rstrip(".?").split()
-    if "invoice" in words and triage.state() == "listening":
-        triage.hand_over(billing, context=chat, event="invoice", data=Case(int(words[-1])))
-    if "refund" in words and billing.state() == "busy":
+    text = question.content["content"].lower()
+    if (invoice := re.search(r"invoice (\d{1,9})\b", text)) and triage.state() == "listening":
+        triage.hand_over(billing, context=chat, event="invoice", data=Case(int(invoice[1])))
+    if "refund" in text and billing.state() == "busy":
         billing.send("unsure", why="refunds need a signature")
         billing.hand_over(human, context=chat)
     return chat.assigned() or triage.name
@@ -84,7 +87,8 @@ def work(store: raftstate.Client) -> None:
             name = store.together(lambda t, case=case, question=question: route(t, case, question))
             if name.startswith("human"):
                 continue
-            facts = store.memory(chat.owner()).text(max_tokens=100)
+            owner = chat.owner()  # a visitor of chat.html has none
+            facts = store.memory(owner).text(max_tokens=100) if owner else "nothing"
             with (
                 suppress(raftstate.ConflictError),  # another worker was faster
                 chat.answer(question.id, by=name, ttl=3) as answer,

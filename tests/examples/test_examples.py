@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+import raftstate
+
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 
 PRINTED = {
@@ -108,3 +110,28 @@ def test_the_agent_continues_after_a_step_whose_writes_were_stored_and_its_check
         "reading page 6",
         "answer: What was read? 6 pages, the last one: page 6 says 36",
     ]
+
+
+@pytest.mark.slow
+def test_the_support_desk_answers_any_visitor_and_forgets_a_customer_with_her_agents(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.syspath_prepend(EXAMPLES)
+    example = importlib.import_module("support_desk")
+    monkeypatch.setattr(example, "model", lambda messages, facts: ["Yes."])
+    asked = {
+        "guest": (None, "Hello"),
+        "no number": ("ann", "My invoice is wrong."),
+        "number": ("ann", "Invoice 7 was billed twice."),
+    }
+
+    keys = raftstate.Keyring(lambda name: bytes(32), "test")
+    with raftstate.connect(f"embedded:{tmp_path}", keys=keys) as store:
+        for case, (owner, text) in asked.items():
+            store.conversation(case, owner=owner).append({"role": "user", "content": text}, pending=True)
+        example.work(store)
+        assert list(store.conversations(pending=True)) == []
+        assert store.agent("billing of number").data() == {"invoice": 7}
+
+        store.forget("ann")
+        assert list(store.agents()) == []
