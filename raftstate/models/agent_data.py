@@ -147,8 +147,9 @@ def _validator(schema: bytes) -> Any:
         import referencing
     except ImportError:
         raise FailedPreconditionError(
-            "checking data by a JSON Schema needs the package jsonschema; install raftstate's extra `schema`,"
-            " or open the agent with its class as type="
+            "checking data by a JSON Schema needs the package jsonschema, which is raftstate's extra"
+            " `schema`: run `pip install jsonschema`. A program can instead open the agent with its class as"
+            " type="
         ) from None
     parsed = json.loads(schema)
     kind = jsonschema.Draft202012Validator
