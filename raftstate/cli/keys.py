@@ -127,7 +127,7 @@ def add(options: ClusterOptions, owner: Annotated[str, typer.Argument(show_defau
 @app.command()
 def rotate(
     options: ClusterOptions,
-    to: Annotated[str | None, typer.Option(metavar="NAME", show_default="the first master key")] = None,
+    to: Annotated[str, typer.Option(metavar="NAME", show_default=False)],
 ) -> None:
     """Wrap all keys by another master key, and give each owner a new secret for new values.
 
@@ -135,14 +135,14 @@ def rotate(
     the old one, once the backup has run again. If this is interrupted, repeat it.
 
     Args:
-        to: The new master key.
+        to: The new master key. Name the present one to renew only the secrets.
     """
     with _with_keys(options) as (client, inner):
-        master, tell = to or inner.encryption.keyring.name, _Teller()
-        count = client._run(managing.rotate(inner.encryption, master, lambda done: tell(f"{done:,} keys")))
+        tell = _Teller()
+        count = client._run(managing.rotate(inner.encryption, to, lambda done: tell(f"{done:,} keys")))
     options.tell(
-        {"master": master, "keys": count},
-        f"master key {master!r} now wraps {count:,} key{'' if count == 1 else 's'}. Keep the old one until"
+        {"master": to, "keys": count},
+        f"master key {to!r} now wraps {count:,} key{'' if count == 1 else 's'}. Keep the old one until"
         " the backup has run in each place, and for as long as you keep other copies of a backup",
     )
 

@@ -32,7 +32,7 @@ class Keyring:
     Args:
         fetch: takes the name of a master key, and returns its 32 bytes, or None if there is no such key. It
             runs on a separate thread, once for each name.
-        name: the master key that a new store begins with, and that a rotation changes to.
+        name: the master key that a new store begins with.
         source: where the keys come from, for messages.
     """
 

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from itertools import groupby
 from typing import NamedTuple, cast
 
 from msgspec.structs import replace
@@ -31,6 +32,8 @@ from raftstate.models.store import Store
 from raftstate.wrapped_keys import CLEAR_TEXT, REQUIRED
 
 _LOCK = "raftstate/keys/move"
+_MODELS = b"\x07"
+"""The keys of all models begin with this."""
 _AT_ONCE = 100
 _PAUSE_S = 0.5
 
@@ -93,8 +96,8 @@ async def _one_pass(
     async for page in pages(client.encryption.raw, None, None, None):
         rows = [row for row in page if not is_unsealed(row.key)]
         # A model's rows come before those of its log, and the mover relies on that.
-        for kind in dict.fromkeys(row.key[:4] for row in rows):
-            some = [row for row in rows if row.key[:4] == kind]
+        for _, of_kind in groupby(rows, lambda row: row.key.startswith(_MODELS) and row.key[:4]):
+            some = list(of_kind)
             for first in range(0, len(some), _AT_ONCE):
                 results = await asyncio.gather(*map(write, some[first : first + _AT_ONCE]))
                 counts = len(results), results.count(True), results.count(None)

@@ -125,7 +125,8 @@ def test_the_commands_take_a_plain_store_to_a_forget(url, run, monkeypatch):
     assert told("keys", "init", "--move")[0]["written"] == 1
     told("put", "b", "hers", "--owner", "ann")
     monkeypatch.setenv("RAFTSTATE_KEYS", f"{two},{one}")
-    assert told("keys", "rotate") == [{"master": "two", "keys": 2}]
+    assert "--to" in run("keys", "rotate", "--url", url).err  # a guess could choose a stolen key again
+    assert told("keys", "rotate", "--to", "two") == [{"master": "two", "keys": 2}]
     assert {(key["owner"], key["master"]) for key in told("keys", "list")} == {("", "two"), ("ann", "two")}
     [forgotten] = told("keys", "forget", "ann", "--wait")
     assert (forgotten["rows"], [each["state"] for each in forgotten["members"]]) == (1, ["done"])

@@ -187,3 +187,12 @@ def test_a_restore_into_the_moved_store_says_that_it_wrote_values_in_clear(url, 
     assert b"`raftstate keys init --move`" in done.out
     _move(store)
     assert store.get("a").value == b"1"
+
+
+def test_keys_without_a_common_beginning_are_written_at_the_same_time(plain, store, raw):
+    plain.put_many((f"{number * 7919:x}"[::-1], b"") for number in range(100))
+    _init(store)
+    [before] = raw.status()
+    _move(store)
+    [after] = raw.status()
+    assert after.applied_index - before.applied_index < 60
