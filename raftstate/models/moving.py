@@ -7,7 +7,7 @@ and lists by owner get the owner's hash in place of the name.
 from __future__ import annotations
 
 from secrets import token_bytes
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 from msgspec.structs import replace
@@ -80,7 +80,10 @@ class Mover:
         kind, second, third = (*names, None, None)[:3]
         if kind in ("conversation", CARDS, PENDING, NOTES):
             head = await self._store.get(pack(("conversation", second, "head")))
-            return None if head is None else owner_named_in(head)
+            if head is None:
+                return None
+            is_summary = kind == NOTES and names[3] == "summary"
+            return (await self._of_summary(head, row) if is_summary else None) or owner_named_in(head)
         if kind == "log" and third in ("entry", "id", "reads"):
             return await self._of_branch(second, names[3])
         if (kind, second) in (("web session", "record"), ("agent", "record"), ("agent", "history")):
@@ -105,12 +108,21 @@ class Mover:
         if branch in self._of_agents:
             return self._of_agents[branch]
         reads = await self._store.get(pack(("log", family, "reads", branch)))
-        if reads is None:  # the conversation was erased, and a fork has kept these messages
-            async for each in scan(self._store, *prefix_range(("log", family, "reads"))):
-                if branch in dict(decode_row(each.value, Head, "a fork").past):
-                    reads = each
-        has_label = reads is not None and decode_row(reads.value, Head, "a log").label
-        return owner_named_in(reads) if reads is not None and has_label else None
+        if reads is not None:
+            return _owner_of_log(reads)
+        # The conversation was erased, and forks have kept these messages. One owner's forget must not take
+        # them from another.
+        owners = {
+            _owner_of_log(each)
+            async for each in scan(self._store, *prefix_range(("log", family, "reads")))
+            if branch in dict(decode_row(each.value, Head, "a fork").past)
+        }
+        return owners.pop() if len(owners) == 1 else None
+
+    async def _of_summary(self, head_row: Row, row: Row) -> str | None:
+        """Return the owner of the last message that a summary covers. A fork may have copied the summary."""
+        head, upto = decode_row(head_row.value, Head, "a conversation"), -cast(int, unpack(row.key)[-1])
+        return await self._of_branch(head.branches[0][0], head.past_until(upto)[-1][0])
 
     async def _conversation_list(self, row: Row) -> Change:
         """Replace a row that lists a conversation by the row that lists it now."""
@@ -183,6 +195,10 @@ class Mover:
                 copies = []
         switch = Put(new.head_key, msgspec.msgpack.encode(head), owner=head.owner), Delete(head_key)
         return sum(copies, Change(guards, switch))
+
+
+def _owner_of_log(reads: Row) -> str | None:
+    return owner_named_in(reads) if decode_row(reads.value, Head, "a log").label else None
 
 
 def _is_name(element: Element) -> bool:

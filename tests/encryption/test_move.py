@@ -150,6 +150,7 @@ def test_a_store_is_called_encrypted_only_once_its_history_is_erased(plain, stor
     assert _init(store) == "moving"
 
 
+@pytest.mark.slow
 def test_a_move_does_not_wait_for_the_job_of_a_dead_worker(plain, store):
     def tell(progress):
         assert progress.passes < 5
@@ -189,6 +190,7 @@ def test_a_restore_into_the_moved_store_says_that_it_wrote_values_in_clear(url, 
     assert store.get("a").value == b"1"
 
 
+@pytest.mark.slow
 def test_keys_without_a_common_beginning_are_written_at_the_same_time(plain, store, raw):
     plain.put_many((f"{number * 7919:x}"[::-1], b"") for number in range(100))
     _init(store)
@@ -196,3 +198,32 @@ def test_keys_without_a_common_beginning_are_written_at_the_same_time(plain, sto
     _move(store)
     [after] = raw.status()
     assert after.applied_index - before.applied_index < 60
+
+
+@pytest.mark.slow
+def test_a_fork_loses_the_summary_that_it_has_copied_from_a_forgotten_owner(plain, store):
+    hers = plain.conversation("hers", owner=ANN)
+    hers.append("her words")
+    hers.summarize("about her words", upto=1)
+    his = hers.fork("his", owner=BOB)
+    his.append("his words")
+    his.summarize("about him", upto=2)
+    _init(store)
+    _move(store)
+    store.forget(ANN)
+    assert [row.key for row in store.scan() if b"her words" in row.value] == []
+    assert store.conversation("his").summary().text == "about him"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("forgotten", "kept"), [(ANN, BOB), (BOB, ANN)])
+def test_what_forks_of_two_owners_share_is_not_forgotten_with_one_of_them(plain, store, forgotten, kept):
+    first = plain.conversation("first")
+    first.append("shared")
+    for owner in (ANN, BOB):
+        first.fork(owner, owner=owner)
+    first.erase()
+    _init(store)
+    _move(store)
+    store.forget(forgotten)
+    assert [each.content for each in store.conversation(kept).messages()] == ["shared"]
