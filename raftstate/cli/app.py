@@ -6,6 +6,7 @@ import importlib
 import inspect
 import os
 import re
+from copy import copy
 from functools import wraps
 from typing import Annotated, Any, NamedTuple, get_args, get_origin, get_type_hints
 
@@ -91,7 +92,7 @@ def _loaded(cmd_name: str, source: _Source) -> Any:
         return typer.main.get_command(found)
     alone = typer.Typer(add_completion=False, pretty_exceptions_enable=False)
     command = _for_typer(found)
-    alone.command(cmd_name, cls=Command, help=_unwrapped(command.__doc__))(command)
+    alone.command(cmd_name, cls=Command)(command)
     return typer.main.get_command(alone)
 
 
@@ -121,7 +122,7 @@ def _for_typer(command: Any) -> Any:
         command(**given)
 
     single: Any = run
-    single.__doc__ = text
+    single.__doc__ = _unwrapped(text)
     single.__signature__ = inspect.Signature([*own.values()])
     single.__annotations__ = {name: each.annotation for name, each in own.items()}
     return single
@@ -136,6 +137,7 @@ def _option(parameter: inspect.Parameter, help: str | None) -> Any:
         flag = [f"--{parameter.name.replace('_', '-')}"] if kind is bool else []
         info = typer.Argument() if parameter.default is parameter.empty else typer.Option(*flag)
     if help is not None:
+        info = copy(info)  # parameters may share one annotation
         info.help = help
     return Annotated[kind, info]
 

@@ -30,7 +30,7 @@ from raftstate.client.discovery import MOMENT_S, Discovery
 from raftstate.client.faults import RpcFailure, TlsFailure
 from raftstate.client.methods import STATUS
 from raftstate.client.transport import Transport
-from raftstate.client.url import EMBEDDED
+from raftstate.client.url import EMBEDDED, URL_DEFAULT
 from raftstate.errors import ConfigError, NoLeaderError, RaftstateError, WrongClusterError
 from raftstate.pb.v1 import cluster_pb2, common_pb2
 
@@ -191,7 +191,10 @@ class LeaderTracker:
             f"{address} ({self._tried.get(address, 'no answer yet')})"
             for address in dict.fromkeys((*self._given, *self._tried))
         )
-        return NoLeaderError(f"no leader was found within {waited_s:g} s; {what}; tried {tried}")
+        message = f"no leader was found within {waited_s:g} s; {what}; tried {tried}"
+        if URL_DEFAULT.endswith(f"//{','.join(self._given)}") and not self._reached:
+            message += ". `raftstate dev` starts a cluster there; RAFTSTATE_URL can name another one"
+        return NoLeaderError(message)
 
     # ---- finding it
 

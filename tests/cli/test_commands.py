@@ -298,6 +298,10 @@ def test_version_and_help_show_the_version_and_the_exit_codes(run: Run) -> None:
     assert "3 a write was sent" in " ".join(run("--help").out.decode().split())
 
 
+def test_options_of_one_type_have_their_own_help(run: Run) -> None:
+    assert run("ui", "--help").out.decode().count("tls.crt") == 1
+
+
 def test_a_mistyped_command_gets_a_suggestion(run: Run) -> None:
     code, _, err = run("gte", "x")
     assert (code, "Did you mean 'get'?" in err) == (2, True)

@@ -253,6 +253,12 @@ async def test_nothing_is_sent_to_a_cluster_without_a_leader(
     assert cluster.batches == []
 
 
+def test_only_the_default_addresses_come_with_the_command_that_starts_them() -> None:
+    default = tuple(f"127.0.0.1:{port}" for port in (7001, 7002, 7003))
+    errors = [LeaderTracker(each, Channels()).no_leader(1, "") for each in (default, default[1:])]
+    assert ["`raftstate dev`" in each.message for each in errors] == [True, False]
+
+
 async def test_the_last_answers_of_the_nodes_are_reported_even_while_they_are_asked_again(
     cluster: FakeCluster,
 ) -> None:
