@@ -235,7 +235,16 @@ ALLOWED: dict[str, set[str]] = {
     },
     "testing": {"client", "connecting", "supervisor"},
     "state": {"models"},
-    "models": {"models", "calls", "compression", "exit_cleanup", "errors", "sync_face", "threads"},
+    "models": {
+        "models",
+        "calls",
+        "compression",
+        "exit_cleanup",
+        "errors",
+        "sync_face",
+        "threads",
+        "wrapped_keys",
+    },
     "integrations": {
         "__init__",
         "integrations",

@@ -28,7 +28,7 @@ from raftstate.models.log import Entry, Log
 from raftstate.models.owning import owned
 from raftstate.models.records import ListRow, Record, Records, id_component
 from raftstate.models.shown import Shown
-from raftstate.models.store import Row, Store, is_moving, outside_together
+from raftstate.models.store import Row, Store, is_moving, outside_together, refuse_missing_keys
 from raftstate.models.tuples import Element
 
 Table = dict[str, dict[str, str]]
@@ -240,6 +240,8 @@ class AgentRows(Records[AgentRecord]):
             if not record.has_expired and record.id not in seen and owner in (None, record.owner):
                 seen.add(record.id)
                 yield record
+        if owner is not None and not seen:
+            await refuse_missing_keys(self._store, timeout)
 
     async def listed(
         self, start: bytes, end: bytes, *, timeout: float | None = None

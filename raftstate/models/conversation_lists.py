@@ -21,7 +21,7 @@ from raftstate.models.log_rows import Head
 from raftstate.models.messages import Message, message_of
 from raftstate.models.names import asked, names
 from raftstate.models.scan import scan
-from raftstate.models.store import Row, Store, is_moving
+from raftstate.models.store import Row, Store, is_moving, refuse_missing_keys
 from raftstate.models.tuples import Element, pack, prefix_range, unpack
 
 _PAGE_ROWS = 100
@@ -72,6 +72,8 @@ async def _names(
         if label.name != last and owner in (None, label.owner):
             last = label.name
             yield last
+    if owner is not None and last is None:
+        await refuse_missing_keys(store, timeout)
 
 
 async def recent(
@@ -82,6 +84,8 @@ async def recent(
     places = [(RECENT, owner_component(owner, "conversation"))] if await is_moving(store, timeout) else []
     places.append((RECENT, owner_component(owner, "conversation", store)))
     found = [each for place in places for each in await _recent(store, place, owner, limit, period, timeout)]
+    if not found:
+        await refuse_missing_keys(store, timeout)
     if len(places) > 1:
         newest = {each.name: each for each in sorted(found, key=lambda each: each.updated_at)}
         return sorted(newest.values(), key=lambda each: each.updated_at, reverse=True)[:limit]

@@ -34,7 +34,7 @@ from raftstate.models.filters import Period, microseconds, moment_of
 from raftstate.models.names import asked, names
 from raftstate.models.records import ListRow, Record, Records, id_component
 from raftstate.models.scan import scan
-from raftstate.models.store import Row, Store, encryption_of, is_moving
+from raftstate.models.store import Row, Store, encryption_of, is_moving, refuse_missing_keys
 from raftstate.models.tuples import pack
 from raftstate.models.words import normalized
 
@@ -147,6 +147,8 @@ class MemoryRows(Records[MemoryRecord]):
             await self.find_place()
             row = await self.read(self.head_key)
             if row is not None or self.is_hashed or not await is_moving(self.store, self.timeout):
+                if row is None:
+                    await refuse_missing_keys(self.store, self.timeout)
                 self._met = self._met or (row.owner if row else None)
                 return row
 
@@ -169,7 +171,9 @@ class MemoryRows(Records[MemoryRecord]):
     async def get(self, id: str, *, timeout: float | None = None) -> MemoryRecord | None:
         """See `Records.get`."""
         await self.find_place()
-        return await super().get(id, timeout=timeout)
+        if (record := await super().get(id, timeout=timeout)) is None:
+            await refuse_missing_keys(self.store, timeout)
+        return record
 
     async def read(self, key: bytes) -> Row | None:
         """Return a row; None: there is none."""
@@ -209,6 +213,8 @@ class MemoryRows(Records[MemoryRecord]):
             found |= {each.id: each for each in listed if period.has(moment_of(each.updated_us))}
             start = page.kvs[-1].key + b"\x00" if page.more else end
             count = min(2 * count, _PAGE_ROWS_MAX)  # there may be many expired ones to pass
+        if not found:
+            await refuse_missing_keys(self.store, self.timeout)
         return nlargest(limit, found.values(), key=lambda each: each.updated_us)
 
     async def ids(self) -> list[str]:

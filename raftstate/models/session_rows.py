@@ -29,7 +29,7 @@ from raftstate.models.change import Change, commit
 from raftstate.models.expiring import Expiring
 from raftstate.models.records import ListRow, Record
 from raftstate.models.scan import scan
-from raftstate.models.store import Row, Store, is_moving
+from raftstate.models.store import Row, Store, is_moving, refuse_missing_keys
 from raftstate.models.tuples import unpack
 
 HANDLE_LENGTH, SECRET_LENGTH = 14, 26
@@ -105,6 +105,8 @@ class SessionRows(Expiring[SessionRecord]):
             if not record.has_expired and record.id not in seen and owner in (None, record.owner):
                 seen.add(record.id)
                 yield record
+        if owner is not None and not seen:
+            await refuse_missing_keys(self.store, self.timeout)
 
     def removal(self, record: SessionRecord) -> Change:
         """Return the change that deletes a session with its values."""

@@ -7,10 +7,14 @@ Compares and operations come from `raftstate.calls`, which sends nothing.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from types import TracebackType
 from typing import Any, Literal, Protocol, Self, cast
 
+from raftstate.calls.sealed import NO_KEYS
 from raftstate.calls.types import KeyValue, PutResult, RangeResult
+from raftstate.errors import ConfigError, PermissionDeniedError
+from raftstate.wrapped_keys import REQUIRED
 
 Row = KeyValue
 """A key at one revision."""
@@ -225,6 +229,19 @@ async def is_moving(store: Store, timeout: float | None) -> bool:
     """Return whether keys may have owners' names both in clear and hashed."""
     encryption = encryption_of(store)
     return encryption is not None and await encryption.phase(timeout) == "moving"
+
+
+async def refuse_missing_keys(store: Store, timeout: float | None) -> None:
+    """Raise `ConfigError` if a store is encrypted, and its client has no keys. Call this when nothing stands
+    under an owner's name: such a store has a hash in its place, so the owner may well have something.
+    """
+    if encryption_of(store) is None:
+        with suppress(PermissionDeniedError):  # all roles of an encrypted store may read that row
+            if await (outside_together(store) or store).get(REQUIRED, timeout=timeout) is not None:
+                raise ConfigError(
+                    f"this store is encrypted, and a client without keys can't find owners; {NO_KEYS}",
+                    field="keys",
+                )
 
 
 def is_together(store: Store) -> bool:

@@ -134,3 +134,26 @@ def test_the_commands_take_a_plain_store_to_a_forget(url, run, monkeypatch):
     assert b"(forgotten)" in run("keys", "list", "--url", url).out
     assert run("keys", "forget", "anne", "--url", url).code == 1
     assert run("get", "a", "--url", url).out.strip() == b"in clear"
+
+
+@pytest.mark.parametrize(
+    "ask",
+    [
+        lambda store: list(store.conversations(owner="ann")),
+        lambda store: store.recent_conversations("ann"),
+        lambda store: list(store.agents(owner="ann")),
+        lambda store: list(store.sessions(owner="ann")),
+        lambda store: store.memory("ann").search("secret"),
+        lambda store: store.memory("ann").recent(),
+        lambda store: store.memory("ann").text(100),
+        lambda store: store.memory("ann").count(),
+        lambda store: store.memory("ann").get("0123"),
+        lambda store: store.memory("ann").forget("0123"),
+        lambda store: store.memory("ann").erase(),
+        lambda store: store.together(lambda t: t.memory("ann").recent()),
+    ],
+)
+def test_a_client_without_keys_is_not_told_that_an_owner_has_nothing(store, plain, ask):
+    store.put("a", b"", owner="ann")
+    with pytest.raises(raftstate.ConfigError, match=r"this store is encrypted.*RAFTSTATE_KEYS_FILE"):
+        ask(plain)
