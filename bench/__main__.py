@@ -8,6 +8,7 @@
     python -m bench sessions
     python -m bench jobs --peers dramatiq
     python -m bench follow
+    python -m bench pages
     python -m bench memory --memories 100000 --alone
     python -m bench keys
     python -m bench lag
@@ -39,6 +40,7 @@ from bench import (
     keys,
     lag,
     memory,
+    pages,
     recovery,
     sessions,
     suite,
@@ -53,6 +55,7 @@ ALONE = {
     "sessions": sessions,
     "jobs": jobs,
     "follow": follow,
+    "pages": pages,
     "memory": memory,
     "keys": keys,
     "lag": lag,

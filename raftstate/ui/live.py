@@ -31,7 +31,7 @@ _REST = 150
 _PAUSE_S_MAX = 30.0
 """A read that took longer has mostly waited, for a leader or for a busy machine."""
 _CREDIT_S = 120.0
-"""A page that was quiet may skip so many seconds of pauses. So it shows a burst of changes at once."""
+"""A page that was quiet may skip so many seconds of pauses, and half of each. So it shows a burst sooner."""
 
 
 def polled(every_s: float) -> Live:
@@ -74,7 +74,7 @@ def watched(spans_of: Callable[[Visitor, Any], Sequence[Span]], patch: Patch | N
                     while view is shown:
                         for event in await first_of([each.next() for each in watches]):
                             view = patch(view, event) if patch and view else None
-            await asyncio.sleep(max(paid_until, read_at + _GAP_S) - time.monotonic())
+            await asyncio.sleep(max(paid_until, read_at + max(_GAP_S, rest_s / 2)) - time.monotonic())
 
     return again
 

@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
+from contextlib import suppress
 from datetime import UTC, datetime
 
 import msgspec
 
 from raftstate.client import AsyncClient, NodeStatus
 from raftstate.doctor.cluster import Look, without_guesses
-from raftstate.errors import RaftstateError
+from raftstate.errors import InvalidArgumentError, RaftstateError
 from raftstate.models.records import now_ms
 
 EVERY_S = 2.0
@@ -63,6 +64,16 @@ class Pulse:
                 rate = max(0, self._revision() - revision) * 1_000 / (asked_ms - before.asked_ms)
                 self.samples.append(Sample(datetime.now(UTC), round(rate, 1), self._lag()))
         self.has_asked.set()
+
+    def watch_at_leader(self) -> None:
+        """Let the client begin its next watches at the leader.
+
+        A follower with a watch asks the leader at each heartbeat, which costs both over 1 % of a core.
+        """
+        for node in self.nodes:
+            if node.role == "leader":
+                with suppress(InvalidArgumentError):  # the client has not met it yet
+                    self._store.read_from(node.endpoint)
 
     def _revision(self) -> int:
         return max((node.revision for node in self.nodes), default=0)

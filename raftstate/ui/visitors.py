@@ -140,6 +140,7 @@ class Visitors:
             raise UnauthenticatedError("this token belongs to no user" if token else "log in with your token")
         if token is not None and not visitor.user:
             raise error or UnauthenticatedError("this cluster is open, so it knows nobody by a token")
+        visitor.pulse.watch_at_leader()
         return visitor
 
     async def log_in(self, token: str) -> str:

@@ -173,6 +173,16 @@ def test_lag_returns_the_delay_of_a_follower_and_the_bound_of_its_reads() -> Non
 
 @pytest.mark.slow
 @pytest.mark.processes
+def test_pages_returns_the_time_of_each_page_and_the_cost_of_open_ones() -> None:
+    done = bench("pages", "--workflows", "20", "--times", "1", "--seconds", "0.4", "--json", "-")
+    assert done.returncode == 0, done.stderr
+    figures = json.loads(done.stdout)
+    assert 0 < figures["page_ms"]["workflows"]["p50"] <= figures["page_ms"]["workflows"]["max"]
+    assert {"no page", "home", "workflow, 10 checkpoints a second"} <= {*figures["cpu_percent"]}
+
+
+@pytest.mark.slow
+@pytest.mark.processes
 def test_failover_returns_how_long_writes_wait() -> None:
     done = bench("failover", "--times", "2", "--stall-seconds", "1", "--json", "-")
     assert done.returncode == 0, done.stderr

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import json
+import logging
 from datetime import UTC, datetime, timedelta
+from unittest.mock import patch
 
 from msgspec.structs import replace
 
@@ -77,7 +79,8 @@ async def _jobs(store: AsyncClient) -> None:
     mail = store.queue("mail", retries=1, wait=0)
     for number, to in enumerate(("ann@example.org", "bo@shop.invalid", "cy@example.org"), 1041):
         await mail.add({"to": to, "template": "receipt"}, id=f"receipt-{number}", group=to)
-    await mail.work(send, until_empty=True)
+    with patch.object(logging.getLogger("raftstate.queue"), "disabled", True):  # the failure is meant
+        await mail.work(send, until_empty=True)
     for number in range(12):
         await store.queue("thumbnails").add({"image": f"products/{number}.jpg"}, id=f"image-{number}")
     await store.queue("reports").add(id="weekly", cron="0 7 * * 1")

@@ -249,3 +249,17 @@ def test_a_forget_takes_the_notes_about_a_person_s_things_and_reaches_open_pages
             assert [*events][-1]["data"]["status"] == 404
         assert [each["why"] for each in server.get("notes")["items"]] == ["Bo asks"]
         assert [pair.key for pair in store.range(prefix=b"\x07") if b"is ill" in pair.value] == []
+
+
+def test_open_pages_watch_at_the_leader_because_a_follower_would_keep_asking_it(tmp_path):
+    with LocalCluster(tmp_path, nodes=3, port=0) as cluster:
+        leader = cluster.wait_for_leader()
+        follower = next(node for node in cluster.nodes if node.name != leader)
+        with (
+            serving(follower.endpoint, "--timeout", PATIENCE_S) as server,
+            raftstate.connect(cluster.url, timeout=PATIENCE_S) as store,
+        ):
+            assert server.ask("/keys").status == 200
+            with server.events("/api/follow/keys") as events:
+                next(events)
+                assert [node.name for node in store.status() if node.watches] == [leader]

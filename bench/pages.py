@@ -1,0 +1,188 @@
+"""Measures how long each page of `raftstate ui` takes, and what an open page costs the nodes (Linux only).
+
+Three nodes hold the data of the pages' tests, 100,000 workflows, 100,000 keys under one prefix, and 10,000
+jobs. A page's time runs from the request to the last byte. Its cost is the CPU time that it adds on the node
+to which it adds most, in its first seconds. That includes the server's own requests for the nodes' status.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import statistics
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from socket import SHUT_RDWR, create_connection
+from typing import Any
+from urllib.parse import urlsplit
+
+from rich.box import SIMPLE_HEAD
+from rich.console import Console
+from rich.table import Table
+
+from bench import options
+from bench.output import progress
+from bench.processes import cpu_seconds
+from raftstate import Client, connect, connect_async
+from raftstate.supervisor import SERVE_COMMAND, LocalCluster
+from tests.ui.serving import Server, serving
+
+HELP = "measure how long the pages of `raftstate ui` take, and what an open page costs a node"
+_SHORT = 0.25
+LARGE = {
+    "workflows, a later page": "/workflows?prefix=run/9",
+    "workflows, a status that none has": "/workflows?status=running",
+    "workflows, a time that none has": "/workflows?until=30d",
+    "keys, all in one folder": "/keys?prefix=many/",
+    "keys, a folder for each workflow": "/keys?prefix=%5Cx07workflow%5Cx00",
+    "jobs, of the long queue": "/jobs?queue=bulk",
+}
+OPEN = {
+    "home": ("home", 1.0),
+    "workflows": ("workflows", 1.0),
+    "workflow": ("workflow?name=invoices/march", _SHORT),
+}
+"""Each with its share of `--seconds`. Home and lists may pause for 30 s between two reads."""
+_WRITES_PER_S = 10
+
+Write = Callable[[], object]
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the options of this measurement."""
+    parser.add_argument(
+        "--workflows", type=options.positive_int, default=100_000, help="as many keys, and a tenth in jobs"
+    )
+    parser.add_argument("--times", type=options.positive_int, default=5, help="how often to get each page")
+    parser.add_argument("--seconds", type=options.positive, default=30, help="how long a list is open")
+
+
+def run(args: argparse.Namespace) -> dict[str, Any]:
+    """Measure, and return the figures."""
+    from tests.ui import shop  # it needs the extra `ui`, which the other measurements do without
+
+    # The scrub comes and goes with some percent of a core, which would hide what is measured.
+    command = ("env", "RAFTSTATE_SCRUB_RATE_BYTES_PER_S=0", *SERVE_COMMAND)
+    with ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="raftstate-bench-")))
+        cluster = stack.enter_context(LocalCluster(folder, nodes=3, port=0, command=command))
+        cluster.wait_for_leader()
+        store = stack.enter_context(connect(cluster.url, timeout=60))
+        progress("filling the store")
+        shop.fill(cluster.url)
+        shop.add_workflows(store, "run/", args.workflows)
+        store.put_many((f"many/{number:06}", b"value") for number in range(args.workflows))
+        asyncio.run(_add_jobs(cluster.url, args.workflows // 10))
+        meter = _Meter([node.pid for node in cluster.nodes], args.seconds)
+        with serving(cluster.url) as server:
+            progress("timing the pages")
+            times = {
+                name: _ms(server, path, args.times) for name, path in (shop.pages(server) | LARGE).items()
+            }
+            busy = _busy(server, store, meter)
+            idle = {"no page": meter.percent(_SHORT)}
+            idle |= {name: meter.with_page(server, view, share) for name, (view, share) in OPEN.items()}
+        alone = meter.percent(_SHORT)
+    of_server = _less(idle["no page"], alone)
+    costs = {name: _less(each, alone) for name, each in idle.items()}
+    costs |= {name: [*map(sum, zip(each, of_server, strict=True))] for name, each in busy.items()}
+    return {"page_ms": times, "cpu_percent": {name: max(each) for name, each in costs.items()}}
+
+
+async def _add_jobs(url: str, count: int) -> None:
+    async with connect_async(url, timeout=60) as store:
+        for first in range(0, count, 500):
+            await asyncio.gather(*map(store.queue("bulk").add, range(count)[first : first + 500]))
+
+
+def _ms(server: Server, path: str, count: int) -> dict[str, float]:
+    times = []
+    for _ in range(count):
+        began = time.perf_counter()
+        assert server.ask(path).status == 200, path
+        times.append((time.perf_counter() - began) * 1_000)
+    return {"p50": statistics.median(times), "max": max(times)}
+
+
+class _Meter:
+    """Measures each node's share of a core, in percent."""
+
+    def __init__(self, pids: list[int], seconds: float) -> None:
+        self._pids = pids
+        self._seconds = seconds
+
+    def percent(self, share: float, write: Write | None = None) -> list[float]:
+        """Return the shares over a part of the time, while `write` is called ten times a second."""
+        began, before = time.perf_counter(), [cpu_seconds([pid]) for pid in self._pids]
+        for tick in range(max(1, round(self._seconds * share * _WRITES_PER_S))):
+            if write is not None:
+                write()
+            time.sleep(max(0, began + (tick + 1) / _WRITES_PER_S - time.perf_counter()))
+        used = _less([cpu_seconds([pid]) for pid in self._pids], before)
+        return [each / (time.perf_counter() - began) * 100 for each in used]
+
+    def with_page(self, server: Server, view: str, share: float, write: Write | None = None) -> list[float]:
+        """Return the shares while a page is open."""
+        progress(f"open: {view}")
+        with _opened(server, view):
+            return self.percent(share, write)
+
+    def added(self, server: Server, view: str, write: Write) -> list[float]:
+        """Return what a page adds to the same writes before and after it."""
+        before = self.percent(_SHORT / 2, write)
+        during = self.with_page(server, view, _SHORT, write)
+        after = self.percent(_SHORT / 2, write)
+        return _less(during, [*map(statistics.mean, zip(before, after, strict=True))])
+
+
+def _less(these: list[float], those: list[float]) -> list[float]:
+    return [this - that for this, that in zip(these, those, strict=True)]
+
+
+@contextmanager
+def _opened(server: Server, view: str) -> Iterator[None]:
+    """Read the stream of a page, as its script does."""
+    where, heard = urlsplit(server.url), []
+    with create_connection((where.hostname, where.port)) as connection:
+        connection.sendall(f"GET /live/{view} HTTP/1.1\r\nHost: {where.netloc}\r\n\r\n".encode())
+        assert connection.recv(12).endswith(b"200"), view
+        reader = threading.Thread(target=lambda: heard.extend(iter(lambda: connection.recv(1 << 16), b"")))
+        reader.start()
+        try:
+            yield
+        finally:
+            connection.shutdown(SHUT_RDWR)
+            reader.join()
+    assert b"event: failure" not in b"".join(heard), view
+
+
+def _busy(server: Server, store: Client, meter: _Meter) -> dict[str, list[float]]:
+    workflow, chat = store.workflow("busy"), store.conversation("busy")
+    for number in range(50):
+        workflow.checkpoint(number)
+        chat.append({"role": "user", "content": "word " * 50}, id=str(number), pending=number == 49)
+    keys = [(f"many/{number:06}", b"value") for number in range(100)]
+    with chat.answer("49") as answer:
+        growing = meter.added(server, "conversation?name=busy", lambda: answer.write("word "))
+    return {
+        "conversation, an answer grows": growing,
+        "workflow, 10 checkpoints a second": meter.added(
+            server, "workflow?name=busy", lambda: workflow.checkpoint(time.time())
+        ),
+        "keys, 1,000 puts a second": meter.added(server, "keys?prefix=many/", lambda: store.put_many(keys)),
+    }
+
+
+def print_figures(console: Console, args: argparse.Namespace, figures: dict[str, Any]) -> None:
+    """Print the figures as two tables."""
+    times = Table("page", "p50, ms", "longest, ms", box=SIMPLE_HEAD)
+    for name, each in figures["page_ms"].items():
+        times.add_row(name, f"{each['p50']:.0f}", f"{each['max']:.0f}")
+    costs = Table("open page", "% of a core", box=SIMPLE_HEAD)
+    for name, percent in figures["cpu_percent"].items():
+        costs.add_row(name, f"{percent:.2f}")
+    console.print(times, costs)
