@@ -74,6 +74,11 @@ def owner_in(store: Store) -> str | None:
     return store._found if isinstance(store, Owned) else None
 
 
+async def fits(store: Store, row: Row, timeout: float | None) -> bool:
+    """Return whether a row has the owner that the next write of a thing would get."""
+    return not isinstance(store, Owned) or row.owner == (await store.owner(timeout) or None)
+
+
 async def hash_key(store: Store) -> bytes:
     """Return a key for hashing the texts of a thing; empty: they are written in clear."""
     if not isinstance(store, Owned) or (owner := await store.owner(None)) is None:

@@ -25,6 +25,7 @@ from raftstate.calls.compare import where
 from raftstate.calls.operations import Delete, Put
 from raftstate.errors import ConflictError, RaftstateError
 from raftstate.models.change import Change, commit_all, unmoved
+from raftstate.models.owning import fits
 from raftstate.models.scan import delete_in_portions, scan
 from raftstate.models.store import Lease, Row, Store, is_together
 from raftstate.models.tuples import Element, pack, prefix_range, unpack
@@ -176,13 +177,17 @@ class Draft:
 
     async def intact(self) -> Change:
         """Return the compare for the transaction that writes the holder. Raises ConflictError if the pieces
-        were deleted.
+        were deleted, or are under another key than the holder would be.
         """
         if not self.count:
             return Change()
         note = await self._pieces.store.get(self.note, timeout=self._timeout)
         if note is None or not note.value:
             raise self._lost()
+        if not await fits(self._pieces.store, note, self._timeout):
+            raise ConflictError(
+                f"{self._what} was not stored: it has got another owner meanwhile. Write it again"
+            )
         return self._intact()
 
     def _lost(self) -> ConflictError:

@@ -8,6 +8,7 @@ import raftstate
 from raftstate.encryption import forgetting, keys
 from raftstate.encryption.key_rows import KEYS
 from raftstate.models import records
+from raftstate.models.pieces import PIECE_BYTES
 from tests.encryption.conftest import data_keys, stored
 from tests.encryption.things import STATES, add_without_owner, fill, seen
 
@@ -180,6 +181,16 @@ def test_an_expired_file_has_no_owner(store, monkeypatch, mode, owner):
     with store.file("f", mode, owner=owner) as file:
         file.write("new")
     assert {row.owner for row in store.scan()} == {owner}
+
+
+def test_a_file_takes_no_pieces_of_another_owner(store, other):
+    late = other.file("f", "wb")
+    late.write(bytes(PIECE_BYTES + 1))
+    with store.file("f", "w", owner=ANN) as hers:
+        hers.write("hers")
+    with pytest.raises(raftstate.ConflictError, match="another owner"):
+        late.close()
+    assert {row.owner for row in store.scan()} == {ANN}
 
 
 @pytest.mark.parametrize("sweep", [True, False])
