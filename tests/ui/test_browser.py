@@ -8,7 +8,7 @@ import pytest
 from selenium.webdriver import ActionChains, Keys
 
 import raftstate
-from raftstate.supervisor import LocalCluster
+from raftstate.supervisor import LocalCluster, free_ports
 from raftstate.ui.formats import link
 from raftstate.ui.views.lists import LOOKS_MAX
 from tests.ui import shop
@@ -244,6 +244,66 @@ def test_a_person_approves_what_an_agent_asks(browser, server, store):
 
 
 @pytest.mark.slow
+def test_a_person_cancels_a_job_restores_a_checkpoint_and_ends_a_session(browser, server, store):
+    store.queue("desk").add(id="j")
+    for state in (1, 2):
+        store.workflow("desk").checkpoint(state, tag=f"tag {state}")
+    with store.session() as session:
+        session.log_in("desk")
+    for path, label, will, then in [
+        (link("job", queue="desk", id="j"), "Cancel job", "will end", "cancelled the job"),
+        (link("workflow/checkpoint", name="desk", id="tag 1"), "Restore", "in place of #2", "restored"),
+        (link("session", handle=session.handle), "End session", "will be logged out", "Web sessions\nOwner"),
+    ]:
+        browser.open(server.url + path)
+        browser.click(f"{label}…")
+        browser.sees(will, "dialog")
+        browser.click(label, "dialog")
+        browser.sees(then, "main")
+    assert (store.queue("desk").job("j").status, store.workflow("desk").restore().state) == ("cancelled", 1)
+    assert list(store.sessions(owner="desk")) == []
+
+
+@pytest.mark.slow
+def test_a_form_needs_the_token_of_its_page_and_a_page_runs_no_inline_script(browser, server, store):
+    store.queue("forms").add(id="j")
+    browser.open(server.url + link("do/job/cancel", queue="forms", id="j"))
+    script = "Object.assign(document.createElement('script'), {text: 'window.hit = 1'})"
+    assert browser.js(f"document.body.append({script}) ?? window.hit ?? null") is None
+    assert any("Content Security Policy" in each for each in browser.complaints())
+    browser.js("document.querySelector('.question [name=page_token]').remove()")
+    browser.click("Cancel job")
+    browser.sees("lacks the token of its page")
+    assert store.queue("forms").job("j").status == "waiting"
+
+
+@pytest.mark.slow
+def test_an_open_page_says_that_its_thing_is_gone_and_shows_it_when_it_is_back(browser, server, store):
+    store.workflow("fleeting").checkpoint(1, tag="old")
+    browser.open(server.url + link("workflow", name="fleeting"))
+    store.workflow("fleeting").delete()
+    browser.sees("there is no workflow 'fleeting'", "#stale")
+    store.workflow("fleeting").checkpoint(1, tag="new")
+    browser.sees("#1 new", ".timeline")
+    assert browser.js("document.querySelector('#stale').hidden")
+
+
+@pytest.mark.slow
+def test_the_example_chat_misses_and_doubles_nothing_over_a_restart_of_the_server(browser, cluster, store):
+    chat, options = store.conversation("restart"), ("--app", EXAMPLES, "--port", free_ports(1)[0])
+    chat.append({"role": "user", "content": "Why?"}, id="q", pending=True)
+    with chat.answer("q") as answer:
+        with serving(cluster.url, *options) as server:
+            browser.open(server.url + "/app/chat.html?name=restart")
+            answer.write("one ")
+            browser.sees("one", "#growing")
+        answer.write("two")
+        with serving(cluster.url, *options):
+            browser.sees("two", "#growing")
+    assert browser.js("[...document.querySelectorAll('p')].map((p) => p.textContent)") == ["Why?", "one two"]
+
+
+@pytest.mark.slow
 def test_the_example_chat_misses_and_doubles_nothing_over_a_reload(browser, server, store):
     assert len((EXAMPLES / "chat.html").read_text().splitlines()) <= 60
     chat = store.conversation("browser")
@@ -339,6 +399,8 @@ def test_a_user_logs_in_and_sees_only_what_the_token_may_read(browser, tmp_path)
             browser.find("[name=token]").send_keys(token, Keys.ENTER)
             browser.sees("jobs/", "#tree")
             assert browser.js("document.cookie") == ""
+            [cookie] = browser.driver.get_cookies()
+            assert (cookie["httpOnly"], cookie["sameSite"]) == (True, "Strict")
             seen, to_visit = set(), {"/"}
             while to_visit:
                 seen.add(path := to_visit.pop())

@@ -145,6 +145,19 @@ def test_streams_end_with_the_login_and_with_the_user(cluster, server, tokens):
             assert [*events][-1]["data"]["status"] == 401
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("path", ["/api/follow/keys", "/live/keys"])
+def test_a_stream_ends_with_the_right_to_its_keys(cluster, server, tokens, path):
+    with raftstate.connect(cluster.url, token=tokens["alice"], timeout=PATIENCE_S) as root:
+        root.set_role(name := f"narrowed{len(path)}", ["r narrow/"])
+        with bearing(server, root.add_user(name, [name])).events(path, prefix="narrow/") as events:
+            next(events)
+            root.set_role(name, ["r other/"])
+            root.put("narrow/late", b"not for you")
+            rest = [*events]
+    assert (rest[-1]["data"]["status"], "narrow/late" in str(rest)) == (403, False)
+
+
 def test_other_machines_are_not_served_in_plain_text_or_without_users(run, cluster, tmp_path, monkeypatch):
     monkeypatch.setattr(
         "raftstate.ui.server._listen", lambda *_: pytest.fail("it must refuse before it listens")
