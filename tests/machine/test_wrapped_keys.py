@@ -10,7 +10,7 @@ from raftstate.machine.layout import change_key
 from raftstate.machine.tables import Table
 from raftstate.machine.types import KEYS_SINCE, Code, LongApply, MoveTo
 from raftstate.machine.verify import check_state
-from raftstate.wrapped_keys import PREFIX, REQUIRED
+from raftstate.wrapped_keys import CLEAR_TEXT, PREFIX, REQUIRED
 from tests.machine.rig import (
     Rig,
     batch,
@@ -195,6 +195,19 @@ def test_stored_answers_lose_the_erased_value() -> None:
     session = rig.register()
     rig.write(put(1, PLAIN, MARK), put(2, PLAIN, MARK, prev_kv=True), session=session)
     rig.write(forget(1, PLAIN))
+    assert rows_with(rig.tables) == []
+
+
+def test_the_erase_that_ends_a_move_takes_all_pairs_from_stored_answers() -> None:
+    rig = Rig()
+    session = rig.register()
+    rig.write(put(1, PLAIN, MARK), put(2, PLAIN, b"", prev_kv=True), session=session)
+    rig.write(erase(1, CLEAR_TEXT))  # a plain store may have nodes that don't know this rule
+    rig.write(put(1, REQUIRED))
+    rig.write(erase(1, b"another"))
+    sweep_all(rig)
+    assert rows_with(rig.tables) != []
+    rig.write(erase(1, CLEAR_TEXT))
     assert rows_with(rig.tables) == []
 
 
