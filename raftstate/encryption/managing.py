@@ -17,7 +17,8 @@ from raftstate.encryption import key_rows
 from raftstate.encryption.forgetting import pages
 from raftstate.encryption.key_rows import FORGOTTEN, KEYS, ROOT, Phase, StoredKey, Tombstone
 from raftstate.encryption.keyring import KEY_BYTES, checked_name
-from raftstate.encryption.keys import Keys
+from raftstate.encryption.keys import Keys, Known
+from raftstate.errors import ConflictError
 
 
 class Listed(NamedTuple):
@@ -61,19 +62,31 @@ async def rotate(keys: Keys, master: str, tell: Callable[[int], None]) -> int:
     No value is written, so no revision of the data changes. The old secrets stay, for the values and the
     backups that need them.
     """
-    await _write_root(keys, checked_name(master))  # from now on, new keys are wrapped by it
+    checked_name(master)
+    while not await keys.replace_root(known := await keys.look(None), known.root, master=master):
+        pass  # once this is done, new keys are wrapped by it
+    await keys.look(None)
     count = 0
     async for rows in pages(keys.raw, *prefix_interval(KEYS), None):
         count += sum(await asyncio.gather(*(_renew(keys, row, master) for row in rows)))
         tell(count)
-    await _write_root(keys, master)  # all clients now drop the keys that they hold
+    while not await keys.replace_root(known := _still(master, await keys.look(None)), known.root):
+        pass  # once this is done, all clients drop the keys that they hold
     await keys.outlast_trust()
     return count
 
 
-async def _write_root(keys: Keys, master: str) -> None:
-    while not await keys.replace_root(known := await keys.look(None), known.root, master=master):
-        pass
+def _still(master: str, known: Known | None) -> Known:
+    """Raise `ConflictError` if a later rotation has begun. Otherwise both would report success, and leave
+    keys under either master key.
+    """
+    assert known is not None
+    if known.master != master:
+        raise ConflictError(
+            f"a rotation to master key {known.master!r} has begun meanwhile, so this one has stopped. Keep"
+            " all master keys until a rotation has ended"
+        )
+    return known
 
 
 async def _renew(keys: Keys, row: KeyValue | None, master: str) -> bool:
@@ -82,8 +95,10 @@ async def _renew(keys: Keys, row: KeyValue | None, master: str) -> bool:
         stored, _ = await key_rows.unwrap(keys.keyring, row, StoredKey)
         stored = replace(stored, secrets=(*stored.secrets, token_bytes(KEY_BYTES)))
         put = Put(row.key, await key_rows.wrap(keys.keyring, master, row.key, stored))
-        txn = keys.raw.txn().when(where(row.key).mod_revision == row.mod_revision).then(put)
+        same_root = where(ROOT).mod_revision == _still(master, keys.known).revision
+        txn = keys.raw.txn().when(where(row.key).mod_revision == row.mod_revision, same_root).then(put)
         if (await txn.commit()).succeeded:
             return True
+        await keys.look(None)
         row = await keys.raw.get(row.key)
     return False

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from raftstate.calls.compare import where
 from raftstate.calls.operations import Delete, Put
 from raftstate.errors import ConflictError, InvalidArgumentError
+from raftstate.models import records
 from raftstate.models.agent_rows import AgentRows
 from raftstate.models.arguments import owner_component
 from raftstate.models.cards import CARDS, OWNED, PENDING, RECENT, Card, Cards, owner_named_in
@@ -22,6 +23,7 @@ from raftstate.models.change import Change, commit_all, unmoved
 from raftstate.models.codec import decode_row
 from raftstate.models.conversation_notes import NOTES
 from raftstate.models.job_rows import JobRows
+from raftstate.models.keeping import WRITTEN, Stamp
 from raftstate.models.log_rows import Head
 from raftstate.models.memory_rows import KIND as MEMORY
 from raftstate.models.memory_rows import MemoryRows, head_of
@@ -71,6 +73,10 @@ class Mover:
                 return await self._job(jobs, row)
             if names[2] == "with" and await self._is_alive(jobs, names[3]):
                 return None
+        if kind in ("workflow", "graph") and names[2:4] == (WRITTEN, None) and is_clear:
+            # The new revisions hide whether an older release has written since; see `keeping`.
+            stamp = replace(decode_row(row.value, Stamp, "a time to keep"), written_ms=records.now_ms())
+            return Change((unmoved(row.key, row),), (Put(row.key, msgspec.msgpack.encode(stamp)),))
         owner = await self._owner(row, names) if row.owner is None or kind == "agent" else None
         if row.owner is None and (is_clear or owner is not None):
             return Change((unmoved(row.key, row),), (Put(row.key, row.value, lease=row.lease, owner=owner),))

@@ -157,3 +157,28 @@ def test_a_client_without_keys_is_not_told_that_an_owner_has_nothing(store, plai
     store.put("a", b"", owner="ann")
     with pytest.raises(raftstate.ConfigError, match=r"this store is encrypted.*RAFTSTATE_KEYS_FILE"):
         ask(plain)
+
+
+@pytest.mark.parametrize("step", ["_renew", "pages"])
+def test_a_rotation_ends_when_one_to_another_master_key_overtakes_it(url, monkeypatch, step):
+    async def overtake():
+        monkeypatch.setattr(managing, step, real)
+        await managing.rotate(keys, "first", lambda _: None)
+
+    async def renew_late(*arguments):
+        await overtake()
+        return await real(*arguments)
+
+    async def end_late(*arguments):
+        async for page in real(*arguments):
+            yield page
+        await overtake()
+
+    real = getattr(managing, step)
+    monkeypatch.setattr(managing, step, renew_late if step == "_renew" else end_late)
+    with raftstate.connect(url, timeout=30, keys=keyring("first", "second")) as store:
+        store.put("a", b"1")
+        keys = store._async.encryption
+        with pytest.raises(raftstate.ConflictError, match="rotation to master key 'first' has begun"):
+            store._run(managing.rotate(keys, "second", lambda _: None))
+    assert _read(url, keyring("first")) == b"1"

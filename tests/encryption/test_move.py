@@ -13,6 +13,7 @@ from raftstate.encryption import managing, moving
 from raftstate.models.job_rows import JobRows
 from tests.encryption.conftest import data_keys, stored
 from tests.encryption.things import add_without_owner, fill, seen
+from tests.models.older import Clock, older_workflow
 from tests.processes.test_encryption import until_erased
 from tests.processes.test_erase import files_with
 
@@ -227,3 +228,16 @@ def test_what_forks_of_two_owners_share_is_not_forgotten_with_one_of_them(plain,
     _move(store)
     store.forget(forgotten)
     assert [each.content for each in store.conversation(kept).messages()] == ["shared"]
+
+
+def test_a_move_does_not_shorten_the_life_of_what_an_older_release_has_written(plain, store, monkeypatch):
+    clock = Clock(monkeypatch)
+    plain.workflow("w", keep=100).checkpoint(1)
+    clock.tick(90)
+    plain._run(older_workflow(plain._async, "w").checkpoint(2))
+    _init(store)
+    _move(store)
+    clock.tick(90)
+    assert store.workflow("w").restore().state == 2
+    clock.tick(20)
+    assert store.workflow("w").restore() is None
