@@ -2,13 +2,16 @@
 
 Three nodes hold the data of the pages' tests, 100,000 workflows, 100,000 keys under one prefix, and 10,000
 jobs. A page's time runs from the request to the last byte. Its cost is the CPU time that it adds on the node
-to which it adds most, in its first seconds. That includes the server's own requests for the nodes' status.
+to which it adds most, in its first seconds. It is compared with the seconds before and after, in which the
+server is paused. So it includes the server's own requests for the nodes' status.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import os
+import signal
 import statistics
 import tempfile
 import threading
@@ -32,7 +35,6 @@ from raftstate.supervisor import SERVE_COMMAND, LocalCluster
 from tests.ui.serving import Server, serving
 
 HELP = "measure how long the pages of `raftstate ui` take, and what an open page costs a node"
-_SHORT = 0.25
 LARGE = {
     "workflows, a later page": "/workflows?prefix=run/9",
     "workflows, a status that none has": "/workflows?status=running",
@@ -41,13 +43,9 @@ LARGE = {
     "keys, a folder for each workflow": "/keys?prefix=%5Cx07workflow%5Cx00",
     "jobs, of the long queue": "/jobs?queue=bulk",
 }
-OPEN = {
-    "home": ("home", 1.0),
-    "workflows": ("workflows", 1.0),
-    "workflow": ("workflow?name=invoices/march", _SHORT),
-}
-"""Each with its share of `--seconds`. Home and lists may pause for 30 s between two reads."""
 _WRITES_PER_S = 10
+_SHORT, _PAUSED = 0.25, 0.11
+"""Shares of `--seconds`. Home and lists take it whole, because they may pause for 30 s between two reads."""
 
 Write = Callable[[], object]
 
@@ -77,20 +75,11 @@ def run(args: argparse.Namespace) -> dict[str, Any]:
         shop.add_workflows(store, "run/", args.workflows)
         store.put_many((f"many/{number:06}", b"value") for number in range(args.workflows))
         asyncio.run(_add_jobs(cluster.url, args.workflows // 10))
-        meter = _Meter([node.pid for node in cluster.nodes], args.seconds)
-        with serving(cluster.url) as server:
-            progress("timing the pages")
-            times = {
-                name: _ms(server, path, args.times) for name, path in (shop.pages(server) | LARGE).items()
-            }
-            busy = _busy(server, store, meter)
-            idle = {"no page": meter.percent(_SHORT)}
-            idle |= {name: meter.with_page(server, view, share) for name, (view, share) in OPEN.items()}
-        alone = meter.percent(_SHORT)
-    of_server = _less(idle["no page"], alone)
-    costs = {name: _less(each, alone) for name, each in idle.items()}
-    costs |= {name: [*map(sum, zip(each, of_server, strict=True))] for name, each in busy.items()}
-    return {"page_ms": times, "cpu_percent": {name: max(each) for name, each in costs.items()}}
+        server = stack.enter_context(serving(cluster.url))
+        progress("timing the pages")
+        times = {name: _ms(server, path, args.times) for name, path in (shop.pages(server) | LARGE).items()}
+        meter = _Meter(server, [node.pid for node in cluster.nodes], args.seconds)
+        return {"page_ms": times, "cpu_percent": _costs(store, meter)}
 
 
 async def _add_jobs(url: str, count: int) -> None:
@@ -109,38 +98,40 @@ def _ms(server: Server, path: str, count: int) -> dict[str, float]:
 
 
 class _Meter:
-    """Measures each node's share of a core, in percent."""
+    """Measures what the server adds to the nodes' work."""
 
-    def __init__(self, pids: list[int], seconds: float) -> None:
+    def __init__(self, server: Server, pids: list[int], seconds: float) -> None:
+        self._server = server
         self._pids = pids
         self._seconds = seconds
 
-    def percent(self, share: float, write: Write | None = None) -> list[float]:
-        """Return the shares over a part of the time, while `write` is called ten times a second."""
+    def added(self, view: str, write: Write | None = None, share: float = _SHORT) -> float:
+        """Return the percent of a core that an open page adds, while `write` is called ten times a second."""
+        progress(f"open: {view}")
+        before = self._paused(write)
+        with _opened(self._server, view):
+            during = self._percent(share, write)
+        after = self._paused(write)
+        return max(it - (one + other) / 2 for it, one, other in zip(during, before, after, strict=True))
+
+    def _paused(self, write: Write | None) -> list[float]:
+        self._server.get("me")  # by its answer, the server has ended the last page
+        os.kill(self._server.pid, signal.SIGSTOP)
+        try:
+            return self._percent(_PAUSED, write)
+        finally:
+            os.kill(self._server.pid, signal.SIGCONT)
+
+    def _percent(self, share: float, write: Write | None) -> list[float]:
         began, before = time.perf_counter(), [cpu_seconds([pid]) for pid in self._pids]
         for tick in range(max(1, round(self._seconds * share * _WRITES_PER_S))):
             if write is not None:
                 write()
             time.sleep(max(0, began + (tick + 1) / _WRITES_PER_S - time.perf_counter()))
-        used = _less([cpu_seconds([pid]) for pid in self._pids], before)
-        return [each / (time.perf_counter() - began) * 100 for each in used]
-
-    def with_page(self, server: Server, view: str, share: float, write: Write | None = None) -> list[float]:
-        """Return the shares while a page is open."""
-        progress(f"open: {view}")
-        with _opened(server, view):
-            return self.percent(share, write)
-
-    def added(self, server: Server, view: str, write: Write) -> list[float]:
-        """Return what a page adds to the same writes before and after it."""
-        before = self.percent(_SHORT / 2, write)
-        during = self.with_page(server, view, _SHORT, write)
-        after = self.percent(_SHORT / 2, write)
-        return _less(during, [*map(statistics.mean, zip(before, after, strict=True))])
-
-
-def _less(these: list[float], those: list[float]) -> list[float]:
-    return [this - that for this, that in zip(these, those, strict=True)]
+        passed = time.perf_counter() - began
+        return [
+            (cpu_seconds([pid]) - old) / passed * 100 for pid, old in zip(self._pids, before, strict=True)
+        ]
 
 
 @contextmanager
@@ -160,20 +151,25 @@ def _opened(server: Server, view: str) -> Iterator[None]:
     assert b"event: failure" not in b"".join(heard), view
 
 
-def _busy(server: Server, store: Client, meter: _Meter) -> dict[str, list[float]]:
+def _costs(store: Client, meter: _Meter) -> dict[str, float]:
+    costs = {
+        "home": meter.added("home", share=1),
+        "workflows": meter.added("workflows", share=1),
+        "workflow, idle": meter.added("workflow?name=invoices/march"),
+    }
     workflow, chat = store.workflow("busy"), store.conversation("busy")
     for number in range(50):
         workflow.checkpoint(number)
         chat.append({"role": "user", "content": "word " * 50}, id=str(number), pending=number == 49)
-    keys = [(f"many/{number:06}", b"value") for number in range(100)]
+    keys = [(f"many/{number:06}", b"value") for number in range(20)]
     with chat.answer("49") as answer:
-        growing = meter.added(server, "conversation?name=busy", lambda: answer.write("word "))
-    return {
+        growing = meter.added("conversation?name=busy", lambda: answer.write("word "))
+    return costs | {
         "conversation, an answer grows": growing,
         "workflow, 10 checkpoints a second": meter.added(
-            server, "workflow?name=busy", lambda: workflow.checkpoint(time.time())
+            "workflow?name=busy", lambda: workflow.checkpoint(time.time())
         ),
-        "keys, 1,000 puts a second": meter.added(server, "keys?prefix=many/", lambda: store.put_many(keys)),
+        "keys, 200 puts a second": meter.added("keys?prefix=many/", lambda: store.put_many(keys)),
     }
 
 

@@ -27,7 +27,7 @@ Patch = Callable[[Any, WatchEvent], Any]
 """Returns a view as it is after a change; None: it must be read again."""
 
 _GAP_S = 1.0
-_REST = 150
+_REST = 200
 _PAUSE_S_MAX = 30.0
 """A read that took longer has mostly waited, for a leader or for a busy machine."""
 _CREDIT_S = 120.0
@@ -60,14 +60,14 @@ def watched(spans_of: Callable[[Visitor, Any], Sequence[Span]], patch: Patch | N
         watch = partial(visitor.client.watch, prev_kv=patch is not None)
         while True:
             async with AsyncExitStack() as stack:
+                began = time.monotonic()  # making the watches is work for a node, too
                 watches = [
                     await stack.enter_async_context(watch(start, range_end=end))
                     for span in spans_of(visitor, arguments)
                     for start, end in visitor.readable(span)
                 ]
-                view: T | None
-                view, rest_s = await timed(read)
-                read_at = time.monotonic()
+                view: T | None = await read()
+                read_at, rest_s = time.monotonic(), _rest_s(began)
                 paid_until = max(paid_until, read_at - _CREDIT_S) + rest_s
                 while view is not None:
                     yield (shown := view)
@@ -105,4 +105,8 @@ async def timed(read: Read[T]) -> tuple[T, float]:
     """Return the result of a read, and the pause that pays for it."""
     began = time.monotonic()
     result = await read()
-    return result, min((time.monotonic() - began) * _REST, _PAUSE_S_MAX)
+    return result, _rest_s(began)
+
+
+def _rest_s(began: float) -> float:
+    return min((time.monotonic() - began) * _REST, _PAUSE_S_MAX)

@@ -178,7 +178,7 @@ def test_pages_returns_the_time_of_each_page_and_the_cost_of_open_ones() -> None
     assert done.returncode == 0, done.stderr
     figures = json.loads(done.stdout)
     assert 0 < figures["page_ms"]["workflows"]["p50"] <= figures["page_ms"]["workflows"]["max"]
-    assert {"no page", "home", "workflow, 10 checkpoints a second"} <= {*figures["cpu_percent"]}
+    assert {"home", "workflow, 10 checkpoints a second"} <= {*figures["cpu_percent"]}
 
 
 @pytest.mark.slow
