@@ -267,6 +267,7 @@ ALLOWED: dict[str, set[str]] = {
         "connecting",
         "backup_note",
         "wrapped_keys",
+        "threads",
         "port_check",
         "address",
         "errors",

@@ -57,11 +57,11 @@ def parse_moment(text: str | None, option: str) -> datetime | None:
         if (seconds := seconds_of(text)) is not None:
             return datetime.now(UTC) - timedelta(seconds=seconds)
         moment = datetime.fromisoformat(text)
+        return moment.astimezone(UTC) if moment.tzinfo else moment.replace(tzinfo=UTC)
     except (ValueError, OverflowError):
         raise InvalidArgumentError(
             f"{option} takes {MOMENT_FORMS}; got {text!r:.80}", field=option.lstrip("-")
         ) from None
-    return moment if moment.tzinfo else moment.replace(tzinfo=UTC)
 
 
 def microseconds(moment: datetime) -> int:

@@ -59,6 +59,7 @@ def until_said(node: nodes.Node, text: str) -> None:
         time.sleep(0.1)
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_the_first_node_of_a_grown_cluster_advises_to_name_all_members_in_its_settings(
     tmp_path: Path,

@@ -224,6 +224,16 @@ def test_a_stream_goes_on_behind_the_last_event_that_the_reader_has(server, stor
     assert server.post("conversation/answer", name="stream", question="two", text="again").status == 409
 
 
+def test_a_conversation_shows_its_summary_and_says_that_a_message_answers_no_question(server, store):
+    chat = store.conversation("summed up")
+    chat.append("one")
+    chat.summarize("<all> so far", upto=1)
+    chat.append("two", pending=True)
+    assert "&lt;all&gt; so far" in server.ask("/conversation", name=chat.name).text
+    assert "will go on waiting" in server.ask("/api/conversation/answer", name=chat.name).text
+    chat.erase()
+
+
 def test_a_stream_of_keys_goes_on_in_the_middle_of_a_transaction(server, store):
     with server.events("/api/follow/keys", prefix="f/") as events:
         store.txn().then(Put("f/1", b"a"), Put("f/2", b"\xff")).commit()

@@ -101,6 +101,7 @@ def test_a_job_is_retried_by_keyboard(browser, server, store):
     assert "waiting" in browser.text(".facts")
 
 
+@pytest.mark.slow
 def test_an_answer_grows_on_an_open_page_and_a_person_takes_over_when_it_is_cut_off(browser, server, store):
     chat = store.conversation("growing")
     chat.append({"role": "user", "content": "When?"}, id="q", pending=True)

@@ -219,9 +219,10 @@ def test_without_the_master_key_the_pages_say_that_it_is_missing(encrypted, monk
         assert server.ask("/keys").status == 200
         with server.events("/live/home") as events:
             assert any("Something is wrong" in it["data"] and KEYS_VARIABLE in it["data"] for it in events)
-        # Without the key, nothing is found under an owner's name.
-        for name in VIEWS.keys() - {"home", "keys", "notes", "memory", "remembered"}:
+        for name in VIEWS.keys() - {"home", "keys", "notes"}:
             assert KEYS_VARIABLE in server.ask(paths[name]).text, name
+        for name in ("agents", "conversations", "sessions"):
+            assert KEYS_VARIABLE in server.ask(f"/{name}", owner="ann").text, name
 
 
 def test_a_forget_takes_the_notes_about_a_person_s_things_and_reaches_open_pages(encrypted, monkeypatch):

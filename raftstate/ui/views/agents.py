@@ -15,7 +15,8 @@ from raftstate.models.agent_drawing import svg
 from raftstate.models.agent_rows import AgentRows, Table, list_of, status_of
 from raftstate.models.filters import microseconds
 from raftstate.models.log_rows import OPEN
-from raftstate.models.store import Row, load_keys
+from raftstate.models.store import Row
+from raftstate.threads import aside
 from raftstate.ui.spans import Span, span_of
 from raftstate.ui.views import lists
 from raftstate.ui.views.lists import LIMIT, After, Limit, Name, Owner, Page, Since, Until
@@ -55,7 +56,7 @@ async def agents(
     limit: Limit = LIMIT,
 ) -> Agents:
     """List agents, those first that have been idle longest."""
-    await load_keys(visitor.store, None)
+    await lists.prepare_owner(visitor, owner)
     rows, name = AgentRows(visitor.store), list_of(visitor.store, owner or None, state or None)
     start, end = (
         whole if at is None else rows.key(*name, microseconds(at) // 1_000)
@@ -102,7 +103,7 @@ async def drawing(visitor: Visitor, *, name: Name, state: str = "") -> str:
     states = (await _status(visitor, name)).states
     if not is_drawn(states):
         raise InvalidArgumentError(f"agent {name!r:.80} has no table, or one too large to draw", field="name")
-    return await asyncio.to_thread(svg, states, state)
+    return await aside(svg, states, state)
 
 
 def is_drawn(states: Table) -> bool:

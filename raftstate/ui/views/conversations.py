@@ -14,9 +14,9 @@ from raftstate.models import Message, Part
 from raftstate.models.arguments import owner_component
 from raftstate.models.cards import PENDING, RECENT, Label, component
 from raftstate.models.codec import decode_row
-from raftstate.models.conversation_notes import NOTES, with_text
+from raftstate.models.conversation_notes import NOTES, Summary, with_text
 from raftstate.models.log_rows import OPEN, Head
-from raftstate.models.store import Row, load_keys
+from raftstate.models.store import Row
 from raftstate.models.tuples import pack, prefix_range, unpack
 from raftstate.ui.spans import Span
 from raftstate.ui.views import lists
@@ -51,6 +51,7 @@ class Conversation(msgspec.Struct, frozen=True):
     owner: str | None
     assigned: str | None
     metadata: Any
+    summary: Summary | None
     messages: list[Message]
     waiting: list[Message]
     unfinished: list[Part]
@@ -71,7 +72,7 @@ async def conversations(
     """List conversations by name, or those of an owner with the newest first."""
     period, store = lists.period_of(since, until), visitor.store
     if owner and not waiting:
-        await load_keys(store, None)
+        await lists.prepare_owner(visitor, owner)
         span, source = lists.named(RECENT, owner_component(owner, "conversation", store)), lists.rows_of
     else:
         span, source = lists.named(PENDING if waiting else "conversation", prefix=prefix), lists.first_rows_of
@@ -117,14 +118,18 @@ async def conversation(
     chat = visitor.client.conversation(name)
     # First, so that an answer which is finished meanwhile is among the messages.
     unfinished = await chat.unfinished()
-    messages, waiting, owner, details = await asyncio.gather(
-        chat.messages(before=before or OPEN, limit=limit), chat.pending(), chat.owner(), chat.details()
+    messages, waiting, owner, details, summary = await asyncio.gather(
+        chat.messages(before=before or OPEN, limit=limit),
+        chat.pending(),
+        chat.owner(),
+        chat.details(),
+        chat.summary(),
     )
     if not messages and not await chat.length():
         raise OutOfRangeError(f"there is no conversation {name!r:.80}", field="name")
     answered = {question for message in messages for question in message.answers}
     return Conversation(
-        *(name, details.title, owner, details.assigned, details.metadata, messages),
+        *(name, details.title, owner, details.assigned, details.metadata, summary, messages),
         waiting=[each for each in waiting if each.id not in answered],
         unfinished=[each for each in unfinished if each.question not in answered],
         next=messages[0].position if messages and messages[0].position > 1 else None,
@@ -172,7 +177,7 @@ class AnswerInChat(StepIn, frozen=True):
     text: str = ""
 
     label: ClassVar = "Send answer"
-    what: ClassVar = "answered in the conversation"
+    what: ClassVar = "wrote in the conversation"
     inputs: ClassVar = (Input("text", "Your answer", "text"),)
 
     @property
@@ -189,7 +194,9 @@ class AnswerInChat(StepIn, frozen=True):
         found = await conversation(visitor, name=self.name, limit=1)
         if self.question and self.question not in (each.id for each in found.waiting):
             raise ConflictError("this message has an answer by now, or somebody is writing one")
-        taken = " The question will no longer wait, so no agent will answer it." if self.question else ""
+        taken = " It answers no question: those that wait will go on waiting." if found.waiting else ""
+        if self.question:
+            taken = " The question will no longer wait, so no agent will answer it."
         reader = f"“{found.owner}”" if found.owner else "Whoever follows it"
         return f"Your text will be added to “{self.name}” as the assistant's. {reader} will see it.{taken}"
 

@@ -9,7 +9,7 @@ import asyncio
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import aclosing, suppress
-from datetime import UTC, datetime
+from datetime import datetime
 from typing import Annotated, Generic, Protocol, TypeVar
 
 import msgspec
@@ -19,7 +19,7 @@ from raftstate.calls.escapes import escaped
 from raftstate.errors import DataLossError, InvalidArgumentError
 from raftstate.models.filters import MOMENT_FORMS, Period, parse_moment
 from raftstate.models.names import names_in
-from raftstate.models.store import Row, Store
+from raftstate.models.store import Row, Store, load_keys, refuse_missing_keys
 from raftstate.models.tuples import Element, pack, prefix_range, unpack
 from raftstate.ui.spans import Span, span_of
 from raftstate.ui.visitors import Visitor
@@ -198,11 +198,14 @@ def period_of(since: str, until: str) -> Period:
 
 def moment_in(text: str, field: str) -> datetime | None:
     """Return what an argument says; None: it is empty. Raises InvalidArgumentError."""
-    moment = parse_moment(text or None, field)
-    try:
-        return moment and moment.astimezone(UTC)
-    except OverflowError:
-        raise InvalidArgumentError(f"{field} must lie in the years 1 to 9999 in UTC", field=field) from None
+    return parse_moment(text or None, field)
+
+
+async def prepare_owner(visitor: Visitor, owner: str) -> None:
+    """Prepare to look under an owner's name or its hash. Raises ConfigError if that takes missing keys."""
+    await load_keys(visitor.store, None)
+    if owner:
+        await refuse_missing_keys(visitor.store, None)
 
 
 def is_in(period: Period, at: datetime | None) -> bool:

@@ -90,6 +90,7 @@ async def memory(
             return MemoryLine(it.id, it.kind, it.text, it.because, it.result, it.score, it.times, at)
         return None
 
+    await lists.prepare_owner(visitor, owner)
     await rows.find_place()
     spans = [rows.list_of(kind or None, lists.period_of(since, until))]
     return await lists.page(visitor, spans, lists.rows_of(visitor.store), shown, after, limit)

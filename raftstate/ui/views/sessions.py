@@ -9,7 +9,7 @@ import msgspec
 
 from raftstate.errors import OutOfRangeError
 from raftstate.models.session_rows import SessionRecord, SessionRows
-from raftstate.models.store import Row, load_keys
+from raftstate.models.store import Row
 from raftstate.models.web_session import by_handle, time_of
 from raftstate.ui.spans import Span, span_of
 from raftstate.ui.views import lists
@@ -53,7 +53,7 @@ async def sessions(
         found = (_line(record) for record in await rows.of([row]) if not record.has_expired)
         return next((line for line in found if period.has(line.used_at)), None)
 
-    await load_keys(visitor.store, None)
+    await lists.prepare_owner(visitor, owner)
     spans = [rows.list_of(owner or None)]
     return await lists.page(visitor, spans, lists.rows_of(visitor.store), shown, after, limit)
 
