@@ -76,6 +76,8 @@ class FakeCluster:
     is_old: bool = False
     cluster_id: int = CLUSTER
     birth: int = 0
+    first_entries: int = 0
+    """How long it says that its log is before anything is written. A real leader has at least one entry."""
     leader: int | None = 0
     term: int = 1
     clock_ms: int = 0
@@ -396,7 +398,7 @@ class _Cluster(_Service, cluster_pb2_grpc.ClusterServicer):
             name=f"n{self.node.number + 1}",
             role=cluster_pb2.ROLE_LEADER if leads else cluster_pb2.ROLE_FOLLOWER,
             leader_id=0 if cluster.leader is None else cluster.leader + 1,
-            last_log_index=cluster.rig.machine.applied_index,
+            last_log_index=max(cluster.first_entries, cluster.rig.machine.applied_index),
             last_erase_index=cluster.rig.machine.last_erase_index,
             erased_index=self.node.erased_index,
             members=cluster.members(),

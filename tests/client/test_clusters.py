@@ -237,7 +237,8 @@ async def test_a_new_client_does_not_use_a_node_that_has_begun_alone_under_the_c
 async def test_a_client_of_an_older_cluster_does_not_take_the_birth_of_a_node_that_has_begun_alone(
     cluster: FakeCluster, is_met: bool
 ) -> None:
-    async with FakeCluster(size=0, birth=8) as other, raftstate.connect_async(cluster.url) as store:
+    other = FakeCluster(size=0, birth=8, first_entries=1)
+    async with other, raftstate.connect_async(cluster.url) as store:
         if is_met:
             await store.put("k", b"1")
         await replace(cluster.nodes[0], other)
