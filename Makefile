@@ -61,13 +61,13 @@ test-slow: $(VENV)/.dev  ## Run what `make test` leaves out for its length: more
 MINUTES ?= 60
 prove: $(VENV)/.dev  ## Run the long proofs, and then a random walk over real nodes for MINUTES (60).
 	@$(PY) -m pytest -q -m prove
-	@$(PY) -m tests.prove --minutes $(MINUTES)
+	@$(PY) -m tests.proofs.prove --minutes $(MINUTES)
 
 # Without what is drawn at random and without etcd's transcripts: so that whatever the core can do is done by a test
 # that says what is expected of it, and the result is the same wherever this runs.
 coverage: $(VENV)/.dev  ## Show that the tests of the core reach every branch of it.
-	@$(BIN)/coverage run -m pytest -q -m 'not hypothesis' tests/core tests/transcripts \
-	  --ignore tests/core/test_random_schedules.py --ignore tests/transcripts/test_transcripts.py
+	@$(BIN)/coverage run -m pytest -q -m 'not hypothesis' tests/server/raft tests/proofs/transcripts \
+	  --ignore tests/server/raft/test_random_schedules.py --ignore tests/proofs/transcripts/test_transcripts.py
 	@$(BIN)/coverage report
 
 chaos: $(VENV)/.dev  ## Cut off, kill and pause real nodes under load, for some three minutes; the reports are in out/.
@@ -81,7 +81,7 @@ $(VENV)/.peers: $(VENV)/.dev
 	@touch $@
 
 test-peers: $(VENV)/.peers  ## Play the schedules on pysyncobj that are played on raftstate.
-	@$(PY) -m pytest -q tests/peers
+	@$(PY) -m pytest -q tests/proofs/peers
 
 test-ui: $(VENV)/.dev  ## Run all tests of `raftstate ui`; those in a browser need Debian's chromium and chromium-driver.
 	@$(PY) -m pytest -q tests/ui
@@ -91,7 +91,7 @@ test-integrations: $(VENV)/.dev  ## Run the suites of agent frameworks and Djang
 	@$(PY) -m tests.integrations $(ARGS)
 
 cases: $(VENV)/.dev  ## List the cases, ways in which real systems broke, each with the tests that guard against it.
-	@$(PY) -m tests.cases
+	@$(PY) -m tests.proofs.cases
 
 mutants: $(VENV)/.dev  ## Put each known bug back in, one at a time, and see that the checks catch it (an hour).
 	@$(PY) -m tests.mutants
@@ -101,7 +101,7 @@ verify: $(VENV)/.dev  ## Lint, types and what is generated and stale; changes no
 	@$(BIN)/ruff format --check .
 	@$(BIN)/mypy
 	@$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin
-	@$(BIN)/mypy --platform win32 --cache-dir .mypy_cache/win32 --follow-imports silent -p raftstate.calls -p raftstate.client -p raftstate.models -m raftstate.connecting
+	@$(BIN)/mypy --platform win32 --cache-dir .mypy_cache/win32 --follow-imports silent -p raftstate.protocol -p raftstate.client -p raftstate.models -m raftstate._connect
 	@$(PY) proto/generate.py --check
 	@$(PY) docs/generate.py --check
 

@@ -120,7 +120,7 @@ def _of_langgraph(client: Any, texts: list[str], embedding: Any, numbers: int) -
     from langgraph.store.base import PutOp
     from langgraph.store.memory import InMemoryStore
 
-    from raftstate.integrations.langgraph_store import RaftStore
+    from raftstate.integrations.langgraph import RaftStore
 
     def search(store: Any, query: str) -> list[str]:
         return [each.value["text"] for each in store.search((OWNER,), query=query, limit=LIMIT)]

@@ -32,7 +32,7 @@ from bench.options import positive_int
 from bench.processes import anonymous_bytes
 from cluster.power import PowerCutDisk
 from raftstate import AsyncClient, IndefiniteError, RaftstateError, connect_async
-from raftstate.address import split_address
+from raftstate._util.address import split_address
 from raftstate.supervisor import LocalCluster
 
 HELP = "measure the restart of nodes with much data, after kill -9 or a power cut"

@@ -21,7 +21,7 @@ from typing import Any, BinaryIO, Literal
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from raftstate.textfile import lines_of
+from raftstate._util.textfile import lines_of
 
 Function = Literal["read", "write", "cas", "append", "add", "acquire", "guard", "release"]
 RETURNING = frozenset({"read", "acquire"})

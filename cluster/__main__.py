@@ -31,7 +31,7 @@ from rich.table import Table
 
 from cluster import image, keeper
 from cluster.interface import Cluster, between
-from raftstate.connecting import connect
+from raftstate._connect import connect
 from raftstate.errors import FailedPreconditionError, RaftstateError
 
 FOLDER = Path(tempfile.gettempdir()) / f"raftstate-cluster-{os.getuid()}"

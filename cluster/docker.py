@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from cluster.image import DOCKER, IMAGE, docker, run
 from cluster.interface import Link, around
-from raftstate.connecting import connect
+from raftstate._connect import connect
 from raftstate.errors import FailedPreconditionError, NoLeaderError
 from raftstate.supervisor import free_ports
 

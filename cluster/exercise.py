@@ -16,8 +16,8 @@ from cluster import image
 from cluster.docker import DockerNodes
 from cluster.image import IMAGE, docker
 from cluster.interface import Cluster, around
+from raftstate._connect import connect
 from raftstate.client import Client
-from raftstate.connecting import connect
 from raftstate.errors import FailedPreconditionError, IndefiniteError, RaftstateError
 
 WRITERS = 4

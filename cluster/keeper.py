@@ -23,8 +23,8 @@ from typing import cast
 from cluster.docker import DockerNodes
 from cluster.interface import Cluster
 from cluster.local import LocalServices
+from raftstate._util.permissions import make_folder, opener
 from raftstate.errors import FailedPreconditionError, RaftstateError
-from raftstate.permissions import make_folder, opener
 
 START_TIMEOUT_S = 300.0
 """Starting a cluster has shorter limits of its own, and reports the reason."""

@@ -17,10 +17,10 @@ from cluster.interface import Link
 from cluster.power import PowerCutDisk
 from cluster.shifted import shift
 from cluster.toxiproxy import Proxies
-from raftstate.config_sources import load_settings
-from raftstate.connecting import connect
+from raftstate._connect import connect
+from raftstate._util.permissions import make_folder
+from raftstate.config.sources import load_settings
 from raftstate.errors import FailedPreconditionError, IndefiniteError
-from raftstate.permissions import make_folder
 from raftstate.supervisor import SERVE_COMMAND, LocalCluster, free_ports
 
 HOST = "127.0.0.1"

@@ -5,12 +5,13 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING
 
-import raftstate.exit_cleanup  # noqa: F401 - must register its exit handler before the program's own
+import raftstate._moved
+import raftstate._util.exit_cleanup  # noqa: F401 - must register its exit handler before the program's own
 from raftstate.errors import *
 
 if TYPE_CHECKING:
+    from raftstate._connect import connect, connect_async
     from raftstate.client import *
-    from raftstate.connecting import connect, connect_async
     from raftstate.encryption.keyring import Keyring
     from raftstate.models import Checkpoint, Conversation, Job, Queue, Restored, Workflow, WorkflowRun
 
@@ -118,7 +119,7 @@ def __getattr__(name: str) -> object:
     if name == "__version__":
         value: object = importlib.import_module("importlib.metadata").version("raftstate")
     elif name in _OF_CONNECTING:
-        value = getattr(importlib.import_module("raftstate.connecting"), name)
+        value = getattr(importlib.import_module("raftstate._connect"), name)
     elif name == "Keyring":
         value = importlib.import_module("raftstate.encryption.keyring").Keyring
     elif name in _OF_MODELS:

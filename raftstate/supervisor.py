@@ -31,18 +31,13 @@ from types import TracebackType
 from typing import NamedTuple, Self
 from urllib.parse import quote
 
-from raftstate.address import split_address
-from raftstate.config import ENV_PREFIX, VOTERS_MAX, ClusterConfig, MemberConfig, NodeSettings
-from raftstate.config_sources import load_settings
-from raftstate.connecting import connect
-from raftstate.errors import (
-    ConfigError,
-    FailedPreconditionError,
-    NoLeaderError,
-    PermissionDeniedError,
-    UnauthenticatedError,
-)
-from raftstate.folder import (
+from raftstate._connect import connect
+from raftstate._util.address import split_address
+from raftstate._util.lifeline import Lifeline
+from raftstate._util.permissions import FILE_MODE, make_folder, opener, require_access
+from raftstate._util.tomlfile import read_toml
+from raftstate.admin.joiner_folder import write_joiner
+from raftstate.config.folder import (
     CLIENT_PORT_DEFAULT,
     HOST,
     NAME_DEFAULT,
@@ -53,11 +48,16 @@ from raftstate.folder import (
     new_cluster_id,
     write_node_file,
 )
-from raftstate.joiner_folder import write_joiner
-from raftstate.lifeline import Lifeline
-from raftstate.owner import read_owner_token
-from raftstate.permissions import FILE_MODE, make_folder, opener, require_access
-from raftstate.tomlfile import read_toml
+from raftstate.config.owner_token import read_owner_token
+from raftstate.config.settings import ENV_PREFIX, VOTERS_MAX, ClusterConfig, MemberConfig, NodeSettings
+from raftstate.config.sources import load_settings
+from raftstate.errors import (
+    ConfigError,
+    FailedPreconditionError,
+    NoLeaderError,
+    PermissionDeniedError,
+    UnauthenticatedError,
+)
 
 NODES_DEFAULT = 3
 """The smallest cluster that survives the loss of a node."""

@@ -22,8 +22,8 @@ from pathlib import Path
 
 import pytest
 
+from raftstate._connect import connect
 from raftstate.client import Client
-from raftstate.connecting import connect
 from raftstate.supervisor import LocalCluster
 
 

@@ -13,8 +13,8 @@ from hypothesis import HealthCheck, settings
 
 from raftstate import supervisor
 from raftstate.encryption.keyring import KEYS_FILE_VARIABLE, KEYS_VARIABLE, new_master_key
-from raftstate.models import sigterm
-from tests.commands import run  # noqa: F401 (a fixture)
+from raftstate.models.base import sigterm
+from tests.support.commands import run  # noqa: F401 (a fixture)
 
 # Both settings would fail a test because the machine is slow at the moment.
 settings.register_profile("any machine", deadline=None, suppress_health_check=[HealthCheck.too_slow])

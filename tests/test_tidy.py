@@ -9,6 +9,7 @@ import inspect
 import re
 import subprocess
 import sys
+from collections import Counter
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
@@ -18,304 +19,47 @@ import pytest
 ROOT = Path(__file__).resolve().parent.parent
 PACKAGE = ROOT / "raftstate"
 
-# layer -> the parts of raftstate that it imports. It may import nothing else, and must import all of them.
-# The client imports `models`, which is a higher layer, only in the methods that open one. The package itself,
-# `__init__`, loads client and models, so only what it does not load may import it.
-ALLOWED: dict[str, set[str]] = {
-    "errors": set(),
-    "lifeline": set(),
-    "measure": set(),
-    "exit_cleanup": set(),
-    "threads": {"errors"},
-    "loop_calls": {"errors"},
-    "sync_face": {"errors"},
-    "logs": {"exit_cleanup", "threads"},
-    "address": {"errors"},
-    "port_check": {"address", "errors"},
-    "compression": set(),
-    "framing": {"address"},
-    "permissions": {"errors"},
-    "syncing": set(),
-    "textfile": set(),
-    "tomlfile": {"errors", "textfile"},
-    "config": {"address", "errors"},
-    "config_sources": {"config", "errors", "tomlfile"},
-    "folder": {
-        "address",
-        "config",
-        "config_sources",
-        "errors",
-        "permissions",
-        "syncing",
-        "textfile",
-        "tomlfile",
-    },
-    "tls": {"errors", "logs"},
-    "tls_listener": {"address", "errors", "logs", "tls"},
-    "core": {"core", "errors"},
-    "machine": {"machine", "core", "pb", "errors", "wrapped_keys"},
-    "store": {
-        "store",
-        "core",
-        "machine.hot_rows",
-        "machine.tables",
-        "compression",
-        "errors",
-        "measure",
-        "permissions",
-        "syncing",
-        "threads",
-    },
-    "node": {
-        "node",
-        "tls_listener",
-        "tls",
-        "store",
-        "machine",
-        "core",
-        "pb",
-        "address",
-        "errors",
-        "port_check",
-        "logs",
-        "measure",
-        "syncing",
-        "threads",
-    },
-    "rpc": {
-        "rpc",
-        "wrapped_keys",
-        "node",
-        "machine",
-        "core.types",
-        "pb",
-        "tls_listener",
-        "address",
-        "errors",
-        "framing",
-        "tls",
-        "port_check",
-        "logs",
-        "measure",
-    },
-    "ops": {
-        "ops",
-        "tls_listener",
-        "node",
-        "store",
-        "core",
-        "machine.layout",
-        "machine.tables",
-        "backup_note",
-        "pb",
-        "rpc.meter",
-        "errors",
-        "logs",
-        "measure",
-        "threads",
-        "tls",
-    },
-    "joiner_folder": {"client", "config", "folder"},
-    "supervisor": {
-        "config",
-        "config_sources",
-        "connecting",
-        "folder",
-        "joiner_folder",
-        "lifeline",
-        "owner",
-        "address",
-        "errors",
-        "permissions",
-        "tomlfile",
-    },
-    "owner": {"errors", "logs", "permissions"},
-    "server": {
-        "server",
-        "owner",
-        "tls_listener",
-        "tls",
-        "ops",
-        "rpc",
-        "node",
-        "store",
-        "machine",
-        "core",
-        "config",
-        "folder",
-        "address",
-        "errors",
-        "logs",
-        "permissions",
-        "textfile",
-        "threads",
-    },
-    "calls": {"calls", "pb", "errors"},
-    "client": {
-        "calls",
-        "client",
-        "pb",
-        "address",
-        "exit_cleanup",
-        "errors",
-        "framing",
-        "loop_calls",
-        "sync_face",
-        "textfile",
-        "threads",
-        "tls",
-        "models",
-    },
-    "encryption": {
-        "encryption",
-        "backup_note",
-        "calls",
-        "client",
-        "errors",
-        "models",
-        "pb",
-        "textfile",
-        "threads",
-        "wrapped_keys",
-    },
-    "connecting": {"calls", "client", "embedded", "encryption", "etcd", "errors", "tls"},
-    "backup_note": set(),
-    "wrapped_keys": set(),
-    "backup": {
-        "backup",
-        "wrapped_keys",
-        "backup_note",
-        "calls",
-        "client",
-        "compression",
-        "encryption",
-        "errors",
-        "permissions",
-        "syncing",
-        "threads",
-    },
-    "offline": {
-        "offline",
-        "backup",
-        "node.members",
-        "store",
-        "machine",
-        "core",
-        "config",
-        "config_sources",
-        "folder",
-        "errors",
-        "permissions",
-        "tomlfile",
-    },
-    "embedded": {
-        "embedded",
-        "server",
-        "rpc",
-        "client",
-        "folder",
-        "exit_cleanup",
-        "errors",
-        "loop_calls",
-        "logs",
-        "threads",
-    },
-    "etcd": {"etcd", "calls", "client", "pb", "errors", "tls"},
-    "doctor": {
-        "backup_note",
-        "doctor",
-        "config",
-        "client",
-        "connecting",
-        "tls",
-        "port_check",
-        "address",
-        "errors",
-        "syncing",
-    },
-    "testing": {"client", "connecting", "supervisor"},
-    "state": {"models"},
-    "models": {
-        "models",
-        "calls",
-        "compression",
-        "exit_cleanup",
-        "errors",
-        "sync_face",
-        "threads",
-        "wrapped_keys",
-    },
-    "integrations": {
-        "__init__",
-        "integrations",
-        "models",
-        "calls",
-        "client",
-        "connecting",
-        "compression",
-        "loop_calls",
-        "threads",
-        "errors",
-    },
-    "ui": {
-        "__init__",
-        "ui",
-        "doctor",
-        "models",
-        "calls",
-        "client",
-        "connecting",
-        "backup_note",
-        "wrapped_keys",
-        "threads",
-        "port_check",
-        "address",
-        "errors",
-    },
-    "__main__": {"cli"},
-    "cli": {
-        "encryption",
-        "ui",
-        "__init__",
-        "calls",
-        "cli",
-        "sync_face",
-        "owner",
-        "doctor",
-        "server",
-        "supervisor",
-        "client",
-        "connecting",
-        "models",
-        "integrations",
-        "config",
-        "config_sources",
-        "folder",
-        "lifeline",
-        "logs",
-    }
-    | {
-        "tls",
-        "backup",
-        "offline",
-        "joiner_folder",
-        "port_check",
-        "address",
-        "errors",
-        "permissions",
-        "tomlfile",
-    },
+# A part imports only from the lines below its own. The empty name stands for the package `raftstate`.
+LAYERS = {
+    "": """
+        __main__
+        cli testing state
+        ui integrations supervisor
+        admin
+        _connect
+        engines encryption
+        client server
+        models
+        protocol config
+        pb _util _moved
+        errors""",
+    "server": """
+        app
+        metrics
+        rpc
+        node
+        storage
+        machine
+        raft""",
+    "server.node": """
+        local_service
+        repair watch
+        files members
+        consensus
+        snapshots
+        startup reader service applied
+        clock fitness
+        environment
+        peers""",
+    "models": """
+        maintenance
+        agent memory
+        conversation workflow queue web_session files
+        base
+        codec""",
 }
-# Subpackage of raftstate/node -> the other parts of raftstate/node that it imports.
-ROOMS: dict[str, set[str]] = {
-    "peers": set(),
-    "snapshots": {"environment", "fitness", "peers"},
-    "consensus": {"applied", "clock", "environment", "fitness", "peers", "snapshots"},
-    "members": {"applied", "consensus", "environment", "peers"},
-    "files": {"consensus", "environment", "snapshots"},
-    "repair": {"clock", "consensus", "environment", "files", "peers", "snapshots"},
-    "watch": {"environment", "service"},
-}
+MODULES_IN_A_FOLDER_MAX = 25
+MODULES_AT_THE_TOP_MAX = 8
 THIRD_PARTY_OF_CORE = {"msgspec"}
 IN_THE_ROOT = {
     ".gitignore",
@@ -341,9 +85,8 @@ def nodes_of(path: Path) -> list[ast.AST]:
     return [node for node in ast.walk(ast.parse(path.read_text())) if isinstance(node, kinds)]
 
 
-def layer_of(path: Path) -> str:
-    first = path.relative_to(PACKAGE).parts[0]
-    return first.removesuffix(".py")
+def name_of(path: Path) -> str:
+    return ".".join(path.relative_to(PACKAGE).with_suffix("").parts)
 
 
 def imports(path: Path) -> Iterator[str]:
@@ -363,48 +106,40 @@ def imports_of_raftstate(path: Path) -> list[str]:
     return [name.removeprefix("raftstate.") for name in names if name.startswith("raftstate.")]
 
 
-def covers(item: str, name: str) -> bool:
-    return name == item or name.startswith(item + ".")
+def part_of(package: str, name: str) -> str | None:
+    """Return the child of a package that has a module; None: the module is elsewhere, or is the package."""
+    prefix = f"{package}." if package else ""
+    part = name.removeprefix(prefix).partition(".")[0]
+    return part if name.startswith(prefix) and part != "__init__" else None
 
 
-def test_imports_run_one_way() -> None:
-    forbidden = [
-        f"{path.relative_to(PACKAGE)} may not import raftstate.{name}"
+@pytest.mark.parametrize("package", LAYERS, ids=lambda package: package or "raftstate")
+def test_imports_run_one_way(package: str) -> None:
+    level = {part: number for number, line in enumerate(LAYERS[package].split("\n")) for part in line.split()}
+    upwards = [
+        f"{name_of(path)} may not import {name}"
         for path in modules()
-        if (layer := layer_of(path)) != "__init__"
+        if (own := part_of(package, name_of(path)))
         for name in imports_of_raftstate(path)
-        if not any(covers(item, name) for item in ALLOWED[layer])
+        if (other := part_of(package, name)) in level and other != own and level[other] <= level[own]
     ]
-    assert forbidden == []
+    assert upwards == []
 
 
-@pytest.mark.parametrize("room", ROOMS)
-def test_subpackages_of_node_import_one_another_in_one_direction_only(room: str) -> None:
-    used = {
-        name.split(".")[1]
-        for path in (PACKAGE / "node" / room).glob("*.py")
-        for name in imports_of_raftstate(path)
-        if name.startswith("node.")
-    }
-    assert used - {room} == ROOMS[room]
-    assert not any(room in ROOMS.get(other, set()) for other in used - {room})
+def test_nodes_know_nothing_of_models() -> None:
+    used = {name for path in (PACKAGE / "server").rglob("*.py") for name in imports_of_raftstate(path)}
+    assert [name for name in used if name.startswith(("models.", "__init__"))] == []
 
 
-def test_every_allowed_import_is_used() -> None:
-    used: dict[str, set[str]] = {layer: set() for layer in ALLOWED}
-    for path in modules():
-        used.setdefault(layer_of(path), set()).update(imports_of_raftstate(path))
-    unused = [
-        f"{layer} imports no {item}"
-        for layer, items in ALLOWED.items()
-        for item in items
-        if not any(covers(item, name) for name in used[layer])
-    ]
-    assert unused == []
+def test_no_folder_has_too_many_modules() -> None:
+    counts = Counter(path.parent for path in modules())
+    assert counts[PACKAGE] <= MODULES_AT_THE_TOP_MAX
+    assert [folder for folder, count in counts.items() if count > MODULES_IN_A_FOLDER_MAX] == []
 
 
 def test_the_core_needs_nothing_but_msgspec() -> None:
-    for path in sorted((PACKAGE / "core").rglob("*.py")):
+    for path in sorted((PACKAGE / "server" / "raft").rglob("*.py")):
+        assert all(name.startswith(("server.raft.", "errors.")) for name in imports_of_raftstate(path)), path
         for name in imports(path):
             top = name.partition(".")[0]
             assert top in sys.stdlib_module_names or top in THIRD_PARTY_OF_CORE | {"raftstate"}, (
@@ -416,10 +151,8 @@ def test_the_core_needs_nothing_but_msgspec() -> None:
 
 
 def test_only_the_store_imports_lmdb() -> None:
-    users = {
-        layer_of(path) for path in modules() if any(name.split(".")[0] == "lmdb" for name in imports(path))
-    }
-    assert users == {"store"}
+    users = [path for path in modules() if any(name.split(".")[0] == "lmdb" for name in imports(path))]
+    assert {path.relative_to(PACKAGE).parts[:2] for path in users} == {("server", "storage")}
 
 
 def keywords_of_calls() -> Iterator[tuple[str, ast.keyword]]:
@@ -436,7 +169,7 @@ def test_no_durability_flag_is_weakened_except_sync_for_the_state() -> None:
         for path, keyword in keywords_of_calls()
         if keyword.arg in {"writemap", "map_async", "metasync", "sync"}
     ]
-    assert flags == [("store/start.py", "sync")]
+    assert flags == [("server/storage/state/start.py", "sync")]
 
 
 def test_only_one_module_calls_fsync() -> None:
@@ -446,7 +179,7 @@ def test_only_one_module_calls_fsync() -> None:
         for node in nodes_of(path)
         if isinstance(node, ast.Attribute) and node.attr in {"fsync", "fdatasync"}
     }
-    assert users == {"syncing.py"}
+    assert users == {"_util/fsync.py"}
 
 
 def test_whoever_expects_undecodable_bytes_also_expects_undecodable_text() -> None:
@@ -493,7 +226,7 @@ def assert_well_set(paragraph: str, path: Path) -> None:
 
 
 def test_every_line_of_the_core_without_coverage_gives_the_reason() -> None:
-    for path in sorted((PACKAGE / "core").rglob("*.py")):
+    for path in sorted((PACKAGE / "server" / "raft").rglob("*.py")):
         for number, line in enumerate(path.read_text().splitlines(), 1):
             if "pragma" in line:
                 assert re.search(r"  # pragma: no (cover|branch) - \w+( \w+){2,}", line), (

@@ -9,7 +9,7 @@ from pathlib import Path
 from bench.queues import Data, Function, Server, add_in_tasks
 from raftstate import AsyncClient, connect_async
 from raftstate.models import AsyncJob
-from raftstate.models.job_rows import JobRows
+from raftstate.models.queue.rows import JobRows
 from raftstate.supervisor import LocalCluster
 
 NAME = "bench"

@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 from bench.systems import raftstate
-from raftstate.cli import certs
+from raftstate.cli.cluster import certs
 
 WORKLOADS = tuple(name for name in raftstate.WORKLOADS if name != "put-unary")  # its channel has no TLS
 missing = raftstate.missing

@@ -54,7 +54,7 @@ MODELS: dict[str, type[KeyHistory]] = {
     "lock": LockHistory,
 }
 """A new model needs a `KeyHistory`, its operations in `history.Function`, rows in chaos/README.md, and for
-the tests a brute-force judge in tests/chaos/oracle.py and good histories in tests/chaos/good.py.
+the tests a brute-force judge in tests/tools/chaos/oracle.py and good histories in tests/tools/chaos/good.py.
 """
 
 

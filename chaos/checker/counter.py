@@ -9,8 +9,8 @@ jobs to machines:
 2. It has counted all additions that had ended by then. Of the others that had begun, it takes those that end
    first until the number is right, because the rest can wait longer.
 
-An addition with an unknown outcome has no end, so it is taken last. `tests/chaos` compares this with a judge
-that tries every order.
+An addition with an unknown outcome has no end, so it is taken last. `tests/tools/chaos` compares this with a
+judge that tries every order.
 """
 
 from __future__ import annotations

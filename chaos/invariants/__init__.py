@@ -33,7 +33,7 @@ know where the events come from. In the simulator, `Simulation` reports what cli
 `LeaseHolder` the leases.
 
 A new invariant needs a module, a line above, a reporter in chaos/sim, and a story in
-tests/chaos/test_invariants.py that violates it.
+tests/tools/chaos/test_invariants.py that violates it.
 """
 
 from __future__ import annotations

@@ -7,32 +7,32 @@ from collections.abc import Awaitable, Callable
 from itertools import count
 from typing import TYPE_CHECKING, TypeVar, cast
 
-from raftstate.calls import limits
-from raftstate.calls.limits import Key
-from raftstate.calls.results import lease_status
-from raftstate.calls.sealed import NO_KEYS
-from raftstate.calls.types import ForgetResult, LeaseStatus
-from raftstate.client.election import AsyncElection
-from raftstate.client.kv import KvCalls
-from raftstate.client.lease import AsyncLease
-from raftstate.client.lock import AsyncLock
-from raftstate.client.lock_queue import TTL_S_DEFAULT
-from raftstate.client.members import MemberCalls
-from raftstate.client.methods import LEASES
-from raftstate.client.mirror import AsyncMirror
-from raftstate.client.nodes import NodeCalls
-from raftstate.client.open_models import ModelCalls
-from raftstate.client.times import TimeCalls
+from raftstate.client.api.kv import KvCalls
+from raftstate.client.api.members import MemberCalls
+from raftstate.client.api.models.models import ModelCalls
+from raftstate.client.api.nodes import NodeCalls
+from raftstate.client.api.times import TimeCalls
+from raftstate.client.api.users import UserCalls
+from raftstate.client.connection.methods import LEASES
+from raftstate.client.connection.url import require_nodes
+from raftstate.client.coordination.election import AsyncElection
+from raftstate.client.coordination.lease import AsyncLease
+from raftstate.client.coordination.lock import AsyncLock
+from raftstate.client.coordination.lock_queue import TTL_S_DEFAULT
 from raftstate.client.together import AsyncTogether
-from raftstate.client.url import require_nodes
-from raftstate.client.users import UserCalls
-from raftstate.client.watch import AsyncWatch, watch_request
-from raftstate.client.watch_inbox import EventKind
+from raftstate.client.watch.inbox import EventKind
+from raftstate.client.watch.mirror import AsyncMirror
+from raftstate.client.watch.watch import AsyncWatch, watch_request
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError
 from raftstate.pb.v1 import lease_pb2, watch_pb2
+from raftstate.protocol import limits
+from raftstate.protocol.limits import Key
+from raftstate.protocol.results import lease_status
+from raftstate.protocol.sealed import NO_KEYS
+from raftstate.protocol.types import ForgetResult, LeaseStatus
 
 if TYPE_CHECKING:
-    from raftstate.models.store import Store
+    from raftstate.models.base.store import Store
 
 T = TypeVar("T")
 
@@ -53,7 +53,7 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
     After a fork, the child process must not use a client with which the parent has made a call: calls raise
     `FailedPreconditionError` there.
 
-    `transport` creates the transport for its messages; `raftstate.connecting` chooses it by the URL.
+    `transport` creates the transport for its messages; `raftstate._connect` chooses it by the URL.
     """
 
     # ---- leases
@@ -286,6 +286,6 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
         Returns:
             How many things of each kind were deleted.
         """
-        from raftstate.models.upkeep import upkeep
+        from raftstate.models.maintenance.upkeep import upkeep
 
         return await upkeep(cast("Store", self), timeout)

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Self
 
-from raftstate.calls.types import KeyValue
+from raftstate._util.sync_wrapper import Run, SyncFace, SyncIterator
 from raftstate.pb.v1 import common_pb2, kv_pb2
-from raftstate.sync_face import Run, SyncFace, SyncIterator
+from raftstate.protocol.types import KeyValue
 
 if TYPE_CHECKING:
-    from raftstate.client.values import ValueCalls
+    from raftstate.client.api.values import ValueCalls
 
 
 class AsyncScan:

@@ -11,30 +11,30 @@ from itertools import count
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
-from raftstate.calls import limits
-from raftstate.calls.limits import TIMEOUT_S_DEFAULT, BytesLike, Key
-from raftstate.calls.types import PutResult
-from raftstate.client import fork
+from raftstate._util.exit_cleanup import at_end
+from raftstate._util.loop_calls import Call
+from raftstate._util.sync_wrapper import blocking, opening
+from raftstate._util.threads import on_own_thread
+from raftstate.client.api.models.models import SyncModelCalls
 from raftstate.client.async_client import AsyncClient
-from raftstate.client.cluster_thread import share_thread
-from raftstate.client.election import Election
-from raftstate.client.greenlets import require_threads
-from raftstate.client.lease import Lease
-from raftstate.client.links import to_nodes
-from raftstate.client.lock import Lock
-from raftstate.client.loop_thread import LoopThread, SharedLoop
-from raftstate.client.mirror import Mirror
-from raftstate.client.open_models import SyncModelCalls
+from raftstate.client.connection.connections import to_nodes
+from raftstate.client.connection.transport import Transport
+from raftstate.client.coordination.election import Election
+from raftstate.client.coordination.lease import Lease
+from raftstate.client.coordination.lock import Lock
+from raftstate.client.runtime import fork
+from raftstate.client.runtime.cluster_thread import share_thread
+from raftstate.client.runtime.greenlets import require_threads
+from raftstate.client.runtime.loop_thread import LoopThread, SharedLoop
 from raftstate.client.scan import Scan
-from raftstate.client.sync_watch import Watch
 from raftstate.client.together import AsyncTogether, Together
-from raftstate.client.transport import Transport
 from raftstate.client.txn import Txn
+from raftstate.client.watch.mirror import Mirror
+from raftstate.client.watch.sync import Watch
 from raftstate.errors import ClosedError, FailedPreconditionError, IndefiniteError, InvalidArgumentError
-from raftstate.exit_cleanup import at_end
-from raftstate.loop_calls import Call
-from raftstate.sync_face import blocking, opening
-from raftstate.threads import on_own_thread
+from raftstate.protocol import limits
+from raftstate.protocol.limits import TIMEOUT_S_DEFAULT, BytesLike, Key
+from raftstate.protocol.types import PutResult
 
 T = TypeVar("T")
 

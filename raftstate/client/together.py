@@ -22,13 +22,8 @@ from secrets import token_bytes
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 from weakref import WeakKeyDictionary
 
-from raftstate.calls import limits
-from raftstate.calls.compare import Compare, where
-from raftstate.calls.limits import BytesLike, HasId, Key
-from raftstate.calls.operations import Delete, Get, Put, Range
-from raftstate.calls.sealed import OwnedKeyValue
-from raftstate.calls.types import DeleteResult, KeyValue, PutResult, RangeResult, Response, TxnResult
-from raftstate.client.open_models import ModelCalls, SyncModelCalls
+from raftstate._util.sync_wrapper import blocking
+from raftstate.client.api.models.models import ModelCalls, SyncModelCalls
 from raftstate.client.txn import AsyncTxn, Txn, TxnCommand, TxnOperation
 from raftstate.errors import (
     ConflictError,
@@ -39,7 +34,12 @@ from raftstate.errors import (
     RaftstateError,
 )
 from raftstate.pb.v1 import txn_pb2
-from raftstate.sync_face import blocking
+from raftstate.protocol import limits
+from raftstate.protocol.compare import Compare, where
+from raftstate.protocol.limits import BytesLike, HasId, Key
+from raftstate.protocol.operations import Delete, Get, Put, Range
+from raftstate.protocol.sealed import OwnedKeyValue
+from raftstate.protocol.types import DeleteResult, KeyValue, PutResult, RangeResult, Response, TxnResult
 
 if TYPE_CHECKING:
     from raftstate.client.async_client import AsyncClient

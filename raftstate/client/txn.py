@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine
 from typing import Any, Self
 
-from raftstate.calls import limits
-from raftstate.calls.compare import Compare
-from raftstate.calls.operations import Delete, Get, Put, Range
-from raftstate.calls.types import Response, TxnResult
+from raftstate._util.sync_wrapper import Run
 from raftstate.errors import IndefiniteError, InvalidArgumentError
 from raftstate.pb.v1 import pipeline_pb2, txn_pb2
-from raftstate.sync_face import Run
+from raftstate.protocol import limits
+from raftstate.protocol.compare import Compare
+from raftstate.protocol.operations import Delete, Get, Put, Range
+from raftstate.protocol.types import Response, TxnResult
 
 TxnOperation = Put | Get | Range | Delete
 """The operations that a transaction can contain."""

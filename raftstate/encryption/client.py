@@ -9,23 +9,23 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, TypeVar
 
-from raftstate.calls import limits
-from raftstate.calls.limits import TIMEOUT_S_DEFAULT
-from raftstate.calls.operations import Delete, Erase, Operation, Put
-from raftstate.calls.sealed import Owner, checked_owner
-from raftstate.calls.types import ForgetResult, IfStale, KeyValue, PutResult, RangeResult
+from raftstate.client.api.kv import PORTION, KvCalls
 from raftstate.client.async_client import AsyncClient
-from raftstate.client.kv import PORTION, KvCalls
-from raftstate.client.links import Links, to_nodes
-from raftstate.client.transport import Transport
+from raftstate.client.connection.connections import Links, to_nodes
+from raftstate.client.connection.transport import Transport
+from raftstate.client.connection.url import require_nodes
 from raftstate.client.txn import TxnCommand
-from raftstate.client.url import require_nodes
-from raftstate.client.watch import AsyncWatch
+from raftstate.client.watch.watch import AsyncWatch
 from raftstate.encryption import comparing, forgetting, reading, writing
 from raftstate.encryption.keyring import Keyring
 from raftstate.encryption.keys import Keys
 from raftstate.encryption.watching import OpeningWatch
 from raftstate.pb.v1 import common_pb2, kv_pb2, watch_pb2
+from raftstate.protocol import limits
+from raftstate.protocol.limits import TIMEOUT_S_DEFAULT
+from raftstate.protocol.operations import Delete, Erase, Operation, Put
+from raftstate.protocol.sealed import Owner, checked_owner
+from raftstate.protocol.types import ForgetResult, IfStale, KeyValue, PutResult, RangeResult
 
 T = TypeVar("T")
 

@@ -13,13 +13,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 
-from raftstate.calls.compare import Compare, where
-from raftstate.calls.operations import Delete, Get, Put
-from raftstate.calls.types import KeyValue, TxnResult
 from raftstate.client.txn import TxnCommand
 from raftstate.encryption import writing
 from raftstate.encryption.keys import Keys
 from raftstate.errors import ConflictError, InvalidArgumentError
+from raftstate.protocol.compare import Compare, where
+from raftstate.protocol.operations import Delete, Get, Put
+from raftstate.protocol.types import KeyValue, TxnResult
 
 _ATTEMPTS_MAX = 200
 _REMEMBERED_MAX, _REMEMBERED_BYTES_MAX = 10_000, 1_000

@@ -16,15 +16,15 @@ from collections.abc import AsyncIterator, Collection, Iterable
 import msgspec
 from msgspec.structs import replace
 
-from raftstate.calls.compare import where
-from raftstate.calls.operations import Delete, Put
-from raftstate.calls.types import ForgetResult, KeyValue
-from raftstate.client.kv import KvCalls
+from raftstate.client.api.kv import KvCalls
 from raftstate.encryption import key_rows
 from raftstate.encryption.key_rows import FORGOTTEN, KEYS, SWEPT, Tombstone
 from raftstate.encryption.keys import Keys, is_unsealed
 from raftstate.encryption.sealing import ID, is_sealed
 from raftstate.errors import FailedPreconditionError, RaftstateError
+from raftstate.protocol.compare import where
+from raftstate.protocol.operations import Delete, Put
+from raftstate.protocol.types import ForgetResult, KeyValue
 
 _PAGE_ROWS = 1_000
 """Other tasks of the program get a turn after so many rows."""

@@ -21,12 +21,12 @@ import msgspec
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from raftstate.calls.types import KeyValue
+from raftstate._util.threads import aside
 from raftstate.encryption.keyring import Keyring
 from raftstate.encryption.sealing import NONCE_BYTES, derived
 from raftstate.errors import ConfigError, DataLossError
-from raftstate.threads import aside
-from raftstate.wrapped_keys import PREFIX
+from raftstate.protocol.types import KeyValue
+from raftstate.protocol.wrapped_keys import PREFIX
 
 T = TypeVar("T")
 

@@ -14,8 +14,8 @@ from collections.abc import Callable
 from pathlib import Path
 from zlib import crc32
 
+from raftstate._util.textfile import decoded
 from raftstate.errors import ConfigError, InvalidArgumentError
-from raftstate.textfile import decoded
 
 KEYS_VARIABLE, KEYS_FILE_VARIABLE = "RAFTSTATE_KEYS", "RAFTSTATE_KEYS_FILE"
 KEY_BYTES = 32

@@ -19,13 +19,8 @@ from weakref import WeakValueDictionary
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from raftstate import backup_note
-from raftstate.calls.compare import where
-from raftstate.calls.operations import Delete, Put
-from raftstate.calls.sealed import OwnedKeyValue, Owner
-from raftstate.calls.types import KeyValue
-from raftstate.client.kv import KvCalls
-from raftstate.client.mirror import DRIFT, now_ns
+from raftstate.client.api.kv import KvCalls
+from raftstate.client.watch.mirror import DRIFT, now_ns
 from raftstate.encryption import key_rows
 from raftstate.encryption.key_rows import END, FORGOTTEN, KEYS, ROOT, START, SWEPT, Phase, Root, StoredKey
 from raftstate.encryption.keyring import KEY_BYTES, Keyring
@@ -44,8 +39,13 @@ from raftstate.errors import (
     NeededKeyMissingError,
     PermissionDeniedError,
 )
-from raftstate.models.store import HASHED_OWNER_BYTES
-from raftstate.wrapped_keys import REQUIRED
+from raftstate.models.base.store import HASHED_OWNER_BYTES
+from raftstate.protocol import backup_note
+from raftstate.protocol.compare import where
+from raftstate.protocol.operations import Delete, Put
+from raftstate.protocol.sealed import OwnedKeyValue, Owner
+from raftstate.protocol.types import KeyValue
+from raftstate.protocol.wrapped_keys import REQUIRED
 
 TRUST_S = 1.0
 """All clients of a store must agree on this."""
@@ -129,7 +129,7 @@ def is_unsealed(key: bytes) -> bool:
 
 
 class Keys:
-    """The keys of one client. Implements `models.store.Encryption`.
+    """The keys of one client. Implements `base.store.Encryption`.
 
     Args:
         raw: reads and writes values as they are stored.

@@ -9,16 +9,16 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from raftstate.calls.compare import where
-from raftstate.calls.limits import prefix_interval
-from raftstate.calls.operations import Put
-from raftstate.calls.types import KeyValue
 from raftstate.encryption import key_rows
 from raftstate.encryption.forgetting import pages
 from raftstate.encryption.key_rows import FORGOTTEN, KEYS, ROOT, Phase, StoredKey, Tombstone
 from raftstate.encryption.keyring import KEY_BYTES, checked_name
 from raftstate.encryption.keys import Keys, Known
 from raftstate.errors import ConflictError
+from raftstate.protocol.compare import where
+from raftstate.protocol.limits import prefix_interval
+from raftstate.protocol.operations import Put
+from raftstate.protocol.types import KeyValue
 
 
 class Listed(NamedTuple):

@@ -18,18 +18,18 @@ from typing import NamedTuple, cast
 
 from msgspec.structs import replace
 
-from raftstate.calls.operations import Put
-from raftstate.calls.types import KeyValue
 from raftstate.encryption.client import EncryptingClient
 from raftstate.encryption.forgetting import pages
 from raftstate.encryption.key_rows import Phase
 from raftstate.encryption.keys import Keys, is_unsealed
 from raftstate.encryption.sealing import is_sealed
 from raftstate.errors import InvalidArgumentError, LeaseNotFoundError
-from raftstate.models.hooked import send
-from raftstate.models.moving import Mover
-from raftstate.models.store import Store
-from raftstate.wrapped_keys import CLEAR_TEXT, REQUIRED
+from raftstate.models.base.middleware import send
+from raftstate.models.base.store import Store
+from raftstate.models.maintenance.encrypt_rows import Mover
+from raftstate.protocol.operations import Put
+from raftstate.protocol.types import KeyValue
+from raftstate.protocol.wrapped_keys import CLEAR_TEXT, REQUIRED
 
 _LOCK = "raftstate/keys/move"
 _MODELS = b"\x07"

@@ -6,12 +6,12 @@ from copy import copy
 
 from msgspec.structs import replace
 
-from raftstate.calls import limits
-from raftstate.calls.types import IfStale, KeyValue, RangeResult
 from raftstate.encryption.key_rows import END, START
 from raftstate.encryption.keys import Keys
 from raftstate.errors import InvalidArgumentError, OutOfRangeError, ResourceExhaustedError
 from raftstate.pb.v1 import common_pb2, kv_pb2, txn_pb2
+from raftstate.protocol import limits
+from raftstate.protocol.types import IfStale, KeyValue, RangeResult
 
 
 def refuse_sorting_by_value(target: txn_pb2.SortTarget) -> None:

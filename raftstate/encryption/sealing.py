@@ -18,7 +18,7 @@ from os import urandom
 
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from raftstate.calls.sealed import MARK, Owner
+from raftstate.protocol.sealed import MARK, Owner
 
 ID_BYTES = 16
 ID = slice(len(MARK), len(MARK) + ID_BYTES)

@@ -8,14 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from raftstate.calls.types import KeyValue
-from raftstate.client.watch import AsyncWatch
-from raftstate.client.watch_inbox import WatchEvent
-from raftstate.client.watch_stream import Watcher
+from raftstate.client.watch.inbox import WatchEvent
+from raftstate.client.watch.stream import Watcher
+from raftstate.client.watch.watch import AsyncWatch
 from raftstate.encryption.key_rows import END, START
 from raftstate.encryption.keys import Keys, Known
 from raftstate.errors import DataLossError, DeadlineError, NoLeaderError
 from raftstate.pb.v1 import watch_pb2
+from raftstate.protocol.types import KeyValue
 
 
 class OpeningWatch(AsyncWatch):

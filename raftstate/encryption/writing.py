@@ -8,11 +8,6 @@ from itertools import islice
 
 from msgspec.structs import replace
 
-from raftstate import backup_note
-from raftstate.calls import limits
-from raftstate.calls.compare import Compare
-from raftstate.calls.operations import Delete, Put, Range
-from raftstate.calls.types import DeleteResult, KeyValue, PutResult, RangeResult, Response, TxnResult
 from raftstate.client.txn import TxnCommand, TxnOperation
 from raftstate.encryption import reading
 from raftstate.encryption.forgetting import delete_forgotten
@@ -21,6 +16,10 @@ from raftstate.encryption.keys import Keys, Known, check_phase
 from raftstate.encryption.sealing import OVERHEAD_BYTES, OwnerKey
 from raftstate.errors import IndefiniteError, InvalidArgumentError, NeededKeyMissingError, RaftstateError
 from raftstate.pb.v1 import kv_pb2
+from raftstate.protocol import backup_note, limits
+from raftstate.protocol.compare import Compare
+from raftstate.protocol.operations import Delete, Put, Range
+from raftstate.protocol.types import DeleteResult, KeyValue, PutResult, RangeResult, Response, TxnResult
 
 VALUE_BYTES_MAX = limits.VALUE_BYTES_MAX - OVERHEAD_BYTES
 _UNSEALED = (START[:-1], backup_note.PREFIX)

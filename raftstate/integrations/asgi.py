@@ -10,8 +10,8 @@ from typing import Any, Literal
 
 import raftstate
 from raftstate.errors import InvalidArgumentError
-from raftstate.models.arguments import check_whole
-from raftstate.models.migrations import Migrations
+from raftstate.models.base.arguments import check_whole
+from raftstate.models.codec.migrations import Migrations
 
 Message = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[Message]]

@@ -22,15 +22,15 @@ from claude_agent_sdk import fold_session_summary
 
 import raftstate
 from raftstate.errors import ConflictError, DataLossError
-from raftstate.integrations.clients import for_asyncio
-from raftstate.integrations.portions import PART_BYTES, parts
-from raftstate.models.arguments import name_component
-from raftstate.models.change import Change, commit, unmoved
-from raftstate.models.log import Append, Entry, Log
-from raftstate.models.owning import OwnedThings
-from raftstate.models.scan import scan
-from raftstate.models.store import Store
-from raftstate.models.tuples import Element, pack, prefix_range
+from raftstate.integrations._shared.batches import PART_BYTES, parts
+from raftstate.integrations._shared.clients import for_asyncio
+from raftstate.models.base.arguments import name_component
+from raftstate.models.base.change import Change, commit, unmoved
+from raftstate.models.base.log.log import Append, Entry, Log
+from raftstate.models.base.ownership import OwnedThings
+from raftstate.models.base.scan import scan
+from raftstate.models.base.store import Store
+from raftstate.models.base.tuples import Element, pack, prefix_range
 
 _NAME_BYTES_MAX = 64
 """A longer name is hashed. So a key has room for three names, even if they consist of zero bytes."""

@@ -14,9 +14,10 @@ from msgspec.structs import replace
 
 from raftstate.errors import InvalidArgumentError
 from raftstate.integrations.django_client import client
-from raftstate.models import codec, records
-from raftstate.models.cache_rows import CacheRows, Entry
-from raftstate.models.store import Store
+from raftstate.models.base import records
+from raftstate.models.base.store import Store
+from raftstate.models.codec import codec
+from raftstate.models.maintenance.cache_rows import CacheRows, Entry
 
 _Make = Callable[[Entry | None], Entry | None]
 

@@ -13,10 +13,10 @@ from django.contrib.sessions.backends.base import CreateError, SessionBase, Upda
 from django.contrib.sessions.exceptions import SessionInterrupted
 
 from raftstate.integrations.django_client import client
-from raftstate.models.session_contents import Contents
-from raftstate.models.session_rows import SessionRows
-from raftstate.models.session_visit import Visit
-from raftstate.models.store import Store
+from raftstate.models.base.store import Store
+from raftstate.models.web_session.contents import Contents
+from raftstate.models.web_session.request import Visit
+from raftstate.models.web_session.rows import SessionRows
 
 _USER = "_auth_user_id"
 """Where `django.contrib.auth` notes the user. Importing it from there would require that app."""

@@ -25,13 +25,13 @@ except ModuleNotFoundError as error:
     ) from error
 
 import raftstate
-from raftstate.integrations.clients import for_asyncio
-from raftstate.integrations.expiry import sweep
-from raftstate.models.arguments import name_component
-from raftstate.models.change import unmoved
-from raftstate.models.scan import delete_in_portions
-from raftstate.models.store import Row, Store
-from raftstate.models.tuples import Element, pack, prefix_range
+from raftstate.integrations._shared.clients import for_asyncio
+from raftstate.integrations._shared.expiry import sweep
+from raftstate.models.base.arguments import name_component
+from raftstate.models.base.change import unmoved
+from raftstate.models.base.scan import delete_in_portions
+from raftstate.models.base.store import Row, Store
+from raftstate.models.base.tuples import Element, pack, prefix_range
 
 _NAME_BYTES_MAX = 100
 """A longer key or collection is hashed. So a key of the store has room for both, even if they consist of zero

@@ -27,14 +27,14 @@ except ModuleNotFoundError as error:
 
 import raftstate
 from raftstate.errors import DataLossError, InvalidArgumentError
-from raftstate.integrations.clients import for_threads
-from raftstate.integrations.patience import patience_s, patient
-from raftstate.integrations.portions import parts
-from raftstate.models.arguments import name_component
-from raftstate.models.owning import owned
-from raftstate.models.scan import scan
-from raftstate.models.store import Row
-from raftstate.models.tuples import pack, prefix_range, unpack
+from raftstate.integrations._shared.batches import parts
+from raftstate.integrations._shared.clients import for_threads
+from raftstate.integrations._shared.retry import patience_s, patient
+from raftstate.models.base.arguments import name_component
+from raftstate.models.base.ownership import owned
+from raftstate.models.base.scan import scan
+from raftstate.models.base.store import Row
+from raftstate.models.base.tuples import pack, prefix_range, unpack
 
 _NAME_BYTES_MAX = 200
 """A longer id is hashed. So it fits a key, even if it consists of zero bytes, which take two bytes each."""

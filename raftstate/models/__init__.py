@@ -4,40 +4,40 @@ Workflows have checkpoints (stored as a base and deltas), steps that run only on
 have messages. Events and messages are kept in logs, which store each entry once.
 """
 
-from raftstate.models.agent import AsyncAgent
-from raftstate.models.agent_rows import AgentStatus, Transition
-from raftstate.models.agent_stats import AgentStats, StateStats
-from raftstate.models.answers import Answer, AsyncAnswer
-from raftstate.models.checkpoints import Checkpoint
-from raftstate.models.conversation import AsyncConversation
-from raftstate.models.conversation_details import Details
-from raftstate.models.conversation_lists import ConversationSummary, conversations
-from raftstate.models.conversation_notes import Part, Summary
-from raftstate.models.differences import Difference, Undecided
-from raftstate.models.events import AsyncEvents, Event, Events, NewEvent
-from raftstate.models.file_objects import AsyncFileReader, AsyncFileWriter
-from raftstate.models.files import FileInfo
-from raftstate.models.following import AsyncFollower, Follower, Update
-from raftstate.models.job import AsyncJob
-from raftstate.models.job_following import JobStatus
-from raftstate.models.job_log import LogLine
-from raftstate.models.memory import AsyncMemory
-from raftstate.models.messages import Edit, Message
-from raftstate.models.names import names
-from raftstate.models.queue import AsyncQueue, QueueStats
-from raftstate.models.remembered import AsyncRemembered, MemoryVersion
-from raftstate.models.reports import Report
-from raftstate.models.rows import Damaged
-from raftstate.models.run import AsyncWorkflowRun
-from raftstate.models.steps import Step
-from raftstate.models.sync_agent import Agent
-from raftstate.models.sync_conversation import Conversation
-from raftstate.models.sync_memory import Memory, Remembered
-from raftstate.models.sync_queue import Job, Queue, Worker
-from raftstate.models.sync_workflow import Workflow, WorkflowRun
-from raftstate.models.web_session import AsyncWebSession, WebSession
-from raftstate.models.worker import AsyncWorker
-from raftstate.models.workflow import AsyncWorkflow, Merged, Restored
+from raftstate.models.agent.agent import AsyncAgent
+from raftstate.models.agent.rows import AgentStatus, Transition
+from raftstate.models.agent.stats import AgentStats, StateStats
+from raftstate.models.agent.sync import Agent
+from raftstate.models.base.follow import AsyncFollower, Follower, Update
+from raftstate.models.base.names import names
+from raftstate.models.codec.diff import Difference, Undecided
+from raftstate.models.conversation.answers import Answer, AsyncAnswer
+from raftstate.models.conversation.conversation import AsyncConversation
+from raftstate.models.conversation.details import Details
+from raftstate.models.conversation.lists import ConversationSummary, conversations
+from raftstate.models.conversation.messages import Edit, Message
+from raftstate.models.conversation.notes import Part, Summary
+from raftstate.models.conversation.sync import Conversation
+from raftstate.models.files.files import FileInfo
+from raftstate.models.files.objects import AsyncFileReader, AsyncFileWriter
+from raftstate.models.memory.item import AsyncRemembered, MemoryVersion
+from raftstate.models.memory.memory import AsyncMemory
+from raftstate.models.memory.sync import Memory, Remembered
+from raftstate.models.queue.follow import JobStatus
+from raftstate.models.queue.job import AsyncJob
+from raftstate.models.queue.log import LogLine
+from raftstate.models.queue.queue import AsyncQueue, QueueStats
+from raftstate.models.queue.sync import Job, Queue, Worker
+from raftstate.models.queue.worker import AsyncWorker
+from raftstate.models.web_session.web_session import AsyncWebSession, WebSession
+from raftstate.models.workflow.checkpoints import Checkpoint
+from raftstate.models.workflow.events import AsyncEvents, Event, Events, NewEvent
+from raftstate.models.workflow.reports import Report
+from raftstate.models.workflow.rows import Damaged
+from raftstate.models.workflow.run import AsyncWorkflowRun
+from raftstate.models.workflow.steps import Step
+from raftstate.models.workflow.sync import Workflow, WorkflowRun
+from raftstate.models.workflow.workflow import AsyncWorkflow, Merged, Restored
 
 __all__ = [
     "Agent",

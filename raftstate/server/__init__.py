@@ -1,17 +1,4 @@
-"""A running node. Only this package connects its parts.
+"""The node: Raft, the state machine, storage, and the services on top of them.
 
-    data directory ┬ log store ─── log writer ┐
-                   └ state store ─ machine ───┴ applier ┐
-    peer links ─────────────────────────────────────────┼ driver ─ local node ─ gRPC services
-    clock, random ──────────────────────────────────────┘
-
-A node runs until it is told to stop or its driver halts. `serving` runs one as a process. It lets `opening`
-open the `stores`, and then starts a `node` with them.
+Import nothing here. Otherwise importing the Raft core would load LMDB and gRPC.
 """
-
-from raftstate.server.configured import peer_addresses
-from raftstate.server.node import Node
-from raftstate.server.serving import RESTART_S_MAX, Restarts, either, serve
-from raftstate.server.stores import Stores
-
-__all__ = ["RESTART_S_MAX", "Node", "Restarts", "Stores", "either", "peer_addresses", "serve"]

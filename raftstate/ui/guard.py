@@ -16,7 +16,7 @@ from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from raftstate.address import is_loopback
+from raftstate._util.address import is_loopback
 from raftstate.errors import PermissionDeniedError, UnauthenticatedError
 from raftstate.ui.visitors import LOGIN_S, Visitor, Visitors
 

@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from raftstate.client import WatchEvent
-from raftstate.models.store import load_keys
+from raftstate.models.base.store import load_keys
 from raftstate.ui.spans import Span
 from raftstate.ui.visitors import Visitor
 

@@ -12,10 +12,10 @@ from datetime import UTC, datetime
 
 import msgspec
 
+from raftstate.admin.doctor.cluster import Look, without_guesses
 from raftstate.client import AsyncClient, NodeStatus
-from raftstate.doctor.cluster import Look, without_guesses
 from raftstate.errors import InvalidArgumentError, RaftstateError
-from raftstate.models.records import now_ms
+from raftstate.models.base.records import now_ms
 
 EVERY_S = 2.0
 KEPT_S = 600

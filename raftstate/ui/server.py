@@ -11,11 +11,11 @@ from typing import NamedTuple
 
 import uvicorn
 
-from raftstate.address import is_loopback, join_address
-from raftstate.client.url import EMBEDDED, ETCD, endpoints_of
-from raftstate.doctor.access import is_open
+from raftstate._util.address import is_loopback, join_address
+from raftstate._util.port_check import listen_error
+from raftstate.admin.doctor.access import is_open
+from raftstate.client.connection.url import EMBEDDED, ETCD, endpoints_of
 from raftstate.errors import ConfigError, FailedPreconditionError
-from raftstate.port_check import listen_error
 from raftstate.ui import pages
 from raftstate.ui.app import Site
 from raftstate.ui.guard import Fence, Guard

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from raftstate.calls import limits
+from raftstate.protocol import limits
 
 Span = tuple[bytes, bytes]
 """The keys from the first on, and before the second."""

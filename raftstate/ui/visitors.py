@@ -14,12 +14,12 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple, cast
 
-from raftstate.calls.types import RightStatus
+from raftstate._connect import certificates_for, connect_async
 from raftstate.client import AsyncClient
-from raftstate.client.url import parse_url
-from raftstate.connecting import certificates_for, connect_async
+from raftstate.client.connection.url import parse_url
 from raftstate.errors import UnauthenticatedError
-from raftstate.models.store import Store
+from raftstate.models.base.store import Store
+from raftstate.protocol.types import RightStatus
 from raftstate.ui.pulse import EVERY_S, Pulse
 from raftstate.ui.spans import Span, overlap, span_of
 

@@ -5,7 +5,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from raftstate.cli.remote import ClusterOptions
+from raftstate.cli._shared.remote import ClusterOptions
 from tests.cli.fake_client import FakeClient
 
 

@@ -10,8 +10,6 @@ import msgspec
 import pytest
 
 import raftstate
-from raftstate.calls.limits import VALUE_BYTES_MAX
-from raftstate.calls.types import MemberStatus, PeerProgress
 from raftstate.cli.app import _COMMANDS
 from raftstate.client import NodeStatus
 from raftstate.errors import (
@@ -23,8 +21,10 @@ from raftstate.errors import (
     NoLeaderError,
     RaftstateError,
 )
+from raftstate.protocol.limits import VALUE_BYTES_MAX
+from raftstate.protocol.types import MemberStatus, PeerProgress
 from tests.cli.fake_client import FakeClient
-from tests.commands import Run
+from tests.support.commands import Run
 
 BINARY = b"\x00\xff\n\t\\"
 

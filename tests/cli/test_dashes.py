@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.cli.fake_client import FakeClient
-from tests.commands import Run
+from tests.support.commands import Run
 
 
 def test_negative_numbers_are_keys_and_values(run: Run, client: FakeClient) -> None:

@@ -16,9 +16,9 @@ from typing import Any
 import pytest
 
 import raftstate
-from raftstate.folder import write_node_file
+from raftstate.config.folder import write_node_file
 from raftstate.supervisor import LocalCluster
-from tests.commands import Run
+from tests.support.commands import Run
 
 pytestmark = pytest.mark.processes
 

@@ -65,7 +65,7 @@ def told(process: subprocess.Popen[str]) -> str:
     return process.stderr.readline()
 
 
-@pytest.mark.slow  # tests/docs runs a watch that continues, too
+@pytest.mark.slow  # tests/system/docs runs a watch that continues, too
 def test_a_watch_continues_when_the_leader_is_killed(tmp_path: Path) -> None:
     with (
         LocalCluster(tmp_path / "cluster", nodes=3, port=0) as cluster,

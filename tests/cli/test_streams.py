@@ -16,7 +16,7 @@ SIZE_BYTES = 1 << 20
 
 WRITE_OUT = f"""
 import os, sys
-from raftstate.cli.common import write_out
+from raftstate.cli._shared.common import write_out
 os.set_blocking(1, False)
 sys.stderr.write("go")
 sys.stderr.flush()
@@ -90,7 +90,7 @@ def test_put_imports_no_modules_of_the_server() -> None:
     program = (
         "import sys; import raftstate.cli.app as a; a._Commands(name='r').get_command(None, 'put');"
         " print(*sorted({'pydantic', 'lmdb', 'rich.table', 'raftstate.supervisor',"
-        " 'raftstate.cli.demo'} & set(sys.modules)))"
+        " 'raftstate.cli.run.demo'} & set(sys.modules)))"
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
     assert done.stdout == "\n"

@@ -19,23 +19,6 @@ import grpc
 import grpc.aio
 
 from chaos.sim.world.memory_tables import MemoryTables
-from raftstate.machine.layout import Change, ChangeKind, read_change
-from raftstate.machine.reader import Reader
-from raftstate.machine.tables import Table
-from raftstate.machine.types import (
-    Batch,
-    BatchResult,
-    Close,
-    ExpireLease,
-    ItemResult,
-    Refused,
-    Register,
-    Registered,
-    SessionId,
-)
-from raftstate.node.local_service import LocalService
-from raftstate.node.reader import LocalReader
-from raftstate.node.service import ReadConsistency
 from raftstate.pb.v1 import (
     cluster_pb2,
     cluster_pb2_grpc,
@@ -46,11 +29,28 @@ from raftstate.pb.v1 import (
     session_pb2,
     session_pb2_grpc,
 )
-from raftstate.rpc.conversion import answer_message
-from raftstate.rpc.methods import StreamMethod, UnaryMethod, call, methods_of
-from raftstate.rpc.refusals import TRAILER, RefusedError, refusal_of_fault
-from tests.machine.rig import CLUSTER, Rig
-from tests.rpc.fake_node import FakeReader
+from raftstate.server.machine.reader import Reader
+from raftstate.server.machine.rows.layout import Change, ChangeKind, read_change
+from raftstate.server.machine.rows.tables import Table
+from raftstate.server.machine.types import (
+    Batch,
+    BatchResult,
+    Close,
+    ExpireLease,
+    ItemResult,
+    Refused,
+    Register,
+    Registered,
+    SessionId,
+)
+from raftstate.server.node.local_service import LocalService
+from raftstate.server.node.reader import LocalReader
+from raftstate.server.node.service import ReadConsistency
+from raftstate.server.rpc.conversion import answer_message
+from raftstate.server.rpc.methods import StreamMethod, UnaryMethod, call, methods_of
+from raftstate.server.rpc.refusals import TRAILER, RefusedError, refusal_of_fault
+from tests.server.machine.rig import CLUSTER, Rig
+from tests.server.rpc.fake_node import FakeReader
 
 TIMES = cluster_pb2.ClusterTimes(heartbeat_ms=15, election_timeout_ms=400, history_retention_s=60)
 READS = ("KV/Get", "KV/Range", "Lease/TimeToLive", "Lease/List")

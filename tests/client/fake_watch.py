@@ -17,15 +17,15 @@ from typing import Any
 
 import grpc
 
-from raftstate.calls.limits import ALL_KEYS
-from raftstate.client.faults import RpcFailure
-from raftstate.client.leader import LeaderTracker
-from raftstate.client.methods import STATUS, WATCH
-from raftstate.client.transport import Method
-from raftstate.client.watch import AsyncWatch, watch_request
-from raftstate.client.watch_stream import Watcher
+from raftstate.client.connection.errors import RpcFailure
+from raftstate.client.connection.leader import LeaderTracker
+from raftstate.client.connection.methods import STATUS, WATCH
+from raftstate.client.connection.transport import Method
+from raftstate.client.watch.stream import Watcher
+from raftstate.client.watch.watch import AsyncWatch, watch_request
 from raftstate.errors import ClosedError
 from raftstate.pb.v1 import cluster_pb2, common_pb2, watch_pb2
+from raftstate.protocol.limits import ALL_KEYS
 
 CLUSTER_ID = 0xC1
 MESSAGES_AHEAD = 8

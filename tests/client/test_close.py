@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 import raftstate
-from raftstate import connecting
-from raftstate.client.channels import Channels
-from raftstate.client.links import Links
-from raftstate.client.transport import Method
+from raftstate import _connect
+from raftstate.client.connection.channels import Channels
+from raftstate.client.connection.connections import Links
+from raftstate.client.connection.transport import Method
 from raftstate.errors import ClosedError, FailedPreconditionError, IndefiniteError, RaftstateError
 from tests.client.fake_cluster import FakeCluster, hold
 
@@ -66,7 +66,7 @@ class FailingTransport(Channels):
 @pytest.fixture
 def transport(monkeypatch: pytest.MonkeyPatch) -> FailingTransport:
     transport = FailingTransport()
-    monkeypatch.setattr(connecting, "to_nodes", lambda _certificates, _token: transport)
+    monkeypatch.setattr(_connect, "to_nodes", lambda _certificates, _token: transport)
     return transport
 
 

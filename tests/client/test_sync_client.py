@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import raftstate
-from raftstate.client import pipeline
+from raftstate.client.batching import pipeline
 from tests.client.fake_cluster import FakeCluster, hold
 
 PATIENCE_S = 30

@@ -9,9 +9,7 @@ import pytest
 
 import raftstate
 from raftstate import Delete, DeleteResult, Get, KeyValue, Put, PutResult, Range, RangeResult, where
-from raftstate.calls.compare import Compare
-from raftstate.calls.operations import RenewLease
-from raftstate.client.ledger import Ledger, Write
+from raftstate.client.batching.ledger import Ledger, Write
 from raftstate.client.txn import AsyncTxn, TxnCommand
 from raftstate.errors import (
     IndefiniteError,
@@ -20,8 +18,10 @@ from raftstate.errors import (
     OutOfRangeError,
     ResourceExhaustedError,
 )
-from raftstate.machine.command import parse_batch
 from raftstate.pb.v1 import common_pb2, pipeline_pb2, txn_pb2
+from raftstate.protocol.compare import Compare
+from raftstate.protocol.operations import RenewLease
+from raftstate.server.machine.commands.checks import parse_batch
 from tests.client.fake_cluster import FakeCluster, apply_and_break, break_stream, hold
 
 
@@ -349,7 +349,7 @@ async def test_a_sorted_range_has_no_next_page(store: raftstate.AsyncClient) -> 
 async def test_a_range_with_too_many_keys_can_t_be_sorted(
     cluster: FakeCluster, store: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftstate.machine.reader.SORT_KEYS_MAX", 2)
+    monkeypatch.setattr("raftstate.server.machine.reader.SORT_KEYS_MAX", 2)
     await store.put_many([(f"k{number}", b"") for number in range(3)])
     with pytest.raises(ResourceExhaustedError):
         await store.range(sort="value")

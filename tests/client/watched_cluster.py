@@ -9,17 +9,17 @@ from typing import Any
 import pytest
 
 import raftstate
-from raftstate.client import links
-from raftstate.client.leader import LeaderTracker
-from raftstate.client.transport import Transport
-from raftstate.client.watch_stream import Watcher
+from raftstate.client.connection import connections
+from raftstate.client.connection.leader import LeaderTracker
+from raftstate.client.connection.transport import Transport
+from raftstate.client.watch.stream import Watcher
 from raftstate.errors import (
     LockLostError,
 )
-from raftstate.machine.history import changes_from
-from raftstate.machine.layout import Change, ChangeKind
-from raftstate.machine.types import ItemResult
 from raftstate.pb.v1 import watch_pb2
+from raftstate.server.machine.history import changes_from
+from raftstate.server.machine.rows.layout import Change, ChangeKind
+from raftstate.server.machine.types import ItemResult
 from tests.client.fake_cluster import FakeCluster
 from tests.client.fake_watch import FakeWatches, deletion, put
 
@@ -31,7 +31,7 @@ class WatchedCluster(FakeCluster):
         super().__init__()
         self.history: list[watch_pb2.Event] = []
         self.watches: list[FakeWatches] = []
-        monkeypatch.setattr(links, "Watcher", self._watcher)
+        monkeypatch.setattr(connections, "Watcher", self._watcher)
 
     def connect(self) -> raftstate.AsyncClient:
         return raftstate.connect_async(self.url)

@@ -51,7 +51,7 @@ from raftstate.supervisor import LocalCluster
 
 # After the import of raftstate, which must be the release's.
 sys.path.append(str(Path(__file__).parents[2]))
-from tests.etcd_server import EtcdServer
+from tests.support.etcd_server import EtcdServer
 
 CLUSTER_PORT = 32_101
 DAY_S = 86_400.0

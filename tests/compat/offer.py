@@ -191,7 +191,7 @@ def exit_codes() -> dict[str, int]:
 
 def settings() -> dict[str, Any]:
     """Return all settings of a node by their dotted keys. The environment variables have the same names."""
-    from raftstate.config import NodeSettings
+    from raftstate.config.settings import NodeSettings
 
     schema = NodeSettings.model_json_schema()
     return dict(_settings(schema, schema["$defs"], ""))
@@ -210,7 +210,7 @@ def _settings(section: dict[str, Any], sections: dict[str, Any], path: str) -> I
 
 def metrics() -> dict[str, str]:
     """Return the kind and the labels of each metric."""
-    from raftstate.ops.metrics import METRICS
+    from raftstate.server.metrics.metrics import METRICS
 
     return {metric.name: f"{metric.kind.value}({', '.join(metric.labels)})" for metric in METRICS}
 

@@ -19,7 +19,7 @@ import raftstate
 from raftstate.pb.v1 import kv_pb2
 from tests.compat import held, runs, with_keys
 from tests.compat.lost import check_kept
-from tests.etcd_server import EtcdServer, needs_etcd
+from tests.support.etcd_server import EtcdServer, needs_etcd
 
 
 def with_file(name: str) -> list[Path]:

@@ -9,9 +9,9 @@ import pytest
 
 import raftstate
 from raftstate.encryption.keyring import KEYS_VARIABLE, new_master_key
-from tests.commands import Run
 from tests.compat import frameworks, held
 from tests.compat.test_data import TIMEOUT_S, contents, releases, with_file
+from tests.support.commands import Run
 
 pytestmark = pytest.mark.slow
 

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from raftstate.config_sources import load_settings
-from raftstate.tomlfile import dump_toml
+from raftstate._util.tomlfile import dump_toml
+from raftstate.config.sources import load_settings
 from tests.compat import offer
 from tests.compat.lost import check_kept, lost
 

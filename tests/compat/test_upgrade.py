@@ -16,7 +16,7 @@ from chaos.live.released import released_command
 from raftstate.client import Client
 from raftstate.encryption import managing, moving
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError, UnimplementedError
-from raftstate.machine.types import MACHINE_VERSION
+from raftstate.server.machine.types import MACHINE_VERSION
 from raftstate.supervisor import SERVE_COMMAND, LocalCluster
 from tests.encryption.conftest import keyring
 

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 import raftstate
-from raftstate.wrapped_keys import PREFIX, REQUIRED
+from raftstate.protocol.wrapped_keys import PREFIX, REQUIRED
 from tests.compat import held, offer, runs
 
 

@@ -7,8 +7,8 @@ import pytest
 import raftstate
 from raftstate.encryption import forgetting, keys
 from raftstate.encryption.key_rows import KEYS
-from raftstate.models import records
-from raftstate.models.pieces import PIECE_BYTES
+from raftstate.models.base import records
+from raftstate.models.base.chunks import PIECE_BYTES
 from tests.encryption.conftest import data_keys, stored
 from tests.encryption.things import STATES, add_without_owner, fill, seen
 

@@ -8,14 +8,14 @@ import pytest
 from msgspec.structs import replace
 
 import raftstate
-from raftstate.calls.operations import Erase, Get
 from raftstate.encryption import managing, moving
-from raftstate.models.job_rows import JobRows
+from raftstate.models.queue.rows import JobRows
+from raftstate.protocol.operations import Erase, Get
 from tests.encryption.conftest import data_keys, stored
 from tests.encryption.things import add_without_owner, fill, seen
 from tests.models.older import Clock, older_workflow
-from tests.processes.test_encryption import until_erased
-from tests.processes.test_erase import files_with
+from tests.system.processes.test_encryption import until_erased
+from tests.system.processes.test_erase import files_with
 
 ANN, BOB = "ann@example.org", "bob@example.org"
 

@@ -19,6 +19,7 @@ from raftstate.supervisor import LocalCluster
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 FOLDER = ROOT / "out" / "integrations"
+SUITES = Path(__file__).with_name("suites")
 
 
 class Framework(NamedTuple):
@@ -26,7 +27,7 @@ class Framework(NamedTuple):
 
     Attributes:
         tests: a pattern for raftstate's own tests of the integration.
-        source: the package whose source archive contains `suite`. Empty: `suite` is in this folder.
+        source: the package whose source archive contains `suite`. Empty: `suite` is in `SUITES`.
         suite: files that run the framework's own tests.
         plugin: a pytest plugin that makes the tests from `source` use raftstate. Empty: `suite` imports
             these tests, and runs in the folder of `source`.
@@ -52,12 +53,12 @@ FRAMEWORKS = {
     "django": Framework(
         "tests/integrations/test_web_*.py",
         source="django",
-        suite=(str(Path(__file__).with_name("suite_django.py")), "-c", os.devnull, "--rootdir", "."),
+        suite=(str(SUITES / "suite_django.py"), "-c", os.devnull, "--rootdir", "."),
         packages=("fastapi", "httpx2"),  # for the middleware, which has no extra
     ),
     "fastmcp": Framework("tests/integrations/test_fastmcp*.py"),
     "langgraph": Framework(
-        "tests/integrations/test_langgraph*.py",
+        "tests/integrations/langgraph/test_*.py",
         suite=("suite_langgraph.py",),
         packages=(
             "langgraph-checkpoint-conformance==0.0.2",
@@ -68,7 +69,7 @@ FRAMEWORKS = {
         ),
     ),
     "pydantic-ai": Framework(
-        "tests/integrations/test_pydantic_ai*.py", suite=("suite_pydantic_ai.py",), packages=("fastmcp",)
+        "tests/integrations/pydantic_ai/test_*.py", suite=("suite_pydantic_ai.py",), packages=("fastmcp",)
     ),
 }
 """By the name of the extra that installs the framework."""
@@ -112,9 +113,9 @@ def run(name: str, framework: Framework) -> bool:
     tests = map(str, sorted(ROOT.glob(framework.tests)))
     shared = (
         "tests/integrations/test_roles.py",
-        "tests/docs/test_programs.py",
-        "tests/examples",
-        "tests/models/test_streams.py",
+        "tests/system/docs/test_programs.py",
+        "tests/system/examples",
+        "tests/models/conversation/test_streams.py",
         "tests/compat/test_frameworks.py",
         "tests/compat/test_move.py",
     )
@@ -128,7 +129,7 @@ def run(name: str, framework: Framework) -> bool:
     elif framework.suite:
         # Without raftstate's pytest settings, which disable the plugins that these suites need.
         options = ("-c", os.devnull, "--rootdir", ".")
-        passes = run_tests(python, Path(__file__).parent, *options, *framework.suite) and passes
+        passes = run_tests(python, SUITES, *options, *framework.suite) and passes
     return passes
 
 
@@ -143,7 +144,7 @@ def run_tests(python: Path, folder: Path, *arguments: str) -> bool:
         cluster.wait_for_leader()
         environment = os.environ | {
             "RAFTSTATE_TEST_URL": cluster.url,
-            "PYTHONPATH": str(Path(__file__).parent),
+            "PYTHONPATH": str(SUITES),
         }
         passed, killed = 0, ""
         with subprocess.Popen(

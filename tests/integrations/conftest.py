@@ -11,7 +11,7 @@ import pytest
 
 import raftstate
 from raftstate.client import AsyncClient
-from raftstate.integrations import patience
+from raftstate.integrations._shared import retry
 
 
 @pytest.fixture
@@ -58,7 +58,7 @@ def silence(monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]:
         return await read(self, method, request, timeout, *options)
 
     def begin() -> None:
-        monkeypatch.setattr(patience, "_PAUSE_S", 0)
+        monkeypatch.setattr(retry, "_PAUSE_S", 0)
         monkeypatch.setattr(AsyncClient, "_execute", slow_execute)
         monkeypatch.setattr(AsyncClient, "_read", slow_read)
 

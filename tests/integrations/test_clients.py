@@ -9,8 +9,8 @@ import pytest
 
 import raftstate
 from raftstate.errors import InvalidArgumentError
-from raftstate.integrations.clients import for_asyncio, for_threads
-from raftstate.integrations.patience import patient
+from raftstate.integrations._shared.clients import for_asyncio, for_threads
+from raftstate.integrations._shared.retry import patient
 
 
 def test_a_wrong_client_is_refused_with_advice_how_to_get_the_right_one(

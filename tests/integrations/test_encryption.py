@@ -93,16 +93,15 @@ def test_a_run_whose_owner_is_forgotten_stores_nothing_more(store, raw):
 
 def test_a_look_at_a_new_thread_does_not_take_its_owner_away(store, monkeypatch):
     pytest.importorskip("langgraph.graph")
-    from raftstate.integrations import langgraph_threads
-    from raftstate.integrations.langgraph import RaftSaver
+    from raftstate.integrations.langgraph import RaftSaver, threads
 
-    saver, chained = RaftSaver(store), langgraph_threads.chained
+    saver, chained = RaftSaver(store), threads.chained
 
     async def looks_first(*arguments):
         await saver._get(_config("t"))
         return await chained(*arguments)
 
-    monkeypatch.setattr(langgraph_threads, "chained", looks_first)
+    monkeypatch.setattr(threads, "chained", looks_first)
     _graph(saver, lambda _: {"said": [TEXT]}).invoke({"said": []}, _config("t", owner="ann"))
     assert {row.owner for row in store.scan()} == {"ann"}
 
@@ -159,7 +158,7 @@ def test_a_run_waits_for_silent_nodes_also_when_it_reads_keys(store, silence, mo
 
 def test_items_of_langgraphs_store_get_their_owner_from_their_namespace(store):
     pytest.importorskip("langgraph.graph")
-    from raftstate.integrations.langgraph_store import RaftStore
+    from raftstate.integrations.langgraph import RaftStore
 
     items = RaftStore(store, owner=lambda namespace: namespace[1])
     for owner in ("ann", "bob"):
@@ -187,7 +186,7 @@ async def test_conversations_of_pydantic_ai_go_with_their_owner(url, raw):
     from pydantic_ai.conversation import Conversation
     from pydantic_ai.models.test import TestModel
 
-    from raftstate.integrations.pydantic_ai_conversations import RaftConversationStore
+    from raftstate.integrations.pydantic_ai import RaftConversationStore
 
     agent = Agent(TestModel())
     async with raftstate.connect_async(url, timeout=30, keys=keyring()) as store:

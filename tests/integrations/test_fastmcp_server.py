@@ -16,7 +16,7 @@ from urllib.parse import urlsplit
 import pytest
 
 import raftstate
-from raftstate.owner import read_owner_token
+from raftstate.config.owner_token import read_owner_token
 from raftstate.supervisor import LocalCluster
 
 pytest.importorskip("fastmcp", reason="pip install '.[fastmcp]'")
@@ -194,6 +194,6 @@ async def test_the_rights_of_the_callers_token_decide(tmp_path: Path) -> None:
 def test_a_store_without_users_is_not_served_beyond_loopback(
     url: str, monkeypatch: pytest.MonkeyPatch, run
 ) -> None:
-    monkeypatch.setattr("raftstate.cli.mcp._listener", lambda *_: pytest.fail("it was about to listen"))
+    monkeypatch.setattr("raftstate.cli.run.mcp._listener", lambda *_: pytest.fail("it was about to listen"))
     refused = run("mcp", "--url", url, "--timeout", 60, "--http", "--host", "0.0.0.0")
     assert (refused.code, "this store has no users" in refused.err) == (2, True)

@@ -18,7 +18,7 @@ pytest.importorskip("agents", reason="pip install '.[openai-agents]'")
 from agents.memory import OpenAIResponsesCompactionSession
 
 from raftstate.integrations.openai_agents import RaftSession
-from raftstate.models.tuples import pack
+from raftstate.models.base.tuples import pack
 
 
 def messages(*texts: str) -> list[dict[str, str]]:
@@ -75,7 +75,7 @@ async def test_rows_with_a_single_item_are_read_and_popped(store: raftstate.Clie
 async def test_a_session_with_more_rows_than_one_delete_takes_is_cleared(
     store: raftstate.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftstate.machine.budget.RANGE_DELETE_KEYS_MAX", 10_000)
+    monkeypatch.setattr("raftstate.server.machine.commands.budget.RANGE_DELETE_KEYS_MAX", 10_000)
     session = RaftSession("s", store)
     store.put_many(((pack((*session._prefix, -number)), b"{}") for number in range(1, 10_002)), timeout=60)
     await session.clear_session()

@@ -11,15 +11,15 @@ from typing import Any
 import pytest
 
 import raftstate
+from raftstate.config.owner_token import read_owner_token
 from raftstate.errors import PermissionDeniedError
-from raftstate.models.cache_rows import CacheRows, Entry
-from raftstate.owner import read_owner_token
+from raftstate.models.maintenance.cache_rows import CacheRows, Entry
 from raftstate.supervisor import free_ports
 from raftstate.ui.views.jobs import CancelJob
 from raftstate.ui.views.notes import notes
 from raftstate.ui.visitors import Visitor
-from tests.docs.pages import ROOT
 from tests.models.older import Clock
+from tests.system.docs.pages import ROOT
 
 Use = Callable[[raftstate.Client, raftstate.AsyncClient], Awaitable[None]]
 """Uses a store with a client for threads and one for asyncio, both of the same user."""
@@ -129,9 +129,7 @@ async def langgraph(store: raftstate.Client, _: raftstate.AsyncClient) -> None:
     from langgraph.graph import START, MessagesState, StateGraph
     from langgraph.types import CachePolicy
 
-    from raftstate.integrations.langgraph import RaftSaver
-    from raftstate.integrations.langgraph_cache import RaftCache
-    from raftstate.integrations.langgraph_store import RaftStore
+    from raftstate.integrations.langgraph import RaftCache, RaftSaver, RaftStore
 
     saver, memory, cache = RaftSaver(store), RaftStore(store), RaftCache(store)
     answer = StateGraph(MessagesState).add_node(
@@ -187,7 +185,7 @@ async def pydantic_ai(_: raftstate.Client, store: raftstate.AsyncClient) -> None
     from pydantic_ai.conversation import Conversation
     from pydantic_ai.models.test import TestModel
 
-    from raftstate.integrations.pydantic_ai_conversations import RaftConversationStore
+    from raftstate.integrations.pydantic_ai import RaftConversationStore
 
     chats = RaftConversationStore(store)
     await chats.save(await Agent(TestModel()).run("hi", conversation=Conversation(conversation_id="ann")))

@@ -13,8 +13,8 @@ import pytest
 
 import raftstate
 from raftstate.errors import InvalidArgumentError
-from raftstate.models import records
-from tests.docs.pages import blocks
+from raftstate.models.base import records
+from tests.system.docs.pages import blocks
 
 django = pytest.importorskip("django")
 

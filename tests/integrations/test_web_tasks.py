@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 import raftstate
-from tests.docs.pages import blocks
+from tests.system.docs.pages import blocks
 
 django = pytest.importorskip("django")
 if django.VERSION < (6, 0):

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from raftstate.supervisor import LocalCluster
-from tests.etcd_server import EtcdServer, needs_etcd
+from tests.support.etcd_server import EtcdServer, needs_etcd
 
 _LONG = pytest.mark.slow, pytest.mark.processes
 

@@ -11,12 +11,12 @@ import operator
 from collections.abc import Callable
 from typing import Any
 
-from raftstate.calls.compare import Compare
-from raftstate.calls.operations import Delete, Get, Put, Range
-from raftstate.calls.types import DeleteResult, KeyValue, PutResult, RangeResult, Response, TxnResult
 from raftstate.client.txn import AsyncTxn, TxnCommand
 from raftstate.errors import IndefiniteError
 from raftstate.pb.v1 import txn_pb2
+from raftstate.protocol.compare import Compare
+from raftstate.protocol.operations import Delete, Get, Put, Range
+from raftstate.protocol.types import DeleteResult, KeyValue, PutResult, RangeResult, Response, TxnResult
 
 _HOLDS = {
     txn_pb2.Compare.RESULT_EQUAL: operator.eq,

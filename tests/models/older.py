@@ -8,14 +8,16 @@ from typing import Any
 import msgspec
 import pytest
 
-from raftstate.calls.operations import Delete, Put
-from raftstate.models import AsyncWorkflow, codec, records
-from raftstate.models.cards import Label
-from raftstate.models.change import Change, commit
-from raftstate.models.log import Append, Log
-from raftstate.models.messages import Version
-from raftstate.models.tuples import pack
-from raftstate.models.workflow_life import WorkflowLife
+from raftstate.models import AsyncWorkflow
+from raftstate.models.base import records
+from raftstate.models.base.change import Change, commit
+from raftstate.models.base.log.log import Append, Log
+from raftstate.models.base.tuples import pack
+from raftstate.models.codec import codec
+from raftstate.models.conversation.index import Label
+from raftstate.models.conversation.messages import Version
+from raftstate.models.workflow.expiry import WorkflowLife
+from raftstate.protocol.operations import Delete, Put
 
 
 class Clock:

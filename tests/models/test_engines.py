@@ -13,7 +13,7 @@ import pytest
 import raftstate
 from raftstate.models import NewEvent
 from raftstate.supervisor import LocalCluster
-from tests.etcd_server import EtcdServer, needs_etcd
+from tests.support.etcd_server import EtcdServer, needs_etcd
 
 
 class Engines:

@@ -12,10 +12,11 @@ from typing import Any
 import pytest
 
 import raftstate
-from raftstate.client.open_models import ModelCalls
+from raftstate.client.api.models.models import ModelCalls
 from raftstate.errors import InvalidArgumentError, OutOfRangeError
-from raftstate.models import AsyncConversation, AsyncWorkflow, events
-from raftstate.models.upkeep import upkeep
+from raftstate.models import AsyncConversation, AsyncWorkflow
+from raftstate.models.maintenance.upkeep import upkeep
+from raftstate.models.workflow import events
 from tests.models.memory_store import MemoryStore
 from tests.models.older import OlderConversation
 

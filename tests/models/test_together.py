@@ -14,8 +14,8 @@ import raftstate
 from raftstate import AsyncTogether, Get, Put, Together, where
 from raftstate.client import together
 from raftstate.client.txn import TxnCommand
-from tests.models import queues
-from tests.models.queues import echo
+from tests.models.queue import queues
+from tests.models.queue.queues import echo
 
 store = queues.store
 

@@ -11,7 +11,7 @@ import signal
 import sys
 from pathlib import Path
 
-from raftstate.lifeline import watch
+from raftstate._util.lifeline import watch
 
 
 def main() -> None:

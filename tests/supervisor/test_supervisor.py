@@ -16,11 +16,11 @@ from pathlib import Path
 import pytest
 
 from raftstate import supervisor
-from raftstate.config import MemberConfig
-from raftstate.config_sources import load_settings
+from raftstate._util.lifeline import Lifeline
+from raftstate.config.folder import write_joinable
+from raftstate.config.settings import MemberConfig
+from raftstate.config.sources import load_settings
 from raftstate.errors import ConfigError, FailedPreconditionError
-from raftstate.folder import write_joinable
-from raftstate.lifeline import Lifeline
 from raftstate.supervisor import Death, LocalCluster
 
 FAKE_NODE = (sys.executable, "-m", "tests.supervisor.fake_node")

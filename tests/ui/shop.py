@@ -12,8 +12,8 @@ from msgspec.structs import replace
 
 from raftstate import AsyncClient, Client, connect_async
 from raftstate.models import AsyncWorkflow
-from raftstate.models.checkpoints import decode_record, encode_row
-from raftstate.models.rows import CheckpointRows
+from raftstate.models.workflow.checkpoints import decode_record, encode_row
+from raftstate.models.workflow.rows import CheckpointRows
 from raftstate.ui.formats import link
 from raftstate.ui.routes import VIEWS
 from tests.ui.serving import Server

@@ -11,10 +11,10 @@ from urllib.parse import urlencode
 import jsonschema
 import pytest
 
-from raftstate.calls.operations import Put
+from raftstate.protocol.operations import Put
 from raftstate.supervisor import LocalCluster
 from raftstate.ui.routes import FOLLOWS, STEPS, VIEWS, WRITES
-from tests.etcd_server import EtcdServer, needs_etcd
+from tests.support.etcd_server import EtcdServer, needs_etcd
 from tests.ui import shop
 from tests.ui.serving import PATIENCE_S, serving
 

@@ -16,7 +16,7 @@ import pytest
 
 import raftstate
 from raftstate.encryption.keyring import KEYS_VARIABLE, new_master_key
-from raftstate.models.tuples import pack
+from raftstate.models.base.tuples import pack
 from raftstate.supervisor import LocalCluster
 from raftstate.ui.routes import VIEWS
 from tests.ui import shop

@@ -9,7 +9,7 @@ from urllib.parse import urlencode
 import pytest
 
 import raftstate
-from raftstate.cli import ui
+from raftstate.cli.run import ui
 from raftstate.supervisor import LocalCluster
 from tests.ui import shop
 from tests.ui.serving import PATIENCE_S, close, serving

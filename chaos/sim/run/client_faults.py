@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING
 
 from chaos.sim.run.clients import write_burst
 from chaos.sim.run.faults import Fault
-from raftstate.machine.types import Batch, Close, Item, Register, Registered, SessionId
-from raftstate.node.consensus.write_gate import UNLIMITED, Writes
-from raftstate.node.peers.messages import Executed, Outcome
 from raftstate.pb.v1.pipeline_pb2 import CommandBatch
+from raftstate.server.machine.types import Batch, Close, Item, Register, Registered, SessionId
+from raftstate.server.node.consensus.write_gate import UNLIMITED, Writes
+from raftstate.server.node.peers.messages import Executed, Outcome
 
 if TYPE_CHECKING:
     from chaos.sim.run.observed import ObservedNode

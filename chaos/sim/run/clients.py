@@ -1,7 +1,7 @@
 """Simulated clients. They write in sessions, retry, give up and cancel, read from any node, and hold leases.
 
-They bypass the gRPC services and `raftstate.node.local_service`: each request goes to a node's driver, and
-its answer may get lost. They do by themselves what a client library has to do for "exactly once": use one
+They bypass the gRPC services and `raftstate.server.node.local_service`: each request goes to a node's driver,
+and its answer may get lost. They do by themselves what a client library has to do for "exactly once": use one
 serial for all copies of a write, believe a refusal only if all copies were refused, and cancel a given-up
 write or declare it given up.
 """
@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING
 
 from chaos.sim.run.events import BURST_PROCESS, Event, how_it_ended
 from chaos.sim.run.slots import ATTEMPT_S, DEADLINE_S, SLEEPY_ATTEMPT_S, Slot
-from raftstate.machine.types import (
+from raftstate.pb.v1.pipeline_pb2 import Command, CommandBatch
+from raftstate.server.machine.types import (
     Batch,
     BatchResult,
     Cancel,
@@ -24,8 +25,7 @@ from raftstate.machine.types import (
     Registered,
     SessionId,
 )
-from raftstate.node.peers.messages import Executed, Outcome, Rejected
-from raftstate.pb.v1.pipeline_pb2 import Command, CommandBatch
+from raftstate.server.node.peers.messages import Executed, Outcome, Rejected
 
 if TYPE_CHECKING:
     from chaos.sim.run.observed import ObservedNode

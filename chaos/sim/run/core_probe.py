@@ -11,11 +11,11 @@ from chaos.invariants.appends import Appends
 from chaos.invariants.campaigns import Campaigns
 from chaos.invariants.configuration_in_use import ConfigurationInUse
 from chaos.invariants.durable_promises import DurablePromises
-from raftstate.core.membership import ConfChangeError, next_conf_state
-from raftstate.core.rawnode import RawNode
-from raftstate.core.ready import Ready
-from raftstate.core.roles import Role
-from raftstate.core.types import (
+from raftstate.server.raft.membership import ConfChangeError, next_conf_state
+from raftstate.server.raft.rawnode import RawNode
+from raftstate.server.raft.ready import Ready
+from raftstate.server.raft.roles import Role
+from raftstate.server.raft.types import (
     LOCAL_APPEND_THREAD,
     ConfChange,
     ConfChangeV2,

@@ -7,8 +7,8 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from chaos.history import Operation
-from raftstate.machine.types import BatchResult, Refused
-from raftstate.node.peers.messages import Outcome, Rejected
+from raftstate.server.machine.types import BatchResult, Refused
+from raftstate.server.node.peers.messages import Outcome, Rejected
 
 KEYS = [b"k%d" % number for number in range(6)]
 BURST_PROCESS = 900

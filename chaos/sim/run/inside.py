@@ -21,13 +21,15 @@ from chaos.invariants.membership_changes import MembershipChanges
 from chaos.invariants.read_index import ReadIndex
 from chaos.invariants.snapshot_gap import SnapshotGap
 from chaos.sim.run.core_probe import CoreInvariants, CoreProbe
-from raftstate.core.election import TRANSFER_CONTEXT
-from raftstate.core.errors import Compacted, Damaged, Unavailable
-from raftstate.core.membership import ConfChangeError, next_conf_state
-from raftstate.core.progress import ProgressState
-from raftstate.core.roles import Role
-from raftstate.core.storage import MemoryStorage
-from raftstate.core.types import (
+from raftstate.server.node.consensus.leadership import LOG_WRITE_STALL_NS
+from raftstate.server.node.peers.messages import Forward, PeerBody, SnapshotFinished, SnapshotOffer
+from raftstate.server.raft.election import TRANSFER_CONTEXT
+from raftstate.server.raft.errors import Compacted, Damaged, Unavailable
+from raftstate.server.raft.membership import ConfChangeError, next_conf_state
+from raftstate.server.raft.progress import ProgressState
+from raftstate.server.raft.roles import Role
+from raftstate.server.raft.storage import MemoryStorage
+from raftstate.server.raft.types import (
     NONE,
     ConfChange,
     ConfChangeV2,
@@ -37,8 +39,6 @@ from raftstate.core.types import (
     Message,
     MessageType,
 )
-from raftstate.node.consensus.leadership import LOG_WRITE_STALL_NS
-from raftstate.node.peers.messages import Forward, PeerBody, SnapshotFinished, SnapshotOffer
 
 if TYPE_CHECKING:
     from chaos.sim.run.observed import ObservedCluster, ObservedNode

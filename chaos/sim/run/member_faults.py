@@ -13,8 +13,8 @@ from chaos.sim.run.inside import LAG_MAX
 from chaos.sim.run.strays import begin_alone
 from chaos.sim.run.wiped import WipedNode
 from raftstate.errors import FailedPreconditionError
-from raftstate.machine.types import Member
-from raftstate.node.peers.messages import (
+from raftstate.server.machine.types import Member
+from raftstate.server.node.peers.messages import (
     AddMember,
     MemberRequest,
     MembersChanged,

@@ -19,16 +19,16 @@ from chaos.sim.world.loop import SimLoop
 from chaos.sim.world.members import MemberCluster, MemberNode
 from chaos.sim.world.memory_tables import MemoryTables
 from chaos.sim.world.serving import Serving
-from raftstate.core.errors import Compacted, Damaged, Unavailable
-from raftstate.core.types import ConfState, Entry, Message, Snapshot
-from raftstate.machine.hot_rows import META_KEY, lease_key, meta_row, read_meta
-from raftstate.machine.tables import Table
-from raftstate.machine.types import BIRTH_SINCE, MACHINE_VERSION, EntryResult
-from raftstate.node.consensus.driver_part import DriverPart
-from raftstate.node.consensus.freshness import Confirmed
-from raftstate.node.members.founding import hear
-from raftstate.node.members.wiped_peers import WipedPeers
-from raftstate.node.peers.messages import Founding, PeerBody
+from raftstate.server.machine.rows.hot_rows import META_KEY, lease_key, meta_row, read_meta
+from raftstate.server.machine.rows.tables import Table
+from raftstate.server.machine.types import BIRTH_SINCE, MACHINE_VERSION, EntryResult
+from raftstate.server.node.consensus.driver_part import DriverPart
+from raftstate.server.node.consensus.freshness import Confirmed
+from raftstate.server.node.members.founding import hear
+from raftstate.server.node.members.wiped_peers import WipedPeers
+from raftstate.server.node.peers.messages import Founding, PeerBody
+from raftstate.server.raft.errors import Compacted, Damaged, Unavailable
+from raftstate.server.raft.types import ConfState, Entry, Message, Snapshot
 
 if TYPE_CHECKING:
     from chaos.sim.run.simulation import Simulation

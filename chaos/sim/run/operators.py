@@ -12,10 +12,10 @@ from chaos.sim.run.faults import SHAPES, Fault, cuts
 from chaos.sim.run.member_faults import VOTERS_MIN, MemberFaults
 from chaos.sim.run.observed import ObservedNode
 from chaos.sim.run.state_faults import StateFaults
-from raftstate.core.types import Message, MessageType
 from raftstate.errors import FailedPreconditionError
-from raftstate.machine.types import MACHINE_VERSION
-from raftstate.node.peers.messages import PeerBody
+from raftstate.server.machine.types import MACHINE_VERSION
+from raftstate.server.node.peers.messages import PeerBody
+from raftstate.server.raft.types import Message, MessageType
 
 if TYPE_CHECKING:
     from chaos.sim.run.simulation import Simulation

@@ -18,11 +18,14 @@ from chaos.sim.run.events import BURST_PROCESS, KEYS, Event, short
 from chaos.sim.run.operators import DRIFT_MAX
 from chaos.sim.run.slots import DEADLINE_S
 from chaos.sim.run.wire import SimWire
-from raftstate.calls.types import Consistency, IfStale
-from raftstate.client import AsyncClient, Put, leader, lease, pipeline, where
+from raftstate.client import AsyncClient, Put, where
+from raftstate.client.batching import pipeline
+from raftstate.client.connection import leader
+from raftstate.client.coordination import lease
 from raftstate.errors import IndefiniteError, InvariantError, OutOfRangeError, RaftstateError
-from raftstate.machine.types import SessionId
-from raftstate.rpc import refusals
+from raftstate.protocol.types import Consistency, IfStale
+from raftstate.server.machine.types import SessionId
+from raftstate.server.rpc import refusals
 
 if TYPE_CHECKING:
     from chaos.sim.run.simulation import Simulation

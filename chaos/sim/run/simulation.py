@@ -47,13 +47,13 @@ from chaos.sim.world.clock import SimTimer
 from chaos.sim.world.cluster import NotWithinError
 from chaos.sim.world.log_disk import InjectedDiskError
 from chaos.sim.world.memory_tables import MemoryTables
-from raftstate.core.types import ConfState, Entry, EntryType
 from raftstate.errors import FailedPreconditionError, InvariantError
-from raftstate.machine import batch as machine_batch
-from raftstate.machine.layout import ChangeKind, change_key, read_change
-from raftstate.machine.reader import Reader
-from raftstate.machine.tables import Table
-from raftstate.machine.types import (
+from raftstate.pb.v1.pipeline_pb2 import CommandBatch
+from raftstate.server.machine.commands import batch as machine_batch
+from raftstate.server.machine.reader import Reader
+from raftstate.server.machine.rows.layout import ChangeKind, change_key, read_change
+from raftstate.server.machine.rows.tables import Table
+from raftstate.server.machine.types import (
     Batch,
     BatchResult,
     Cancel,
@@ -63,9 +63,9 @@ from raftstate.machine.types import (
     Envelope,
     SessionId,
 )
-from raftstate.node.members import wiped_peers
-from raftstate.node.peers.messages import Executed, Rejected
-from raftstate.pb.v1.pipeline_pb2 import CommandBatch
+from raftstate.server.node.members import wiped_peers
+from raftstate.server.node.peers.messages import Executed, Rejected
+from raftstate.server.raft.types import ConfState, Entry, EntryType
 
 _envelope = msgspec.msgpack.Decoder(Envelope)
 

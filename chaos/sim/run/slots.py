@@ -8,12 +8,12 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from chaos.sim.run.events import KEYS, Event, how_it_ended, short
-from raftstate.machine.reader import Reader
-from raftstate.machine.types import Answer, Batch, BatchResult, Cancelled, Code, Refused
-from raftstate.node.consensus.read_index import ReadDone
-from raftstate.node.peers.messages import Outcome, Rejected
 from raftstate.pb.v1.pipeline_pb2 import Command, CommandBatch
 from raftstate.pb.v1.txn_pb2 import Compare
+from raftstate.server.machine.reader import Reader
+from raftstate.server.machine.types import Answer, Batch, BatchResult, Cancelled, Code, Refused
+from raftstate.server.node.consensus.read_index import ReadDone
+from raftstate.server.node.peers.messages import Outcome, Rejected
 
 if TYPE_CHECKING:
     from chaos.sim.run.clients import Client

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from chaos.sim.run.faults import Fault
-from raftstate.machine.tables import Table
+from raftstate.server.machine.rows.tables import Table
 
 if TYPE_CHECKING:
     from chaos.sim.run.observed import ObservedNode

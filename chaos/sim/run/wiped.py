@@ -1,6 +1,6 @@
-"""A node that has lost its log asks the others for its place (`raftstate.node.members.first_start`), over
-slow connections. If it has lost its whole disk, it has no incarnation, and for all it knows, the cluster may
-be new.
+"""A node that has lost its log asks the others for its place (`raftstate.server.node.members.first_start`),
+over slow connections. If it has lost its whole disk, it has no incarnation, and for all it knows, the cluster
+may be new.
 """
 
 from __future__ import annotations
@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from chaos.sim.world.cluster import CLUSTER_ID
-from raftstate.node.members.first_start import ASK_S
-from raftstate.node.members.founding import hear
-from raftstate.node.peers.frames import Channel, Hello
-from raftstate.node.peers.messages import PeerBody, ReplaceReply, ReplaceRequest
+from raftstate.server.node.members.first_start import ASK_S
+from raftstate.server.node.members.founding import hear
+from raftstate.server.node.peers.frames import Channel, Hello
+from raftstate.server.node.peers.messages import PeerBody, ReplaceReply, ReplaceRequest
 
 if TYPE_CHECKING:
     from chaos.sim.run.observed import ObservedNode

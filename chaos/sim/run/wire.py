@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING, Any, Generic, cast
 import grpc
 from google.protobuf.message import Message
 
-from raftstate.client.faults import RpcFailure
-from raftstate.client.transport import Method, Request, Response, Stream
-from raftstate.rpc.methods import StreamMethod, UnaryMethod, call, serve
-from raftstate.rpc.refusals import RefusedError, status_text
+from raftstate.client.connection.errors import RpcFailure
+from raftstate.client.connection.transport import Method, Request, Response, Stream
+from raftstate.server.rpc.methods import StreamMethod, UnaryMethod, call, serve
+from raftstate.server.rpc.refusals import RefusedError, status_text
 
 if TYPE_CHECKING:
     from chaos.sim.run.simulation import Simulation

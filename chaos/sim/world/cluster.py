@@ -21,35 +21,31 @@ from chaos.sim.world.scrubbing import Scrubbing
 from chaos.sim.world.sender import Sender
 from chaos.sim.world.snapshot_disk import SnapshotDisk
 from chaos.sim.world.state import SimMachine, SimState, SimThread, StateRepair
-from raftstate.core.rawnode import RawNode
-from raftstate.core.roles import Role
-from raftstate.core.types import (
-    HardState,
-    Snapshot,
-    SnapshotMetadata,
-)
-from raftstate.machine.hot_rows import META_KEY, meta_row, read_meta
-from raftstate.machine.machine import Machine
-from raftstate.machine.tables import Table
-from raftstate.machine.types import MACHINE_VERSION, Batch, Member
-from raftstate.node.consensus.driver import Driver
-from raftstate.node.environment import Timing, World
-from raftstate.node.files.applier import ApplierEvents, StateApplier
-from raftstate.node.peers.messages import Executed, Outcome, PeerBody, Rejected
-from raftstate.node.repair.integrity import Integrity
-from raftstate.node.repair.log_repair import Refill
-from raftstate.node.startup import (
+from raftstate.pb.v1 import pipeline_pb2
+from raftstate.server.machine.machine import Machine
+from raftstate.server.machine.rows.hot_rows import META_KEY, meta_row, read_meta
+from raftstate.server.machine.rows.tables import Table
+from raftstate.server.machine.types import MACHINE_VERSION, Batch, Member
+from raftstate.server.node.consensus.driver import Driver
+from raftstate.server.node.environment import Timing, World
+from raftstate.server.node.files.applier import ApplierEvents, StateApplier
+from raftstate.server.node.peers.messages import Executed, Outcome, PeerBody, Rejected
+from raftstate.server.node.repair.integrity import Integrity
+from raftstate.server.node.repair.log_repair import Refill
+from raftstate.server.node.startup import (
     APPLYING_BYTES_MAX,
     MESSAGE_BYTES_MAX,
     StartStorage,
     core_config,
     reset_to_finish,
 )
-from raftstate.pb.v1 import pipeline_pb2
+from raftstate.server.raft.rawnode import RawNode
+from raftstate.server.raft.roles import Role
+from raftstate.server.raft.types import HardState, Snapshot, SnapshotMetadata
 
 if TYPE_CHECKING:
-    from raftstate.store.log_writer import LogWriter
-    from raftstate.store.state import StateStore
+    from raftstate.server.storage.log.writer import LogWriter
+    from raftstate.server.storage.state.state import StateStore
 
 CLUSTER_ID = 77
 TIMING = Timing(heartbeat_ms=80, election_timeout_ms=400)

@@ -6,11 +6,11 @@ import random
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
-from raftstate.core.errors import Damaged
-from raftstate.core.storage import MemoryStorage
-from raftstate.core.types import Entry, HardState, Snapshot
 from raftstate.errors import StorageError
-from raftstate.node.environment import Done
+from raftstate.server.node.environment import Done
+from raftstate.server.raft.errors import Damaged
+from raftstate.server.raft.storage import MemoryStorage
+from raftstate.server.raft.types import Entry, HardState, Snapshot
 
 if TYPE_CHECKING:
     from chaos.sim.world.cluster import SimNode

@@ -10,14 +10,14 @@ from msgspec.structs import replace
 from chaos.sim.world.clock import MS, SimTime
 from chaos.sim.world.cluster import CLUSTER_ID, SimCluster, SimNode
 from chaos.sim.world.memory_tables import MemoryTables
-from raftstate.core.types import Message, MessageType
 from raftstate.errors import FailedPreconditionError
-from raftstate.machine.machine import Machine
-from raftstate.machine.types import BIRTH_SINCE, MACHINE_VERSION, Birth, Member
-from raftstate.node.members.membership import Membership
-from raftstate.node.members.peer_access import OwnMember
-from raftstate.node.peers.frames import Channel, Hello
-from raftstate.node.peers.messages import AddMember, MemberRequest, MembersChanged, PeerBody, Rejected
+from raftstate.server.machine.machine import Machine
+from raftstate.server.machine.types import BIRTH_SINCE, MACHINE_VERSION, Birth, Member
+from raftstate.server.node.members.membership import Membership
+from raftstate.server.node.members.peer_access import OwnMember
+from raftstate.server.node.peers.frames import Channel, Hello
+from raftstate.server.node.peers.messages import AddMember, MemberRequest, MembersChanged, PeerBody, Rejected
+from raftstate.server.raft.types import Message, MessageType
 
 Outcomes = list[MembersChanged | Rejected]
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
 from raftstate.errors import InvariantError
-from raftstate.machine.tables import Table
+from raftstate.server.machine.rows.tables import Table
 
 
 class MemoryTables:

@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftstate.errors import DataLossError
-from raftstate.machine.digest import SumChanges
-from raftstate.machine.layout import VanishedError
-from raftstate.machine.verify import Scrub
-from raftstate.node.consensus.driver_part import DriverPart
-from raftstate.node.environment import Clock
+from raftstate.server.machine.digest import SumChanges
+from raftstate.server.machine.rows.layout import VanishedError
+from raftstate.server.machine.verify import Scrub
+from raftstate.server.node.consensus.driver_part import DriverPart
+from raftstate.server.node.environment import Clock
 
 if TYPE_CHECKING:
     from chaos.sim.world.cluster import SimNode

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from raftstate.core.types import Message, MessageType
-from raftstate.node.peers.messages import PeerBody
+from raftstate.server.node.peers.messages import PeerBody
+from raftstate.server.raft.types import Message, MessageType
 
 if TYPE_CHECKING:
     from chaos.sim.world.cluster import SimNode

@@ -8,16 +8,16 @@ from concurrent.futures import Future
 from typing import TYPE_CHECKING, Any, cast
 
 from chaos.sim.world.state import ROOM_BYTES
-from raftstate.node.local_service import LocalService
-from raftstate.rpc.methods import methods_of
+from raftstate.server.node.local_service import LocalService
+from raftstate.server.rpc.methods import methods_of
 
 if TYPE_CHECKING:
     from chaos.sim.world.loop import SimLoop
     from chaos.sim.world.members import MemberNode
-    from raftstate.node.environment import Clock
-    from raftstate.store.log import LogStore
-    from raftstate.store.state import StateStore
-    from raftstate.threads import Workers
+    from raftstate._util.threads import Workers
+    from raftstate.server.node.environment import Clock
+    from raftstate.server.storage.log.log import LogStore
+    from raftstate.server.storage.state.state import StateStore
 
 READ_S = 0.005
 """How long a read of several keys takes."""

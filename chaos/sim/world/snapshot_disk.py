@@ -10,12 +10,12 @@ import msgspec
 import xxhash
 
 from chaos.sim.world.memory_tables import MemoryTables
-from raftstate.core.types import SnapshotMetadata
 from raftstate.errors import DataLossError, RaftstateError
-from raftstate.machine.hot_rows import read_meta
-from raftstate.machine.tables import Table
-from raftstate.machine.verify import check_state
-from raftstate.node.environment import Clock, Done, PreparedState, SnapshotFile
+from raftstate.server.machine.rows.hot_rows import read_meta
+from raftstate.server.machine.rows.tables import Table
+from raftstate.server.machine.verify import check_state
+from raftstate.server.node.environment import Clock, Done, PreparedState, SnapshotFile
+from raftstate.server.raft.types import SnapshotMetadata
 
 if TYPE_CHECKING:
     from chaos.sim.world.cluster import SimNode

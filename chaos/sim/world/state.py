@@ -10,16 +10,16 @@ from typing import TYPE_CHECKING, Any
 from chaos.sim.world.clock import MS, EpochClock
 from chaos.sim.world.memory_tables import MemoryTables
 from chaos.sim.world.snapshot_disk import Prepared
-from raftstate.core.conf_change import decode_conf_change
-from raftstate.core.errors import Compacted, Damaged
-from raftstate.core.membership import next_conf_state
-from raftstate.core.types import ConfState, Entry, EntryType
 from raftstate.errors import DataLossError, RaftstateError, StorageError
-from raftstate.machine.hot_rows import read_meta
-from raftstate.machine.machine import Machine
-from raftstate.machine.tables import WriteTables
-from raftstate.machine.types import EntryResult, LongApply
-from raftstate.node.environment import PreparedState
+from raftstate.server.machine.machine import Machine
+from raftstate.server.machine.rows.hot_rows import read_meta
+from raftstate.server.machine.rows.tables import WriteTables
+from raftstate.server.machine.types import EntryResult, LongApply
+from raftstate.server.node.environment import PreparedState
+from raftstate.server.raft.conf_change import decode_conf_change
+from raftstate.server.raft.errors import Compacted, Damaged
+from raftstate.server.raft.membership import next_conf_state
+from raftstate.server.raft.types import ConfState, Entry, EntryType
 
 if TYPE_CHECKING:
     from chaos.sim.world.cluster import SimNode

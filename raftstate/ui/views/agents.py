@@ -9,14 +9,14 @@ from typing import Annotated, Any, ClassVar
 import msgspec
 from msgspec import Meta
 
+from raftstate._util.threads import aside
 from raftstate.errors import ConflictError, InvalidArgumentError, OutOfRangeError
 from raftstate.models import AgentStatus, Transition
-from raftstate.models.agent_drawing import svg
-from raftstate.models.agent_rows import AgentRows, Table, list_of, status_of
-from raftstate.models.filters import microseconds
-from raftstate.models.log_rows import OPEN
-from raftstate.models.store import Row
-from raftstate.threads import aside
+from raftstate.models.agent.drawing import svg
+from raftstate.models.agent.rows import AgentRows, Table, list_of, status_of
+from raftstate.models.base.filters import microseconds
+from raftstate.models.base.log.rows import OPEN
+from raftstate.models.base.store import Row
 from raftstate.ui.spans import Span, span_of
 from raftstate.ui.views import lists
 from raftstate.ui.views.lists import LIMIT, After, Limit, Name, Owner, Page, Since, Until

@@ -11,13 +11,13 @@ from msgspec import Meta
 from raftstate.client import WatchEvent
 from raftstate.errors import ConflictError, OutOfRangeError
 from raftstate.models import Message, Part
-from raftstate.models.arguments import owner_component
-from raftstate.models.cards import PENDING, RECENT, Label, component
-from raftstate.models.codec import decode_row
-from raftstate.models.conversation_notes import NOTES, Summary, with_text
-from raftstate.models.log_rows import OPEN, Head
-from raftstate.models.store import Row
-from raftstate.models.tuples import pack, prefix_range, unpack
+from raftstate.models.base.arguments import owner_component
+from raftstate.models.base.log.rows import OPEN, Head
+from raftstate.models.base.store import Row
+from raftstate.models.base.tuples import pack, prefix_range, unpack
+from raftstate.models.codec.codec import decode_row
+from raftstate.models.conversation.index import PENDING, RECENT, Label, component
+from raftstate.models.conversation.notes import NOTES, Summary, with_text
 from raftstate.ui.spans import Span
 from raftstate.ui.views import lists
 from raftstate.ui.views.lists import LIMIT, After, Limit, Name, Owner, Page, Prefix, Since, Until

@@ -7,14 +7,14 @@ from datetime import datetime
 
 import msgspec
 
-from raftstate import backup_note, wrapped_keys
-from raftstate.calls.sealed import NO_KEYS
+from raftstate.admin.doctor import access, cluster
+from raftstate.admin.doctor.finding import Finding, Verdict, failed, note, warning
 from raftstate.client import NodeStatus
-from raftstate.client.url import EMBEDDED
-from raftstate.doctor import access, cluster
-from raftstate.doctor.finding import Finding, Verdict, failed, note, warning
+from raftstate.client.connection.url import EMBEDDED
 from raftstate.errors import ConfigError, RaftstateError, UnimplementedError
-from raftstate.models.web_session import time_of
+from raftstate.models.web_session.web_session import time_of
+from raftstate.protocol import backup_note, wrapped_keys
+from raftstate.protocol.sealed import NO_KEYS
 from raftstate.ui.live import seldom
 from raftstate.ui.pulse import Sample
 from raftstate.ui.spans import span_of

@@ -21,12 +21,12 @@ import msgspec
 from msgspec import Meta
 from msgspec.structs import replace
 
-from raftstate.calls.escapes import escaped, unescaped
-from raftstate.calls.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from raftstate.client import KeyValue, WatchEvent
 from raftstate.errors import InvalidArgumentError, OutOfRangeError
-from raftstate.models.following import Update, numbers_in, position_of
-from raftstate.models.tuples import pack, unpack
+from raftstate.models.base.follow import Update, numbers_in, position_of
+from raftstate.models.base.tuples import pack, unpack
+from raftstate.protocol.escapes import escaped, unescaped
+from raftstate.protocol.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from raftstate.ui.live import Read, first_of, timed
 from raftstate.ui.spans import Span, span_of
 from raftstate.ui.views import lists

@@ -15,12 +15,12 @@ from typing import Annotated, Generic, Protocol, TypeVar
 import msgspec
 from msgspec import Meta
 
-from raftstate.calls.escapes import escaped
 from raftstate.errors import DataLossError, InvalidArgumentError
-from raftstate.models.filters import MOMENT_FORMS, Period, parse_moment
-from raftstate.models.names import names_in
-from raftstate.models.store import Row, Store, load_keys, refuse_missing_keys
-from raftstate.models.tuples import Element, pack, prefix_range, unpack
+from raftstate.models.base.filters import MOMENT_FORMS, Period, parse_moment
+from raftstate.models.base.names import names_in
+from raftstate.models.base.store import Row, Store, load_keys, refuse_missing_keys
+from raftstate.models.base.tuples import Element, pack, prefix_range, unpack
+from raftstate.protocol.escapes import escaped
 from raftstate.ui.spans import Span, span_of
 from raftstate.ui.visitors import Visitor
 

@@ -10,9 +10,9 @@ from msgspec import Meta
 
 from raftstate.errors import OutOfRangeError
 from raftstate.models import MemoryVersion
-from raftstate.models.filters import moment_of
-from raftstate.models.memory_rows import KIND, MemoryRecord, MemoryRows
-from raftstate.models.store import Row
+from raftstate.models.base.filters import moment_of
+from raftstate.models.base.store import Row
+from raftstate.models.memory.rows import KIND, MemoryRecord, MemoryRows
 from raftstate.ui.spans import Span, span_of
 from raftstate.ui.views import lists
 from raftstate.ui.views.lists import LIMIT, After, Limit, Name, Page, Prefix, Since, Until

@@ -8,9 +8,9 @@ from typing import Any, ClassVar
 import msgspec
 
 from raftstate.errors import OutOfRangeError
-from raftstate.models.session_rows import SessionRecord, SessionRows
-from raftstate.models.store import Row
-from raftstate.models.web_session import by_handle, time_of
+from raftstate.models.base.store import Row
+from raftstate.models.web_session.rows import SessionRecord, SessionRows
+from raftstate.models.web_session.web_session import by_handle, time_of
 from raftstate.ui.spans import Span, span_of
 from raftstate.ui.views import lists
 from raftstate.ui.views.lists import LIMIT, After, Limit, Name, Owner, Page, Since, Until

@@ -12,16 +12,16 @@ from msgspec import Meta
 
 from raftstate.errors import ConflictError, OutOfRangeError
 from raftstate.models import AsyncWorkflow, Checkpoint, Event, Restored, Step
-from raftstate.models.checkpoints import is_checkpoint_id
-from raftstate.models.differences import differences, path_text
-from raftstate.models.filters import Period
-from raftstate.models.log_rows import OPEN
-from raftstate.models.rows import CheckpointRows
-from raftstate.models.steps import get_step, kept_in, step_key
-from raftstate.models.store import Row
-from raftstate.models.tuples import prefix_range
-from raftstate.models.workflow_life import WorkflowLife
-from raftstate.models.workflow_lists import Status, newest_of, written_at
+from raftstate.models.base.filters import Period
+from raftstate.models.base.log.rows import OPEN
+from raftstate.models.base.store import Row
+from raftstate.models.base.tuples import prefix_range
+from raftstate.models.codec.diff import differences, path_text
+from raftstate.models.workflow.checkpoints import is_checkpoint_id
+from raftstate.models.workflow.expiry import WorkflowLife
+from raftstate.models.workflow.lists import Status, newest_of, written_at
+from raftstate.models.workflow.rows import CheckpointRows
+from raftstate.models.workflow.steps import get_step, kept_in, step_key
 from raftstate.ui.spans import Span
 from raftstate.ui.views import lists
 from raftstate.ui.views.lists import LIMIT, After, Limit, Name, Page, Prefix, Since, Until

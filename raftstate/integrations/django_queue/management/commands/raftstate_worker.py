@@ -10,7 +10,7 @@ from django.core.management.base import BaseCommand, CommandError
 
 from raftstate.errors import RaftstateError
 from raftstate.integrations.django_queue import RaftBackend, task_backends
-from raftstate.models.queue import GRACE_S, TTL_S
+from raftstate.models.queue.queue import GRACE_S, TTL_S
 
 
 class Command(BaseCommand):

@@ -1,0 +1,163 @@
+"""Creates clients from URLs: it chooses their transport, and the thread of a sync client.
+
+Only this module knows that the store may be a cluster, a node within this process, or an etcd. The client
+just gets a transport. The last two kinds are imported when a URL asks for them.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any, Literal
+
+from raftstate._util.tls import TLS_VARIABLE, Certificates
+from raftstate.client.async_client import AsyncClient
+from raftstate.client.connection.connections import to_nodes
+from raftstate.client.connection.token import NO_TOKEN, Token, token_from
+from raftstate.client.connection.transport import Transport
+from raftstate.client.connection.url import EMBEDDED, ETCD, StoreUrl, parse_url
+from raftstate.client.sync_client import Client
+from raftstate.encryption.keyring import KEYS_FILE_VARIABLE, KEYS_VARIABLE, Keyring
+from raftstate.errors import InvalidArgumentError
+from raftstate.protocol.limits import TIMEOUT_S_DEFAULT
+
+
+def connect(
+    url: str | None = None,
+    *,
+    timeout: float = TIMEOUT_S_DEFAULT,
+    cluster: str | int | None = None,
+    tls: str | os.PathLike[str] | None = None,
+    token: str | None = None,
+    keys: Keyring | Literal[False] | None = None,
+) -> Client:
+    """Return a thread-safe client of the cluster at `url`. Nothing is sent before the first call.
+
+    Arguments and errors are those of `connect_async`.
+    """
+    parsed = parse_url(url, cluster)
+    make_async, open_store = _maker(keys), None
+    if parsed.endpoints[0].startswith(EMBEDDED):
+        from raftstate.engines.embedded import open_node
+
+        open_store = partial(open_node, parsed.endpoints[0])
+    return Client(
+        parsed.endpoints,
+        timeout=timeout,
+        cluster_id=parsed.cluster_id,
+        transport=_transport(parsed, tls, token),
+        open_store=open_store,
+        make_async=make_async,
+    )
+
+
+def connect_async(
+    url: str | None = None,
+    *,
+    timeout: float = TIMEOUT_S_DEFAULT,
+    cluster: str | int | None = None,
+    tls: str | os.PathLike[str] | None = None,
+    token: str | None = None,
+    keys: Keyring | Literal[False] | None = None,
+) -> AsyncClient:
+    """Return a client of the cluster at `url`. Nothing is sent before the first call.
+
+    Args:
+        url: `[raftstate://]host:port[,host:port...][?cluster=ID&tls=PATH]`. One reachable node is enough;
+            list several, so that one may be down. `embedded:DIR` runs a node within this process, see
+            `raftstate.engines.embedded`. `etcd://host:port[,host:port...]` uses an etcd, see
+            `raftstate.engines.etcd`. None: the environment variable RAFTSTATE_URL, or else
+            127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003.
+        timeout: the default timeout of all calls, in seconds. While a call waits for others of this client,
+            it begins anew whenever the cluster has answered one of them. The timeout of a single call does
+            not.
+        cluster: the cluster's id, as `raftstate status` shows it. Nodes of other clusters are ignored. None:
+            the id in the URL, or else the id of the cluster that the client finds at the addresses. Calls
+            raise `WrongClusterError` if it finds several. A client never changes to another cluster.
+        tls: the certificates, for a cluster that uses TLS: a folder with `ca.crt`, `tls.crt` and `tls.key`,
+            as `raftstate certs issue` makes it. If the nodes don't require client certificates, the CA's file
+            is enough. None: the path in the URL, or else the environment variable RAFTSTATE_TLS, or else no
+            TLS. "": no TLS.
+        token: your user's token, for a cluster with users. None: the token in the environment variable
+            RAFTSTATE_TOKEN, or in the file that RAFTSTATE_TOKEN_FILE names, or no token.
+        keys: the master keys, for a store with encrypted values; see `raftstate.Keyring`. An empty store
+            becomes one with the first call. None: the keys in RAFTSTATE_KEYS, or in the file that
+            RAFTSTATE_KEYS_FILE names, or no keys. False: read and write values as they are stored, as a
+            backup does.
+
+    Raises:
+        ConfigError: the URL is malformed, or a certificate, key or token file can't be used.
+        InvalidArgumentError: the URL is not a str; the timeout is not above 0 and at most a day; or `cluster`
+            is not an id, contradicts the URL, or was given for an embedded store, as was `tls`.
+    """
+    parsed = parse_url(url, cluster)
+    return _maker(keys)(
+        parsed.endpoints,
+        timeout=timeout,
+        cluster_id=parsed.cluster_id,
+        transport=_transport(parsed, tls, token),
+    )
+
+
+def _maker(keys: Keyring | Literal[False] | None) -> Callable[..., AsyncClient]:
+    """Return what makes an `AsyncClient` with these keys. Raises the errors of `connect_async`."""
+    if keys is False:
+        return _raw_client
+    if keys is None and not (os.environ.get(KEYS_VARIABLE, "").strip() or os.environ.get(KEYS_FILE_VARIABLE)):
+        return AsyncClient
+    from raftstate.encryption.client import EncryptingClient
+
+    if keys is not None and not isinstance(keys, Keyring):
+        raise InvalidArgumentError(
+            f"keys must be a raftstate.Keyring, such as Keyring.from_file(path); got {type(keys).__name__}",
+            field="keys",
+        )
+    return partial(EncryptingClient, keyring=keys or Keyring.from_env())
+
+
+def _raw_client(endpoints: tuple[str, ...], **arguments: Any) -> AsyncClient:
+    client = AsyncClient(endpoints, **arguments)
+    client._is_raw = True
+    return client
+
+
+def certificates_for(parsed: StoreUrl) -> str:
+    """Return the path of the certificates from the URL, or else from the environment; empty: no TLS."""
+    return parsed.tls or os.environ.get(TLS_VARIABLE, "")
+
+
+def _token_for(endpoint: str, given: str | None) -> Token:
+    """Return the token for the nodes of a URL. Other stores know none."""
+    if not endpoint.startswith((EMBEDDED, ETCD)):
+        return token_from(given)
+    if given is not None:
+        is_embedded = endpoint.startswith(EMBEDDED)
+        what = "an embedded store belongs to its program" if is_embedded else "an etcd has users of its own"
+        raise InvalidArgumentError(f"{what}; leave out token=", field="token")
+    return NO_TOKEN
+
+
+def _transport(
+    parsed: StoreUrl, tls: str | os.PathLike[str] | None, given_token: str | None
+) -> Callable[[], Transport]:
+    """Return a function that makes the transport to a store. Raises the errors of `connect_async`."""
+    endpoint = parsed.endpoints[0]
+    token = _token_for(endpoint, given_token)
+    if endpoint.startswith(EMBEDDED):
+        if tls:
+            raise InvalidArgumentError(
+                "a store in a directory is reached without TLS; leave out tls=", field="tls"
+            )
+        from raftstate.engines.embedded import EmbeddedTransport
+
+        return partial(EmbeddedTransport, endpoint)
+    if tls is None:
+        tls = certificates_for(parsed)
+    certificates = Certificates(Path(tls).expanduser()) if tls else None
+    if endpoint.startswith(ETCD):
+        from raftstate.engines.etcd import EtcdTransport
+
+        return partial(EtcdTransport, certificates)
+    return partial(to_nodes, certificates, token)

@@ -1,0 +1,214 @@
+"""The log output of nodes: events with named values, through Python's logging.
+
+A node may run within somebody else's program and must not change its logging setup. So loggers are ordinary
+`logging` loggers, named after their modules, and without a handler only warnings reach stderr. `serve`
+configures its own process with `to_stderr`.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import re
+import sys
+import threading
+from collections.abc import Callable, Mapping
+from datetime import UTC, datetime
+from functools import partialmethod
+from typing import Any
+
+from raftstate._util.exit_cleanup import at_end
+from raftstate._util.threads import Workers, on_own_thread
+
+
+class Logger:
+    """The logger of a module: `log.info("leader", node=1, term=7)`. `exc_info` is as in `logging`."""
+
+    def __init__(self, name: str) -> None:
+        self._logger = logging.getLogger(name)
+
+    def _log(self, level: int, event: str, /, *, exc_info: Any = None, **values: object) -> None:
+        """Tell `logging`. On the store's own threads, let another thread do it.
+
+        Handlers have locks. The program may hold one while it waits for the store, for instance if a signal
+        handler saves something in the middle of a log call.
+        """
+        if not self._logger.isEnabledFor(level):
+            return
+        if exc_info is True:
+            exc_info = sys.exc_info()  # another thread would not find the exception
+        # A sentence for any handler, and the values for ours.
+        sentence = " ".join([event, *(f"{name}={value}" for name, value in values.items())])
+        options = {"exc_info": exc_info, "extra": {"event": event, "values": values}}
+        if on_own_thread():
+            _beside.submit(self._logger.log, level, sentence, **options)
+        else:
+            self._logger.log(level, sentence, **options)
+
+    debug = partialmethod(_log, logging.DEBUG)
+    info = partialmethod(_log, logging.INFO)
+    warning = partialmethod(_log, logging.WARNING)
+    error = partialmethod(_log, logging.ERROR)
+    critical = partialmethod(_log, logging.CRITICAL)
+    exception = partialmethod(_log, logging.ERROR, exc_info=True)
+
+
+_beside = Workers("raftstate-logs")
+
+
+def _tell_the_rest() -> None:
+    _beside.submit(int).result()
+
+
+at_end(_tell_the_rest)
+
+
+def get_logger(name: str) -> Logger:
+    """Return the logger of a module."""
+    return Logger(name)
+
+
+def to_stderr(level: str, format: str = "text") -> None:
+    """Print this process's log to stderr. stdout is for requested output. See `Repeats` for what it omits.
+
+    Messages of libraries have the same form, from warnings on, because programs that read JSON lines need
+    nothing else in between.
+
+    Args:
+        level: debug, info, warning or error.
+        format: text for people; or json, one object per line with timestamp (UTC), level, logger, event and
+            the event's values.
+    """
+    handler = logging.StreamHandler(sys.stderr)
+    handler.addFilter(Repeats())
+    handler.setFormatter(_Formatter(_RENDERERS[format]))
+    ours = logging.getLogger("raftstate")
+    ours.handlers = [handler]
+    ours.setLevel(level.upper())
+    ours.propagate = False
+    others = logging.getLogger()
+    others.handlers = [handler]
+    others.setLevel(logging.WARNING)
+    logging.captureWarnings(capture=True)
+    if format == "json":
+        _quiet_others()
+
+
+def _quiet_others() -> None:
+    """Silence other output: gRPC's core prints to stderr, and Python prints uncaught exceptions."""
+    if os.environ.get("GRPC_VERBOSITY", "ERROR") == "ERROR":  # the client's default; may be overridden
+        os.environ["GRPC_VERBOSITY"] = "NONE"  # errors are raised anyway
+    log = get_logger("raftstate.logs")
+    sys.excepthook = lambda kind, error, trace: log.critical("crashed", exc_info=error)
+    threading.excepthook = lambda thrown: log.error("a thread crashed", exc_info=thrown.exc_value)
+    sys.unraisablehook = lambda thrown: log.error("error ignored", exc_info=thrown.exc_value)
+
+
+REPEATED_S = 10.0
+"""A warning that comes again this soon is a repeat."""
+QUIET_S = 60.0
+"""How often a warning is printed that repeats all the time."""
+_MEASURED = re.compile(r"\d[\d,]{3,}(?:\.\d+)?|[\d.]+(?= (?:ms|s|MB)\b)")
+"""Numbers that differ between two lines about the same problem: indexes, sizes, ports and times."""
+_KNOWN_MAX = 1_000
+
+
+class _Known:
+    """A warning that was logged. `skipped`: how often since it was last printed, at `printed_s`."""
+
+    def __init__(self, now_s: float) -> None:
+        self.latest_s = self.printed_s = now_s
+        self.skipped = 0
+
+
+class Repeats(logging.Filter):
+    """Lets a warning or error that repeats quickly pass once a minute, with the number of skipped lines as
+    `repeated`. A full disk or a stranger at a port would otherwise fill the log.
+
+    Everything below a warning passes: it tells of single events, such as what an administrator did.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._known: dict[tuple[str, str], _Known] = {}
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        """Return whether to print a record."""
+        if record.levelno < logging.WARNING:
+            return True
+        what = record.name, _MEASURED.sub("#", record.getMessage())
+        now_s = record.created
+        known = self._known.get(what)
+        if known is None or not 0 <= now_s - known.latest_s < REPEATED_S:
+            if len(self._known) >= _KNOWN_MAX:
+                self._known.clear()
+            self._known[what] = _Known(now_s)
+            return True
+        known.latest_s = now_s
+        if now_s - known.printed_s < QUIET_S:
+            known.skipped += 1
+            return False
+        record.values = {**getattr(record, "values", {}), "repeated": known.skipped}
+        self._known[what] = _Known(now_s)
+        return True
+
+
+_NODES = frozenset({"node", "peer", "sender", "to", "source", "leader", "members"})
+"""The values that are nodes. The core of a node knows only their ids."""
+_names: dict[int, str] = {}
+
+
+def name_nodes(names: Mapping[int, str]) -> None:
+    """Tell the log of this process the names of nodes by their ids, so that it always shows names."""
+    _names.update(names)
+
+
+def _named(value: object) -> object:
+    if isinstance(value, list):
+        return [_named(each) for each in value]
+    return _names.get(value, value) if isinstance(value, int) else value
+
+
+class _Formatter(logging.Formatter):
+    """Renders our events with their values, and the messages of libraries as events without any."""
+
+    def __init__(self, render: Callable[[dict[str, str], Mapping[str, object], str], str]) -> None:
+        super().__init__()
+        self._render = render
+
+    def format(self, record: logging.LogRecord) -> str:
+        """Return what to print for a record."""
+        head = {
+            "timestamp": datetime.fromtimestamp(record.created, UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ"),
+            "level": record.levelname.lower(),
+            "logger": record.name,
+            "event": getattr(record, "event", None) or record.getMessage(),
+        }
+        values = {
+            name: _named(value) if name in _NODES else value
+            for name, value in getattr(record, "values", {}).items()
+        }
+        # Every line has the fields of the head. An event's value with the same name is renamed.
+        values = {f"{name}_" if name in head else name: value for name, value in values.items()}
+        thrown = record.exc_info
+        return self._render(head, values, self.formatException(thrown) if thrown and thrown[0] else "")
+
+
+def _as_text(head: dict[str, str], values: Mapping[str, object], trace: str) -> str:
+    shown = " ".join(f"{name}={_shown(value)}" for name, value in sorted(values.items()))
+    line = f"{head['timestamp']} [{head['level']:9}] {head['event']:30} {shown}".rstrip()
+    return f"{line}\n{trace}" if trace else line
+
+
+def _shown(value: object) -> str:
+    """Return a value as text, in quotes if its end would otherwise be unclear."""
+    is_plain = isinstance(value, str) and value.isprintable() and not set(value) & set(" =\"'")
+    return str(value) if is_plain else repr(value)
+
+
+def _as_json(head: dict[str, str], values: Mapping[str, object], trace: str) -> str:
+    return json.dumps({**head, **values, **({"exception": trace} if trace else {})}, default=str)
+
+
+_RENDERERS = {"text": _as_text, "json": _as_json}

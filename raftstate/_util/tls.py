@@ -1,0 +1,273 @@
+"""TLS certificates: reads their files, makes SSL contexts, and explains errors.
+
+Nodes and clients get a folder like the one written by `raftstate certs issue`:
+
+    ca.crt      the certificates of the trusted authorities (CAs), one or more
+    tls.crt     the own certificate, followed by any intermediate certificates
+    tls.key     the private key of the own certificate
+
+The names are those of Kubernetes' TLS secrets. A client without a certificate of its own only needs `ca.crt`,
+and can be given that file. Changed files are read again. If the new ones are invalid, the old ones stay in
+use.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import ssl
+import stat
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from raftstate.errors import ConfigError
+
+CA_FILE, CERTIFICATE_FILE, KEY_FILE = "ca.crt", "tls.crt", "tls.key"
+TLS_VARIABLE = "RAFTSTATE_TLS"
+"""The environment variable with the path of the certificates. Nodes read it, too, as their setting `tls`."""
+LOOK_S = 1.0
+"""How often to check whether the files have changed."""
+
+_EXPIRED, _NOT_YET_VALID, _WRONG_HOST, _WRONG_IP, _WRONG_PURPOSE = 10, 9, 62, 64, 26
+"""Error codes of OpenSSL's verification (X509_V_ERR_...). Nearly all others mean that another authority
+signed the certificate.
+"""
+_NOT_ASCII = bytes((0, *range(128, 256)))
+_KUBERNETES = "..data"
+"""Kubernetes puts this link into each folder where it mounts a secret."""
+_MARKS = (b"\xef\xbb\xbf", b"\xff\xfe", b"\xfe\xff")
+"""Byte order marks. OpenSSL does not read a file that begins with one."""
+HAS_EXPIRED = "has expired, or its CA's has: issue a new one"
+"""The message about an expired certificate. The certificate's name comes before it."""
+
+
+class Loaded(NamedTuple):
+    """The contents of the files when they were last read."""
+
+    ca: bytes
+    certificate: bytes | None
+    key: bytes | None
+    asking: ssl.SSLContext | None
+    """For accepting connections that show a certificate; None: this side has none itself."""
+    open: ssl.SSLContext | None
+    """For accepting connections with or without a certificate."""
+    client: ssl.SSLContext
+    """For opening connections."""
+    expires_s: float
+    """When the certificate or its authority expires, whichever is first, in seconds since 1970."""
+
+
+class Certificates:
+    """The certificates of a node or a client.
+
+    Args:
+        path: the folder, or only the file with the authorities.
+        is_node: whether this side accepts connections, so that it needs a certificate.
+
+    Raises `ConfigError` if a file is invalid. The message names it, and says what to do.
+    """
+
+    def __init__(self, path: Path, *, is_node: bool = False) -> None:
+        self.path = path
+        self._is_node = is_node
+        self._seen = self._look()
+        try:
+            self._loaded = self._load()
+        except ConfigError as error:
+            raise ConfigError(f"{error.message}{_named_by(path)}", field=error.field) from error
+        self._look_due_s = time.monotonic() + LOOK_S
+
+    def now(self) -> Loaded:
+        """Return the current contents of the files, or the last valid ones. Safe to call on any thread."""
+        if time.monotonic() < self._look_due_s:
+            return self._loaded
+        self._look_due_s = time.monotonic() + LOOK_S
+        seen = self._look()
+        if seen != self._seen:
+            # Imported here, because it is slow to load and most clients never need it.
+            from raftstate._util.logs import get_logger
+
+            log = get_logger("raftstate.tls")
+            self._seen = seen
+            try:
+                self._loaded = self._load()
+            except (ConfigError, OSError) as error:
+                log.warning("new certificates are invalid; the old ones stay in use", reason=str(error))
+            else:
+                log.info("new certificates in use", path=str(self.path))
+        return self._loaded
+
+    def _files(self) -> tuple[Path, Path | None, Path | None]:
+        if not self.path.is_dir():
+            return self.path, None, None
+        certificate, key = self.path / CERTIFICATE_FILE, self.path / KEY_FILE
+        if not self._is_node and not certificate.exists() and not key.exists():
+            return self.path / CA_FILE, None, None
+        return self.path / CA_FILE, certificate, key
+
+    def _look(self) -> list[tuple[int, int, int] | None]:
+        """Return a value that changes when a file is replaced or modified."""
+        found: list[tuple[int, int, int] | None] = []
+        for file in self._files():
+            try:
+                state = None if file is None else file.stat()
+            except OSError:
+                state = None
+            found.append(state and (state.st_ino, state.st_mtime_ns, state.st_size))
+        return found
+
+    def _load(self) -> Loaded:
+        ca_file, certificate_file, key_file = self._files()
+        # Certificates are ASCII. Notes beside them need not be, and some editors write UTF-16.
+        ca = _read(ca_file).translate(None, _NOT_ASCII)
+        client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        client.set_alpn_protocols(["h2"])  # gRPC's port speaks to nobody else; the other ports don't mind
+        _trust(client, ca, ca_file)
+        # A certificate that signed itself may be the trusted one, and is no authority.
+        authorities = [ssl.cert_time_to_seconds(str(each["notAfter"])) for each in client.get_ca_certs()]
+        expires_s = float(max(authorities, default=math.inf))
+        if certificate_file is None or key_file is None:
+            if self._is_node:
+                raise ConfigError(
+                    f"{self.path} is not a folder with {CA_FILE}, {CERTIFICATE_FILE} and {KEY_FILE}"
+                )
+            return Loaded(ca, None, None, None, None, client, expires_s)
+        certificate, key = _read(certificate_file), _read(key_file)
+        _check_mode(key_file)
+        asking, unasking = (ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER) for _ in range(2))
+        _trust(asking, ca, ca_file)
+        asking.verify_mode = ssl.CERT_REQUIRED
+        for context in (client, asking, unasking):
+            _show(context, certificate_file, key_file)
+        own = _verified(certificate_file, key_file, ca, ca_file, is_node=self._is_node)
+        expires_s = min(expires_s, ssl.cert_time_to_seconds(own["notAfter"]))
+        return Loaded(ca, certificate, key, asking, unasking, client, expires_s)
+
+
+def name_of(certificate: dict[str, Any] | None) -> str:
+    """Return the common name in a certificate, from `ssl`; empty: none."""
+    subject = (certificate or {}).get("subject", ())
+    return next((value for part in subject for key, value in part if key == "commonName"), "")
+
+
+def names_host(certificate: dict[str, Any] | None) -> bool:
+    """Return whether a certificate belongs to a machine. Users' certificates name no host."""
+    return any(kind in ("DNS", "IP Address") for kind, _ in (certificate or {}).get("subjectAltName", ()))
+
+
+def fault_of(error: ssl.SSLError, who: str) -> str:
+    """Explain why `who`, at the other end of a connection, was not trusted or did not trust this end, and
+    what to do.
+    """
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return f"the certificate of {who} {_why_not_valid(error)}"
+    text = f"{error.reason or error}"
+    if "ALERT" in text:
+        if "CERTIFICATE_REQUIRED" in text or "HANDSHAKE_FAILURE" in text:
+            return no_certificate(who)
+        told = text.partition("ALERT_")[2].replace("_", " ").lower()
+        return f"{who} refused this side's certificate ({told}): another CA may have issued it"
+    return f"{who} does not use TLS: leave out tls, or set up TLS there"
+
+
+def no_certificate(who: str) -> str:
+    """Return the message for a client that `who` has rejected because it has no certificate."""
+    return (
+        f"{who} requires a certificate, and none was sent: make one by `raftstate certs issue NAME`, and"
+        " give its folder as tls"
+    )
+
+
+def _why_not_valid(error: ssl.SSLCertVerificationError) -> str:
+    if error.verify_code == _EXPIRED:
+        return HAS_EXPIRED
+    if error.verify_code == _NOT_YET_VALID:
+        return "is not valid yet: set the clocks of both machines"
+    if error.verify_code in (_WRONG_HOST, _WRONG_IP):
+        return f"is for another host ({error.verify_message}): issue one with --host for this address"
+    if error.verify_code == _WRONG_PURPOSE:
+        return "is not for this purpose: issue one with --host for a node, and without for a client"
+    return f"is not from the CA that is trusted here ({error.verify_message}): use the same {CA_FILE} on both"
+
+
+def _read(file: Path) -> bytes:
+    try:
+        return file.read_bytes()
+    except OSError as error:
+        raise ConfigError(
+            f"can't read {file}: {error.strerror}; `raftstate certs issue` makes a folder"
+            f" with {CA_FILE}, {CERTIFICATE_FILE} and {KEY_FILE}, which must be readable for the user that"
+            " runs this",
+            field="tls",
+        ) from error
+
+
+def _named_by(path: Path) -> str:
+    """Return the end of a message, with the environment variable that names a path; empty: none does."""
+    for variable in (TLS_VARIABLE, f"{TLS_VARIABLE}_PEER"):
+        value = os.environ.get(variable)
+        if value and Path(value).expanduser().absolute() == path.absolute():
+            return f". {variable} names {value}"
+    return ""
+
+
+def _check_mode(key: Path) -> None:
+    if os.name == "posix" and stat.S_IMODE(key.stat().st_mode) & stat.S_IROTH:
+        advice = f"`chmod 600 {key}`, and issue a new one if others have been here"
+        if os.path.lexists(key.parent / _KUBERNETES):
+            advice = "give its volume `defaultMode: 0440`, and the pod an `fsGroup`"
+        raise ConfigError(
+            f"everybody on this machine can read the private key {key}: {advice}",
+            field="tls",
+        )
+
+
+def _trust(context: ssl.SSLContext, ca: bytes, file: Path) -> None:
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # an intermediate CA may be the trusted one
+    try:
+        context.load_verify_locations(cadata=ca.decode("ascii"))
+    except (ssl.SSLError, ValueError) as error:
+        raise ConfigError(f"{file} holds no certificates in PEM: {error}", field="tls") from error
+
+
+def _show(context: ssl.SSLContext, certificate: Path, key: Path) -> None:
+    try:
+        context.load_cert_chain(certificate, key, password=lambda: b"")
+    except ssl.SSLError as error:
+        marked = [file for file in (certificate, key) if file.read_bytes().startswith(_MARKS)]
+        if marked:
+            why = f"{marked[0]} begins with a byte order mark: save it as UTF-8 without one"
+        elif error.reason == "KEY_VALUES_MISMATCH":
+            why = f"{key} is not the key of {certificate}: copy both from the folder that was issued"
+        else:
+            why = f"{certificate} and {key} are no certificate and key in PEM, without a password: {error}"
+        raise ConfigError(why, field="tls") from error
+
+
+def _verified(certificate: Path, key: Path, ca: bytes, ca_file: Path, *, is_node: bool) -> dict[str, Any]:
+    """Return the fields of our own certificate after running the checks that others will make.
+
+    Python can only verify a certificate in a handshake, so this does one with both ends in memory.
+    """
+    server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    client.check_hostname = False
+    server.verify_mode = ssl.CERT_REQUIRED
+    client.verify_mode = ssl.CERT_REQUIRED if is_node else ssl.CERT_NONE
+    for context in (server, client):
+        _trust(context, ca, ca_file)
+        _show(context, certificate, key)
+    there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
+    ends = client.wrap_bio(back, there), server.wrap_bio(there, back, server_side=True)
+    try:
+        for _ in range(3):
+            for end in ends:
+                with suppress(ssl.SSLWantReadError):
+                    end.do_handshake()
+    except ssl.SSLCertVerificationError as error:
+        raise ConfigError(f"{certificate} {_why_not_valid(error)}", field="tls") from error
+    except ssl.SSLError as error:
+        raise ConfigError(f"{certificate} can't be used for TLS: {error}", field="tls") from error
+    return ends[1].getpeercert() or {}

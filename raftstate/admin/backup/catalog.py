@@ -1,0 +1,295 @@
+"""The chains in a place: lists them, reads and writes their files, and removes those that are not needed."""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections.abc import Callable, Collection, Iterator
+from concurrent.futures import wait
+from contextlib import contextmanager, suppress
+from operator import attrgetter
+
+from raftstate._util.threads import Workers
+from raftstate.admin.backup.layout import (
+    PLACE_FILE,
+    Chain,
+    Part,
+    PartNote,
+    PlaceNote,
+    is_chain_folder,
+    kind_of,
+    seal,
+    unpack,
+    unseal,
+)
+from raftstate.admin.backup.places import Files
+from raftstate.errors import DataLossError, FailedPreconditionError, StorageError, WrongClusterError
+
+PLACE_LOST = "The backups there can be restored, but new backups need another place"
+_READING = "reading"
+"""The folder for marks of readers. While there is a file in it, no chain is removed. The file's name begins
+with the time in ms at which the reader began.
+"""
+_READING_MS_MAX = 24 * 3_600_000
+"""An older mark is ignored, because its reader must have died."""
+_removers = Workers("raftstate-remove", 16)
+"""Remove many files at a time. In a bucket, removing those of a large chain one by one would take minutes, in
+which no changes are stored.
+"""
+
+
+class Catalog:
+    """The chains in a place.
+
+    Args:
+        files: the files of the place.
+        tell: called once for each chain whose `chain` file is damaged. That chain is then skipped, and its
+            files stay. None: a damaged file raises `DataLossError`, because the user may want that chain.
+    """
+
+    def __init__(self, files: Files, tell: Callable[[str], None] | None = None) -> None:
+        self.files = files
+        self._tell = tell
+        self._told: set[str] = set()
+
+    # ---- the place
+
+    def place(self) -> PlaceNote:
+        """Return the ids of the place and of its cluster.
+
+        Raises:
+            FailedPreconditionError: there are no backups, or a newer raftstate wrote them.
+            DataLossError: `backup.json` is damaged or missing.
+        """
+        file = self.files.read(PLACE_FILE)
+        if file is None:
+            if any(map(kind_of, self.files.list())):
+                raise DataLossError(f"{self.files.name}/{PLACE_FILE} is missing")
+            raise FailedPreconditionError(f"there is no backup in {self.files.name}")
+        return unseal(f"{self.files.name}/{PLACE_FILE}", file, PlaceNote)
+
+    def cluster_id(self) -> int:
+        """Return the id of the cluster whose backups these are.
+
+        If `backup.json` is damaged or missing, the id is taken from a chain. Without a chain, this raises as
+        `place` does.
+        """
+        try:
+            return self.place().cluster_id
+        except DataLossError:
+            chains = self.chains()
+            if not chains:
+                raise
+            return chains[0].cluster_id
+
+    def claim(self, cluster_id: int) -> PlaceNote:
+        """Check that the place belongs to a cluster, and return its ids. An empty place is assigned to it.
+
+        Raises:
+            WrongClusterError: the place holds backups of another cluster.
+            FailedPreconditionError: the place holds other files, or backups of a newer raftstate.
+            DataLossError: `backup.json` is damaged or missing. The lock on the place is named after the id in
+                that file, so another backup may be writing there.
+        """
+        if self.files.read(PLACE_FILE) is None:
+            # Services for buckets store an empty file for a folder that was made in their web console.
+            sizes = self.files.sizes("")
+            others = [path for path in sizes if sizes[path] and not path.startswith(PLACE_FILE)]
+            if others and not any(map(kind_of, others)):
+                raise FailedPreconditionError(
+                    f"{self.files.name} holds other files ({', '.join(others[:3])}); give an empty"
+                    " place, or one that does not exist yet"
+                )
+            if not others:
+                new = PlaceNote(id=secrets.token_hex(8), cluster_id=cluster_id)
+                self.files.create(PLACE_FILE, seal(new))
+        try:
+            place = self.place()  # another process may have created the file first
+        except DataLossError as error:
+            raise DataLossError(f"{error.message}. {PLACE_LOST}") from error
+        if place.cluster_id != cluster_id:
+            raise WrongClusterError(
+                f"{self.files.name} holds backups of cluster {place.cluster_id:016x}, and this is cluster"
+                f" {cluster_id:016x}; give another place. A cluster made by restore or recover is a new one"
+            )
+        return place
+
+    # ---- chains
+
+    def chains(self, gone: str = "") -> list[Chain]:
+        """Return all finished chains, sorted by their last revision.
+
+        Sorting by base would be wrong. If a full copy is interrupted and continued by a later backup, its
+        base is older than changes that other chains got meanwhile.
+
+        Args:
+            gone: a file that the previous attempt found in the listing, but could not read.
+
+        Raises:
+            DataLossError: a `chain` file is damaged, and there is no `tell`.
+            StorageError: the place failed, or lists the file `gone` again.
+        """
+        found = []
+        for path in self._newest_files("chain"):
+            file = self.files.read(path)
+            if file is None:  # removed meanwhile, or replaced by the next holder of the lock: list again
+                if path == gone:
+                    raise StorageError(
+                        f"{self.files.name} lists {path}, but does not have it: its listing is out of date."
+                        " Try again in a minute"
+                    )
+                return self.chains(gone=path)
+            try:
+                found.append(unseal(f"{self.files.name}/{path}", file, Chain))
+            except DataLossError as error:
+                message = (
+                    f"{error.message}. Move {path.partition('/')[0]} away to go on with the other backups in"
+                    " this place"
+                )
+                if self._tell is None:
+                    raise DataLossError(message) from error
+                if path not in self._told:
+                    self._told.add(path)
+                    self._tell(message)
+        return sorted(found, key=attrgetter("last"))
+
+    def begun(self) -> Chain | None:
+        """Return the newest unfinished copy that can be continued, because all its stored parts are there."""
+        whole = {path.partition("/")[0] for path in self._newest_files("chain")}
+        for path in reversed(self._newest_files("begun")):
+            if path.partition("/")[0] not in whole:
+                file = self.files.read(path)
+                with suppress(DataLossError):  # a damaged one can't be continued
+                    if file is not None and not self.incomplete_parts(chain := unseal(path, file, Chain)):
+                        return chain
+        return None
+
+    def _newest_files(self, kind: str) -> list[str]:
+        """Return the valid `chain` or `begun` file of each folder, sorted by folder.
+
+        The listing is sorted, so the last file of a folder has the highest token.
+        """
+        return list(
+            {path.partition("/")[0]: path for path in self.files.list() if kind_of(path) == kind}.values()
+        )
+
+    def save(self, chain: Chain) -> None:
+        """Write the list of a chain's parts. From then on, the chain can be restored."""
+        self.files.write(chain.file("chain"), seal(chain))
+
+    def save_begun(self, chain: Chain) -> None:
+        """Write the list of the parts that an unfinished copy has so far."""
+        self.files.write(chain.file("begun"), seal(chain))
+
+    def read(self, chain: Chain, note: PartNote) -> Part:
+        """Return the content of a part. Raises `DataLossError` if the part is missing or damaged."""
+        path = chain.path(note)
+        file = self.files.read(path)
+        if file is None:
+            raise DataLossError(f"{self.files.name}/{path} is missing")
+        return unpack(f"{self.files.name}/{path}", note, file)
+
+    def incomplete_parts(self, chain: Chain) -> list[str]:
+        """Return the paths of a chain's parts that are missing or have the wrong size. This reads no part."""
+        sizes = self.files.sizes(chain.folder)
+        return [path for part in chain.parts if sizes.get(path := chain.path(part)) != part.bytes]
+
+    # ---- removal
+
+    def unreferenced(self, begun: Chain | None) -> list[str]:
+        """Return the files that neither a chain nor the given unfinished copy needs."""
+        # Listed first, so that files of another process that are written meanwhile are not returned.
+        paths = self.files.list()
+        named, chains = {PLACE_FILE}, self.chains()
+        for chain in chains:
+            named |= {chain.file("chain"), *map(chain.path, chain.parts)}
+        damaged = {path.partition("/")[0] for path in self._newest_files("chain")} - {
+            each.folder for each in chains
+        }
+        if begun is not None:
+            named |= {begun.file("begun"), *map(begun.path, begun.parts)}
+        own = (
+            path for path in paths if is_chain_folder(path.partition("/")[0]) or path.startswith(PLACE_FILE)
+        )
+        return [path for path in own if path not in named and path.partition("/")[0] not in damaged]
+
+    def remove(self, paths: Collection[str]) -> None:
+        """Remove files that no chain lists any more. If there are readers, leave this to a later backup.
+
+        A reader that still uses an old list of a chain set its mark before it read that list, so the mark is
+        seen here.
+        """
+        if paths and not self._has_readers():
+            self._remove_all(paths)
+
+    def prune(self, keep: int, tell: Callable[[str], None]) -> list[Chain]:
+        """Remove the chains that the newest restore points don't need, and return them.
+
+        The newest chain always stays. While there are readers, nothing is removed, and `tell` is called.
+
+        Args:
+            keep: how many restore points to keep. Those of a chain with missing or truncated parts are not
+                counted.
+            tell: called with a message for the user.
+        """
+        chains = self.chains()
+        points = [point for chain in chains if not self.incomplete_parts(chain) for point in chain.points]
+        kept = {point.revision for point in points[-keep:]}
+        removed = []
+        for chain in chains[:-1]:
+            if kept.isdisjoint(point.revision for point in chain.points):
+                if not self._remove(chain):
+                    tell(
+                        f"old backups in {self.files.name} were not removed: a restore or `backup verify` is"
+                        " reading there, or was killed less than a day ago. A later backup with --keep"
+                        " removes them"
+                    )
+                    break
+                removed.append(chain)
+        return removed
+
+    def _remove(self, chain: Chain) -> bool:
+        """Remove a chain, unless there are readers. Return whether it was removed."""
+        if self._has_readers():
+            return False
+        # All `chain` files first. If only the newest was removed, an older one would become valid, and list
+        # parts that no longer exist.
+        for path in self.files.list(chain.folder):
+            if kind_of(path) == "chain":
+                self.files.remove(path)
+        # A reader that began since the first check may have read the list already.
+        if self._has_readers():
+            self.save(chain)
+            return False
+        self._remove_all(self.files.list(chain.folder))
+        return True
+
+    def _remove_all(self, paths: Collection[str]) -> None:
+        removing = [_removers.submit(self.files.remove, path) for path in paths]
+        wait(removing)  # so that no removal is still running if another one has failed
+        for each in removing:
+            each.result()
+
+    def _has_readers(self) -> bool:
+        now_ms = time.time_ns() // 1_000_000
+        since = [path.split("/")[-1].partition("-")[0] for path in self.files.list(_READING)]
+        # `abs`, so that a mark from a clock that was far ahead is ignored, too.
+        return any(abs(now_ms - int(each)) < _READING_MS_MAX for each in since if each.isdigit())
+
+    @contextmanager
+    def reading(self) -> Iterator[bool]:
+        """Keep backups from removing chains within this context.
+
+        Yields False if this user can't write to the place. Then chains may be removed.
+        """
+        path = f"{_READING}/{time.time_ns() // 1_000_000}-{secrets.token_hex(4)}"
+        try:
+            self.files.write(path, b"")
+        except StorageError:
+            yield False
+            return
+        try:
+            yield True
+        finally:
+            with suppress(StorageError):  # a mark that stays is ignored after a day
+                self.files.remove(path)

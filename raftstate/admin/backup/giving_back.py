@@ -1,0 +1,161 @@
+"""Copies keys from a backup into a running cluster."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+
+from raftstate.admin.backup.catalog import Catalog
+from raftstate.admin.backup.keeping_keys import has_had_keys
+from raftstate.admin.backup.layout import Record
+from raftstate.admin.backup.reading import Selection, read_parts
+from raftstate.client import AsyncClient, Put, where
+from raftstate.encryption.key_rows import KEYS, SWEPT
+from raftstate.encryption.sealing import ID, is_sealed
+from raftstate.errors import NeededKeyMissingError, PermissionDeniedError
+from raftstate.protocol import wrapped_keys
+from raftstate.protocol.backup_note import PREFIX
+
+_BATCH_KEYS = 500
+_BATCH_BYTES = 8 << 20
+
+
+@dataclass(slots=True)
+class GivenBack:
+    """Counts of keys: `written`, skipped because they are `present` in the cluster or were `leased`.
+
+    `encryption_keys_left_out`: the rows of the key file that another cluster did not get. For an encrypted
+    cluster, `without_key`: skipped because it lacks their encryption key; `in_clear`: written in clear.
+    """
+
+    written: int = 0
+    present: int = 0
+    leased: int = 0
+    encryption_keys_left_out: int = 0
+    without_key: int = 0
+    in_clear: int = 0
+
+
+async def give_back(
+    client: AsyncClient, catalog: Catalog, selection: Selection, prefix: bytes, *, overwrite: bool
+) -> GivenBack:
+    """Write the keys with a prefix to the cluster, with the values that they had at a revision.
+
+    Keys with a lease are skipped: their owners are gone, or have put them again. Keys in which the cluster
+    stores notes about its own backups are skipped, too. For encryption keys, see `_give_keys`.
+
+    Args:
+        client: a client of the cluster.
+        catalog: the catalog of the backup.
+        selection: the chain and the revision to copy from.
+        prefix: the prefix of the keys; an empty one matches all.
+        overwrite: also replace keys that exist in the cluster.
+
+    Raises:
+        DataLossError: a part of the backup is missing or damaged; nothing was written.
+        RaftstateError: as `AsyncClient.put`. Some keys may have been written; call again to copy the rest.
+    """
+    # First find the last change of each key that was changed after the base. The other keys are not
+    # remembered, because there may be too many for the memory.
+    latest: dict[bytes, int] = {}
+    for part in read_parts(catalog, selection):
+        latest |= {
+            record.key: record.mod_revision
+            for record in part.records
+            if record.mod_revision > selection.chain.base_revision and record.key.startswith(prefix)
+        }
+    done = GivenBack()
+    await _give_keys(client, selection, prefix, done)
+    is_encrypted = await _is_encrypted(client)
+    for part in read_parts(catalog, selection):
+        wanted = [
+            record
+            for record in part.records
+            if record.key.startswith(prefix)
+            and latest.get(record.key, record.mod_revision) == record.mod_revision
+        ]
+        for records in _batches(record for record in wanted if record.version):
+            await _write(client, records, done, overwrite=overwrite, is_encrypted=is_encrypted)
+    return done
+
+
+async def _is_encrypted(client: AsyncClient) -> bool:
+    try:
+        return await client.get(wrapped_keys.REQUIRED) is not None
+    except PermissionDeniedError:
+        return False  # users of a plain store have no reason to have this right
+
+
+async def _give_keys(client: AsyncClient, selection: Selection, prefix: bytes, done: GivenBack) -> None:
+    """Copy the key file's rows, if the prefix covers them, into a cluster that lost them or never had them.
+
+    It must have no other keys. Otherwise they could bring back a key that was forgotten since, or mix the
+    keys of two stores.
+    """
+    keys, is_covered = selection.keys, wrapped_keys.PREFIX.startswith(prefix)
+    if keys is None:
+        return
+    try:
+        present = {pair.key: pair.value async for pair in client.scan(prefix=wrapped_keys.PREFIX)}
+        if present and await has_had_keys(client, keys.place_id, keys.revision):
+            return  # it has all keys that were not forgotten
+    except PermissionDeniedError:
+        if is_covered:
+            raise
+        return  # a user may restore the keys of one prefix without the right to read others
+    saved = {record.key: record.value for record in keys.records}
+    lacking = [record for record in keys.records if record.key not in present]
+    if not is_covered or not present.items() <= saved.items():
+        done.encryption_keys_left_out = len(lacking)
+        return
+    for records in _batches(lacking):
+        await _write(client, records, done, overwrite=False, is_encrypted=False)
+
+
+def _batches(records: Iterable[Record]) -> Iterator[list[Record]]:
+    batch: list[Record] = []
+    size = 0
+    for record in records:
+        batch.append(record)
+        size += len(record.value)
+        if len(batch) == _BATCH_KEYS or size >= _BATCH_BYTES:
+            yield batch
+            batch, size = [], 0
+    if batch:
+        yield batch
+
+
+async def _write(
+    client: AsyncClient, records: Sequence[Record], done: GivenBack, *, overwrite: bool, is_encrypted: bool
+) -> None:
+    async def write(record: Record) -> None:
+        needs = _needed_key(record) if is_encrypted else None
+        try:
+            if overwrite:
+                await client.put(record.key, record.value, needs=needs)
+            else:
+                put = Put(record.key, record.value, needs=needs)
+                if not (await client.txn().when(where(record.key).missing()).then(put).commit()).succeeded:
+                    done.present += 1
+                    return
+        except NeededKeyMissingError:
+            done.without_key += 1
+            return
+        done.written += 1
+        done.in_clear += needs == wrapped_keys.REQUIRED
+
+    done.leased += sum(record.lease != 0 for record in records)
+    free = [each for each in records if not each.lease and not each.key.startswith(PREFIX)]
+    await asyncio.gather(*map(write, free))
+
+
+def _needed_key(record: Record) -> bytes | None:
+    """Return the key that a put into an encrypted store needs.
+
+    A sealed value needs its own. So no row of a forgotten owner comes back behind the sweep, where readers
+    would not see it, and compares would.
+    """
+    if is_sealed(record.value):
+        return KEYS + record.value[ID]
+    return None if record.key == SWEPT else wrapped_keys.REQUIRED

@@ -1,0 +1,111 @@
+"""Keeps the key file of a place up to date while a backup runs. `key_file` has the format and the rules."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+import msgspec
+
+from raftstate._util.threads import aside
+from raftstate.admin.backup.key_file import KeyFile, has_key_file, newest_key_file, write_key_file
+from raftstate.admin.backup.layout import FORMAT_WITH_KEYS, Chain, PlaceNote, Record
+from raftstate.admin.backup.pending import to_record
+from raftstate.admin.backup.places import Files, run_to_end
+from raftstate.client import AsyncClient
+from raftstate.errors import FailedPreconditionError
+from raftstate.protocol.backup_note import KEYS_PREFIX
+from raftstate.protocol.wrapped_keys import PREFIX
+
+
+class KeyKeeper:
+    """Writes the key file for one holder of a place's lock.
+
+    Args:
+        writer: the lock's fencing token.
+        confirm_lock: raises if the lock is no longer held.
+    """
+
+    def __init__(
+        self,
+        client: AsyncClient,
+        files: Files,
+        place: PlaceNote,
+        writer: int,
+        confirm_lock: Callable[[], Awaitable[None]],
+    ) -> None:
+        self._client = client
+        self._files = files
+        self._place = place
+        self._writer = writer
+        self._confirm_lock = confirm_lock
+        self._revision = 0
+        """The revision of the file that was written last; 0: the place has none."""
+        self._first_created: int | None = None
+        """The revision at which the oldest of its rows was created."""
+        self._one_at_a_time = asyncio.Lock()  # a new base is copied while the old chain gets changes
+
+    async def store(self) -> None:
+        """Replace the file by the cluster's current keys. A store that never had keys gets no file.
+
+        Raises as `Backup.take`.
+        """
+        async with self._one_at_a_time:
+            scan = self._client.scan(prefix=PREFIX)
+            records = [to_record(pair) async for pair in scan]
+            if not records and not await aside(has_key_file, self._files):
+                return
+            assert scan.revision is not None
+            await self._check_history(records)
+            await self._confirm_lock()
+            await self._client.put(_note_key(self._place.id), b"")
+            content = KeyFile(self._place.cluster_id, self._place.id, scan.revision, records)
+            await run_to_end(write_key_file, self._files, self._writer, content)
+            self._revision = content.revision
+            self._first_created = min((record.create_revision for record in records), default=None)
+
+    async def _check_history(self, records: list[Record]) -> None:
+        """Refuse to drop keys that the cluster has not deleted, but lost."""
+        if self._revision and await has_had_keys(self._client, self._place.id, self._revision):
+            return
+        old = await aside(newest_key_file, self._files, self._place.cluster_id)
+        if old is None or await has_had_keys(self._client, self._place.id, old.revision):
+            return
+        present = {record.key: record for record in records}
+        if any(present.get(record.key) != record for record in old.records):
+            raise FailedPreconditionError(
+                f"the cluster did not make the last backup of encryption keys in {self._files.name}: it began"
+                " anew, or went back to an old copy of its data. This run would destroy keys that the backups"
+                " there need. Give another place"
+            )
+
+    async def include(self, revision: int) -> None:
+        """Replace the file, unless it has the change of a key at this revision already."""
+        if revision > self._revision:
+            await self.store()
+
+    def stamp(self, chain: Chain) -> Chain:
+        """Return a chain that needs the present file. Releases that know no key file refuse such a chain."""
+        if not self._revision:
+            return chain
+        return msgspec.structs.replace(chain, format_version=FORMAT_WITH_KEYS, keys_revision=self._revision)
+
+    def are_in_parts_of(self, chain: Chain) -> bool:
+        """Return whether a release that knows no key file has copied keys into a chain, like other rows."""
+        return (
+            not chain.keys_revision and self._first_created is not None and self._first_created <= chain.last
+        )
+
+
+async def has_had_keys(client: AsyncClient, place_id: str, revision: int) -> bool:
+    """Return whether a place's key file of this revision is from the cluster's own past.
+
+    The cluster's id can't tell, because it stays when all data are lost. So a note is put into the cluster
+    after its keys are read, and before they are written to the place.
+    """
+    note = await client.get(_note_key(place_id))
+    return note is not None and note.mod_revision > revision
+
+
+def _note_key(place_id: str) -> bytes:
+    return KEYS_PREFIX + place_id.encode()

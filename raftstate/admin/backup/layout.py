@@ -1,0 +1,252 @@
+"""The files of a backup, and how they are encoded. Old backups must stay readable, so change this with care.
+
+    backup.json                 the id of the place, and the id of the cluster that it belongs to
+    <base revision>/            a chain: a full copy as of one revision, and the changes after it
+        base-00000-W            the first part of the copy, sorted by key; then base-00001-W, ...
+        changes-<last>-W        all changes after the previous part up to revision `last`, in their order
+        chain-W.json            lists the parts with their sizes and checksums; written after the parts
+        begun-W.json            the same list for an unfinished copy, which can't be restored yet
+    keys/                       the wrapped encryption keys, if the store has any: see `key_file`
+
+W is the fencing token of the lock that the writer held. A paused process may lose the lock during a write,
+and finish the write after another process has taken the lock. The token keeps their files apart. If a folder
+has several chain-W.json, only the one with the highest token is valid.
+
+Revisions and tokens in file names have 20 digits, so that the names sort by number. A listed part never
+changes: if new changes are merged with it, the result is a new file. Parts that no valid chain-W.json lists
+are ignored.
+
+A part is MessagePack compressed with zstd. The JSON files contain a checksum of their content, because a
+flipped digit in a size or a revision would otherwise go unnoticed.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from typing import Literal, TypeVar
+
+import msgspec
+
+from raftstate._util.compression import zstd
+from raftstate.errors import DataLossError, FailedPreconditionError
+
+FORMAT_VERSION = 2
+"""The newest format that this version of raftstate knows."""
+FORMAT_WITH_KEYS = 2
+"""The format of a chain that needs the key file. Earlier releases would restore its data without the keys."""
+_FIRST_FORMAT = 1
+"""All other files keep this format, so that earlier releases can use them."""
+
+PLACE_FILE = "backup.json"
+_PACK_LEVEL = 3
+_REVISION_DIGITS = 20
+_CHAIN_FILE = re.compile(rf"\d{{{_REVISION_DIGITS}}}/(chain|begun)-\d{{{_REVISION_DIGITS}}}\.json", re.ASCII)
+
+T = TypeVar("T")
+
+
+class PlaceNote(msgspec.Struct, frozen=True, kw_only=True):
+    """The content of `backup.json`.
+
+    `id` identifies the place, because the same folder can have several paths or URLs. `cluster_id` is the
+    cluster whose backups the place holds.
+    """
+
+    format_version: int = _FIRST_FORMAT
+    id: str
+    cluster_id: int
+
+
+class Record(msgspec.Struct, array_like=True, frozen=True):
+    """A key-value pair, or a change to one. `version` 0: the key was deleted at `mod_revision`."""
+
+    key: bytes
+    value: bytes
+    create_revision: int
+    mod_revision: int
+    version: int
+    lease: int = 0
+
+
+class Moment(msgspec.Struct, array_like=True, frozen=True):
+    """A revision that existed at a time, in ms since 1970. Later revisions may have existed by then, too."""
+
+    revision: int
+    time_ms: int
+
+
+class Part(msgspec.Struct, array_like=True, frozen=True):
+    """The content of a part.
+
+    `leases`: the time to live, in ms, of each lease that the records name. `times`: when some of the part's
+    revisions existed.
+    """
+
+    records: list[Record]
+    leases: dict[int, int] = {}
+    times: list[Moment] = []
+
+
+class PartNote(msgspec.Struct, frozen=True, kw_only=True):
+    """The entry for one part in a chain's list.
+
+    Attributes:
+        name: the file's name.
+        first, last: the part holds all changes of these revisions and those between them. For a part of the
+            base, both are the base's revision.
+        records: the number of records.
+        bytes: the size of the file.
+        content_bytes: the size of all keys and values.
+        sha256: the checksum of the file, as `sha256sum` prints it.
+        time_ms: a time at which revision `last` existed.
+        last_key: for a part of the base, its last key, in hexadecimal.
+    """
+
+    name: str
+    first: int
+    last: int
+    records: int
+    bytes: int
+    content_bytes: int
+    sha256: str
+    time_ms: int
+    last_key: str = ""
+
+
+class Chain(msgspec.Struct, frozen=True, kw_only=True):
+    """A full copy of the store, the base, and the changes after it.
+
+    Every revision from `base_revision` to `last` can be restored from it.
+
+    Attributes:
+        writer: the fencing token of the lock that the writer of this list held.
+        base_time_ms: a time at which the base's revision existed.
+        base: the parts of the full copy.
+        changes: the parts with changes.
+        points: the restore points: the last revision of each backup, and when the backup ended.
+        keys_revision: the key file must be of this revision or a later one; 0: the chain needs none.
+    """
+
+    format_version: int = _FIRST_FORMAT
+    cluster_id: int
+    writer: int
+    base_revision: int
+    base_time_ms: int
+    base: tuple[PartNote, ...] = ()
+    changes: tuple[PartNote, ...] = ()
+    points: tuple[Moment, ...] = ()
+    keys_revision: int = 0
+
+    @property
+    def folder(self) -> str:
+        """The name of the chain's folder."""
+        return chain_folder(self.base_revision)
+
+    @property
+    def last(self) -> int:
+        """The last revision that can be restored."""
+        return self.changes[-1].last if self.changes else self.base_revision
+
+    @property
+    def parts(self) -> tuple[PartNote, ...]:
+        """All parts, in the order in which they are restored."""
+        return self.base + self.changes
+
+    def path(self, part: PartNote) -> str:
+        """Return the path of a part."""
+        return f"{self.folder}/{part.name}"
+
+    def file(self, kind: Literal["chain", "begun"]) -> str:
+        """Return the path of the file that holds this list. `begun`: the copy is unfinished."""
+        return f"{self.folder}/{kind}-{self.writer:0{_REVISION_DIGITS}}.json"
+
+
+class _Sealed(msgspec.Struct, frozen=True):
+    """The structure of a JSON file. `sha256` is the checksum of the bytes of `content`."""
+
+    content: msgspec.Raw
+    sha256: str
+
+
+class _Version(msgspec.Struct, frozen=True):
+    format_version: int
+
+
+def chain_folder(base_revision: int) -> str:
+    """Return the name of a chain's folder."""
+    return f"{base_revision:0{_REVISION_DIGITS}}"
+
+
+def is_chain_folder(name: str) -> bool:
+    """Return whether a name has the form of a chain folder's name."""
+    return len(name) == _REVISION_DIGITS and name.isascii() and name.isdigit()
+
+
+def kind_of(path: str) -> str:
+    """Return `chain` or `begun` if a path is that of such a file, else an empty string."""
+    found = _CHAIN_FILE.fullmatch(path)
+    return found[1] if found else ""
+
+
+def base_name(number: int, writer: int) -> str:
+    """Return the name of a part of a base."""
+    return f"base-{number:05}-{writer:0{_REVISION_DIGITS}}"
+
+
+def changes_name(last: int, writer: int) -> str:
+    """Return the name of a part with the changes up to a revision."""
+    return f"changes-{last:0{_REVISION_DIGITS}}-{writer:0{_REVISION_DIGITS}}"
+
+
+def seal(content: PlaceNote | Chain) -> bytes:
+    """Return the bytes of a JSON file: the content and its checksum."""
+    body = msgspec.json.encode(content)
+    return msgspec.json.encode(_Sealed(msgspec.Raw(body), hashlib.sha256(body).hexdigest())) + b"\n"
+
+
+def unseal(name: str, file: bytes, kind: type[T]) -> T:
+    """Check a JSON file and return its content.
+
+    Raises:
+        DataLossError: the file is damaged.
+        FailedPreconditionError: a newer raftstate wrote the file.
+    """
+    try:
+        sealed = msgspec.json.decode(file, type=_Sealed)
+        body = bytes(sealed.content)
+        if hashlib.sha256(body).hexdigest() != sealed.sha256:
+            raise DataLossError(f"{name} is damaged: its content does not match its checksum")
+        version = msgspec.json.decode(body, type=_Version).format_version
+        if version > FORMAT_VERSION:
+            raise FailedPreconditionError(
+                f"{name} was written by a newer raftstate (format {version}, this one knows"
+                f" {FORMAT_VERSION}): use that version"
+            )
+        return msgspec.json.decode(body, type=kind)
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        raise DataLossError(f"{name} is damaged, or is not a backup file: {error}") from error
+
+
+_part_encoder = msgspec.msgpack.Encoder()
+_part_decoder = msgspec.msgpack.Decoder(Part)
+
+
+def pack(part: Part) -> bytes:
+    """Return the file of a part."""
+    return zstd.compress(_part_encoder.encode(part), _PACK_LEVEL)
+
+
+def unpack(path: str, note: PartNote, file: bytes) -> Part:
+    """Return the content of a part. Raises `DataLossError` if it doesn't match its entry in the chain."""
+    if len(file) != note.bytes:
+        raise DataLossError(f"{path} is damaged: it has {len(file):,} bytes instead of {note.bytes:,}")
+    if hashlib.sha256(file).hexdigest() != note.sha256:
+        raise DataLossError(f"{path} is damaged: its content does not match its checksum")
+    try:
+        part = _part_decoder.decode(zstd.decompress(file))
+    except (zstd.ZstdError, msgspec.DecodeError, UnicodeDecodeError) as error:
+        raise DataLossError(f"{path} can't be read, though its checksum matches: {error}") from error
+    if len(part.records) != note.records:
+        raise DataLossError(f"{path} holds {len(part.records)} records, and should hold {note.records}")
+    return part

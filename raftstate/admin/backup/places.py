@@ -1,0 +1,251 @@
+"""Storage for backup files: the protocol `Files`, and its implementation for folders. `bucket` has the one
+for buckets.
+
+An interrupted write never leaves a partial file under the file's name.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import re
+import secrets
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Protocol, TypeVar
+
+from raftstate._util.fsync import sync_file, sync_folder
+from raftstate._util.permissions import make_folder, opener, require_access
+from raftstate._util.threads import aside
+from raftstate.errors import ConfigError, FailedPreconditionError, StorageError
+
+T = TypeVar("T")
+
+_TEMPORARY = ".new"
+"""The suffix of a file that is still being written. It is renamed when it is complete."""
+_URL = re.compile(r"[A-Za-z][A-Za-z0-9+.-]+://")
+
+
+class NoRoomError(StorageError):
+    """The disk or the quota is full."""
+
+
+class Files(Protocol):
+    """Files in a folder or a bucket, by paths with slashes. All methods raise `StorageError` on failure."""
+
+    @property
+    def name(self) -> str:
+        """The path or URL, for messages. It contains no secrets."""
+        ...
+
+    def read(self, path: str) -> bytes | None:
+        """Return a file's content, or None if the file doesn't exist."""
+        ...
+
+    def write(self, path: str, content: bytes) -> None:
+        """Write or replace a file atomically and durably."""
+        ...
+
+    def create(self, path: str, content: bytes) -> bool:
+        """Write a file if it doesn't exist yet; return whether it was written."""
+        ...
+
+    def remove(self, path: str) -> None:
+        """Remove a file if it exists."""
+        ...
+
+    def list(self, folder: str = "") -> list[str]:
+        """Return the sorted paths of all files in a folder and below it; none if the folder doesn't exist."""
+        ...
+
+    def sizes(self, folder: str) -> dict[str, int]:
+        """Return the size in bytes of each file in a folder and below it, by path."""
+        ...
+
+
+def open_place(place: str, *, machine_identity: bool = False) -> Files:
+    """Return the files of a place. This creates nothing and sends nothing.
+
+    Args:
+        place: a folder, or `s3://BUCKET/PATH`, `gs://...` or `az://...`.
+        machine_identity: if the environment has no credentials, ask the metadata service of the machine's
+            cloud for them.
+
+    Raises:
+        ConfigError: the URL's scheme is unknown, the extra for buckets is not installed, or there are no
+            credentials.
+    """
+    if not _URL.match(place):
+        if not place:
+            raise ConfigError(
+                "the place of a backup is empty; give a folder or a URL such as s3://BUCKET/PATH"
+            )
+        return Folder(Path(place))
+    # Imported here, because a folder doesn't need the extra.
+    from raftstate.admin.backup.bucket import open_bucket
+
+    return open_bucket(place, os.environ, machine_identity=machine_identity)
+
+
+def place_name(place: str) -> str:
+    """Return the `Files.name` of a place, also of one that can't be opened."""
+    return place if _URL.match(place) else str(Path(place).absolute())
+
+
+async def run_to_end(function: Callable[..., T], *args: Any) -> T:
+    """Call a function that writes to the place, in another thread, and wait for it even when cancelled.
+
+    A cancelled backup releases its lock. No write may still be running then.
+    """
+    writing = aside(function, *args)
+    try:
+        return await asyncio.shield(writing)
+    except asyncio.CancelledError:
+        await asyncio.wait([writing])
+        raise
+
+
+class Folder:
+    """A folder in a file system. Implements `Files`."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._device: int | None = None
+
+    @property
+    def name(self) -> str:
+        """The absolute path."""
+        return place_name(str(self._path))
+
+    def read(self, path: str) -> bytes | None:
+        """See `Files.read`."""
+        require_access(self._path, write=False)
+        try:
+            return (self._path / path).read_bytes()
+        except (FileNotFoundError, NotADirectoryError):
+            return None
+        except OSError as error:
+            raise _failure("read", self._path / path, error) from error
+
+    def write(self, path: str, content: bytes) -> None:
+        """See `Files.write`."""
+        self._put(path, content, os.replace)
+
+    def create(self, path: str, content: bytes) -> bool:
+        """See `Files.create`."""
+        try:
+            self._put(path, content, _link)
+        except FileExistsError:
+            return False
+        return True
+
+    def _put(self, path: str, content: bytes, publish: Callable[[Path, Path], object]) -> None:
+        target = self._path / path
+        # Random, because a process on another machine may write the same file, and even have the same pid.
+        temporary = target.with_name(f"{target.name}.{secrets.token_hex(4)}{_TEMPORARY}")
+        try:
+            made = _missing_folders(target.parent)
+            make_folder(target.parent)
+            try:
+                with open(temporary, "wb", opener=opener) as file:
+                    file.write(content)
+                    file.flush()
+                    sync_file(file.fileno())
+                self._give_to_owner([temporary, *made])
+                publish(temporary, target)
+            except BaseException:
+                with suppress(OSError):
+                    temporary.unlink()
+                raise
+            for folder in (target.parent, *(each.parent for each in made)):
+                sync_folder(folder)
+            self._check_device()
+        except FileExistsError:
+            raise
+        except OSError as error:
+            raise _failure("write", target, error) from error
+
+    def _check_device(self) -> None:
+        """Raise `StorageError` if the folder is on another disk than at the first write.
+
+        If a disk was mounted or unmounted there meanwhile, the backup's files are spread over two disks.
+        """
+        device = self._path.stat().st_dev
+        if self._device is None:
+            self._device = device
+        elif device != self._device:
+            raise StorageError(
+                f"{self._path} is on another disk than before: check that the right one is mounted, and run"
+                " the backup again"
+            )
+
+    def _give_to_owner(self, paths: Iterable[Path]) -> None:
+        """If this process runs as root, give new files to the folder's owner, who must be able to read and
+        remove them.
+        """
+        if os.geteuid() == 0:
+            owner = self._path.stat()
+            for path in paths:
+                with suppress(PermissionError):  # a network file system may forbid this even to root
+                    os.chown(path, owner.st_uid, owner.st_gid)
+
+    def remove(self, path: str) -> None:
+        """See `Files.remove`. Also removes the file's folder if that is empty then."""
+        target = self._path / path
+        try:
+            target.unlink(missing_ok=True)
+            if target.parent != self._path:
+                with suppress(OSError):  # the folder is not empty, or was removed already
+                    target.parent.rmdir()
+        except OSError as error:
+            raise _failure("remove", target, error) from error
+
+    def list(self, folder: str = "") -> list[str]:
+        """See `Files.list`. This includes temporary files of processes that died while writing."""
+        if os.path.exists(self._path) and not self._path.is_dir():
+            raise FailedPreconditionError(f"{self._path} is a file; give a folder for backups")
+        try:
+            return sorted(self._walk(self._path / folder))
+        except OSError as error:
+            raise _failure("list", error.filename or self._path / folder, error) from error
+
+    def sizes(self, folder: str) -> dict[str, int]:
+        """See `Files.sizes`."""
+        found = {}
+        for path in self.list(folder):
+            with suppress(FileNotFoundError):  # removed since it was listed
+                found[path] = (self._path / path).stat().st_size
+        return found
+
+    def _walk(self, folder: Path) -> Iterator[str]:
+        for at, folders, files in os.walk(folder, onerror=_raise_unless_gone):
+            if "lost+found" in folders:  # in the top folder of a disk, and only root can read it
+                folders.remove("lost+found")
+            yield from (str((Path(at) / file).relative_to(self._path)) for file in files)
+
+
+def _raise_unless_gone(error: OSError) -> None:
+    """Raise the error of a folder that can't be listed, unless the folder was removed.
+
+    `os.walk` would treat the folder as empty. Then a chain in it would be overlooked, and its files removed.
+    """
+    if not isinstance(error, FileNotFoundError):
+        raise error
+
+
+def _link(temporary: Path, target: Path) -> None:
+    """Rename a file, but raise `FileExistsError` if the target exists. `os.replace` would overwrite it."""
+    os.link(temporary, target)
+    temporary.unlink()
+
+
+def _missing_folders(folder: Path) -> list[Path]:
+    """Return the folders that must be created so that this one exists."""
+    return [each for each in (folder, *folder.parents) if not each.exists()]
+
+
+def _failure(doing: str, path: Path | str, error: OSError) -> StorageError:
+    kind = NoRoomError if error.errno in (errno.ENOSPC, errno.EDQUOT) else StorageError
+    return kind(f"can't {doing} {path}: {error.strerror or error}")

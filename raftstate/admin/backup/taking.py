@@ -1,0 +1,556 @@
+"""Takes backups.
+
+The first backup copies the base: all pairs as of one revision, read page by page from a follower. A watch
+delivers the changes after it. After an interruption, the next backup continues after the last part that a
+JSON file lists.
+
+Copying a new base can take hours. Meanwhile the old chain still gets all changes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import time
+from collections.abc import AsyncIterator, Callable, Collection, Iterable
+from contextlib import asynccontextmanager, suppress
+from copy import copy
+from math import inf
+from typing import NamedTuple
+
+import msgspec
+
+from raftstate._util.threads import aside
+from raftstate.admin.backup.catalog import Catalog
+from raftstate.admin.backup.keeping_keys import KeyKeeper
+from raftstate.admin.backup.layout import (
+    Chain,
+    Moment,
+    Part,
+    PartNote,
+    PlaceNote,
+    Record,
+    base_name,
+    changes_name,
+    pack,
+)
+from raftstate.admin.backup.noting import note_success
+from raftstate.admin.backup.pending import SETTLE_S, PendingChanges, memory_bytes, to_record
+from raftstate.admin.backup.places import Files, NoRoomError, run_to_end
+from raftstate.admin.backup.times import Times, latest
+from raftstate.client import AsyncClient, AsyncLock
+from raftstate.client.connection.url import require_nodes
+from raftstate.errors import (
+    DataLossError,
+    DeadlineError,
+    FailedPreconditionError,
+    InvalidArgumentError,
+    LockLostError,
+    OutOfRangeError,
+    RaftstateError,
+)
+from raftstate.protocol import wrapped_keys
+from raftstate.protocol.backup_note import PREFIX
+
+PART_BYTES = 16 << 20
+"""A part is complete when its records take this much memory. So several parts fit into memory, and little is
+repeated after a lost connection.
+"""
+PAGE_BYTES = 256 << 10
+"""The size of the pages that are read from a node. Each takes a millisecond or two of the node's time."""
+_PAGE_PAIRS_FIRST, _PAGE_PAIRS_MAX = 100, 10_000
+CHAIN_BYTES_MIN = 64 << 20
+"""A new base is copied when the changes are larger than the old base and larger than this."""
+STORE_S = 300.0
+"""By default, changes are stored after this time at the latest. It must be shorter than the cluster keeps its
+history.
+"""
+LOCK_TTL_S = 10.0
+"""When a backup is killed, its place stays locked for this time."""
+LOCK_WAIT_S = 3 * LOCK_TTL_S
+PATIENCE_S = 30.0
+"""Once a cluster has answered, a backup waits at least this long for each answer. Nobody waits for a backup,
+and a cluster that is overloaded needs it most.
+"""
+_CAUGHT_UP_S = 10.0
+"""A new base replaces the old chain once the missing changes can be stored in this time."""
+
+
+class PlaceInUseError(FailedPreconditionError):
+    """Another backup is writing to the place."""
+
+
+class Progress(NamedTuple):
+    """The progress of a full copy: the number of pairs so far, and the size of their keys and values."""
+
+    keys: int
+    bytes: int
+
+
+class Backup:
+    """Takes backups of one cluster into one place. Use `begin_backup`, which locks the place first.
+
+    Args:
+        client: a client of the cluster.
+        catalog: the catalog of the place.
+        lock: the lock on the place. It must be held.
+        place: the ids of the place and of the cluster.
+        tell: called with warnings for the user.
+        progress: called after each part of a full copy.
+    """
+
+    def __init__(
+        self,
+        client: AsyncClient,
+        catalog: Catalog,
+        lock: AsyncLock,
+        place: PlaceNote,
+        tell: Callable[[str], None],
+        progress: Callable[[Progress], None],
+    ) -> None:
+        self._client = client
+        self._catalog = catalog
+        self._lock = lock
+        self._cluster_id = place.cluster_id
+        self._tell = tell
+        self._progress = progress
+        self._keys = KeyKeeper(client, catalog.files, place, lock.token, self._confirm_lock)
+        self._ttls: dict[int, int] = {}
+        """The times to live of leases, in ms, by their ids."""
+        self._is_provisional = False
+        """While this is true, chains are saved as unfinished copies, which a restore doesn't see."""
+
+    async def take(self, *, full: bool = False, store_s: float = STORE_S) -> Chain:
+        """Store everything up to now, and add a restore point.
+
+        Args:
+            full: copy a new base, even if storing the changes would be enough.
+            store_s: how long a change may wait to be stored while a new base is copied, in seconds.
+
+        Returns:
+            The chain with the new restore point. It has every write that was acknowledged before the call.
+
+        Raises:
+            StorageError: the place failed.
+            FailedPreconditionError: the place holds later revisions than the cluster, or keys that it lost.
+            LockLostError: the cluster was unreachable for so long that the lock expired.
+            OutOfRangeError: the cluster's history was compacted before everything was copied.
+            RaftstateError: the cluster did not answer.
+        """
+        self._lock.check()
+        target = await self._revision()
+        # Ask now: storing the changes may take minutes, in which others write.
+        time_ms = (await latest(self._client)).time_ms
+        try:
+            chain = await self._update_newest(target)
+        except NoRoomError:
+            if not await self._make_room():
+                raise
+            chain = await self._update_newest(target)
+        try:
+            if chain is None:
+                chain = await self._store_up_to(await self._take_base(target, time_ms), target)
+            elif full or _needs_new_base(chain):
+                chain = await self._replace(chain, target, time_ms, store_s)
+        except (OutOfRangeError, NoRoomError) as error:
+            why = error.message
+            if isinstance(error, OutOfRangeError):
+                why = "history was compacted before everything was copied: raise history_retention_s"
+            if full or chain is None:
+                raise type(error)(why) from error
+            self._tell(f"{why}. Until a new full copy succeeds, changes are added to the old one")
+            await self._make_room()
+            chain = (await aside(self._catalog.chains))[-1]  # read again, because it has got more changes
+        return await self._add_restore_point(chain)
+
+    async def follow(self, chain: Chain, *, for_s: float, store_s: float) -> Chain:
+        """Add changes to a chain as they are made.
+
+        Args:
+            chain: the chain that `take` returned last.
+            for_s: how long to do this, in seconds.
+            store_s: how long a change may wait to be stored, in seconds.
+
+        Returns the extended chain.
+
+        Raises as `take`. `OutOfRangeError` means here that changes were compacted before they were stored.
+        Then the next `take` copies everything again.
+        """
+        loop = asyncio.get_running_loop()
+        ends = loop.time() + for_s
+        pending, times = PendingChanges(chain.last), Times(self._client, chain.parts[-1].time_ms)
+        async with self._client.watch(prefix="", start_revision=chain.last + 1) as watch:
+            due = loop.time() + store_s
+            while True:
+                self._lock.check()
+                await pending.wait(watch, until=min(due, ends))
+                is_last = loop.time() >= ends
+                if is_last or loop.time() >= due or pending.bytes >= PART_BYTES:
+                    await pending.settle(watch)
+                    chain = await self._add_changes(chain, pending, times)
+                    due = loop.time() + store_s
+                if is_last:
+                    return chain
+
+    async def prune(self, keep: int) -> list[Chain]:
+        """See `Catalog.prune`."""
+        self._lock.check()
+        return await run_to_end(self._catalog.prune, keep, self._tell)
+
+    async def _update_newest(self, target: int) -> Chain | None:
+        """Replace the key file. Then add all changes up to a revision to the newest chain, and return it.
+
+        None: there is no chain that can be extended, so everything must be copied.
+        """
+        chain = await self._take_over(target)
+        await self._keys.store()
+        if chain is None:
+            return None
+        if self._keys.are_in_parts_of(chain):
+            self._tell(
+                "an earlier release has copied encryption keys into these backups, where `forget` can't reach"
+                " them; everything is copied again. Remove the old backups with --keep 1"
+            )
+            return None
+        try:
+            return await self._store_up_to(chain, target)
+        except OutOfRangeError:
+            self._tell(
+                f"the changes after revision {chain.last:,} were compacted before they were stored, so"
+                " everything is copied again. Back up more often, with --every or --follow, or raise"
+                " history_retention_s"
+            )
+        except DataLossError as error:  # in the last part, with which the new changes were to be merged
+            self._tell(f"{error.message}; everything is copied again")
+        return None
+
+    async def _take_over(self, revision: int) -> Chain | None:
+        """Take over the place from the previous holder of the lock.
+
+        The lists of the newest chain and of an unfinished copy are saved again under this lock's token. So if
+        the previous holder is paused in the middle of a write, and finishes it later, its list is ignored.
+        Files that no list names are removed.
+
+        Args:
+            revision: the current revision of the cluster.
+
+        Returns the newest chain, or None if there is none or one of its files is missing or truncated.
+
+        Raises `FailedPreconditionError` if the place holds later revisions than the cluster.
+        """
+        chains, begun = await aside(self._catalog.chains), await aside(self._catalog.begun)
+        chain, writer = chains[-1] if chains else None, self._lock.token
+        if chain is not None and (chain.last > revision or chain.writer > writer):
+            raise FailedPreconditionError(
+                f"the cluster is at revision {revision:,}, but {self._catalog.files.name} already holds its"
+                f" revision {max(chain.last, chain.writer):,}: the cluster went back to an old copy of its"
+                " data. Give another place"
+            )
+        if chain is not None and chain.writer != writer:
+            chain = msgspec.structs.replace(chain, writer=writer)
+            await self._save(chain)
+        if begun is not None and begun.writer != writer:
+            begun = msgspec.structs.replace(begun, writer=writer)
+            await self._save_begun(begun)
+        await self._remove(await aside(self._catalog.unreferenced, begun))
+        lost = await aside(self._catalog.incomplete_parts, chain) if chain is not None else []
+        if lost:
+            self._tell(
+                f"{self._catalog.files.name}/{lost[0]} is missing or truncated; everything is copied again"
+            )
+            return None
+        return chain
+
+    async def _add_restore_point(self, chain: Chain) -> Chain:
+        """Add a restore point to the chain, and tell the cluster the time of its last backup."""
+        point = Moment(chain.last, _now_ms())
+        chain = self._keys.stamp(msgspec.structs.replace(chain, points=(*chain.points, point)))
+        await self._save(chain)
+        await note_success(self._client, point, self._catalog.files.name, self._cluster_id)
+        return chain
+
+    async def _save(self, chain: Chain) -> None:
+        await self._confirm_lock()
+        await run_to_end(self._catalog.save_begun if self._is_provisional else self._catalog.save, chain)
+
+    async def _save_begun(self, chain: Chain) -> None:
+        self._lock.check()
+        await run_to_end(self._catalog.save_begun, chain)
+
+    async def _remove(self, paths: Collection[str]) -> None:
+        # If the lock is held now, it was also held when the last list was saved. So the next holder reads
+        # that list, which has none of these files. They may even be removed after the lock is lost.
+        if paths:
+            await self._confirm_lock()
+            await run_to_end(self._catalog.remove, paths)
+
+    async def _make_room(self) -> bool:
+        """Remove files that no list names. Return whether there were any.
+
+        If there is a finished chain, also remove an unfinished copy. Storing changes is more important.
+        """
+        begun = None if await aside(self._catalog.chains) else await aside(self._catalog.begun)
+        paths = await aside(self._catalog.unreferenced, begun)
+        await self._remove(paths)
+        return bool(paths)
+
+    async def _confirm_lock(self) -> None:
+        """Ask the cluster whether the lock is still held, and raise `LockLostError` if not.
+
+        `AsyncLock.check` alone is not enough: it relies on this machine's clock, which stops while a virtual
+        machine is paused.
+        """
+        self._lock.check()
+        if await self._client.get(self._lock.key) is None:
+            raise LockLostError(f"another backup may be writing to {self._catalog.files.name} by now")
+
+    async def _revision(self) -> int:
+        """Return the cluster's current revision. It includes all writes that were acknowledged before."""
+        return (await self._client.range(prefix=PREFIX, limit=1, keys_only=True)).revision
+
+    # ---- the base
+
+    async def _replace(self, chain: Chain, revision: int, time_ms: int, store_s: float) -> Chain:
+        """Copy everything again, while the old chain still gets all changes.
+
+        The copy stays provisional until it has caught up with the old chain. So the newest chain always has
+        the last stored changes. After an interruption, the next backup continues both.
+        """
+        copying = copy(self)  # with its own `_ttls`, because both tasks replace them
+        copying._is_provisional = True
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                extending = tasks.create_task(self._extend_until_cancelled(chain, store_s))
+                new = await copying._catch_up(await copying._take_base(revision, time_ms))
+                extending.cancel()
+        except BaseExceptionGroup as failed:
+            raise failed.exceptions[0] from None
+        return await copying._store_up_to(new, await self._revision())
+
+    async def _extend_until_cancelled(self, chain: Chain, store_s: float) -> None:
+        """Add changes to a chain until this task is cancelled."""
+        try:
+            await self.follow(chain, for_s=inf, store_s=store_s)
+        except (OutOfRangeError, DataLossError) as error:
+            # Don't raise, which would cancel the new copy. Only that copy helps now.
+            self._tell(f"{error.message}; later changes can't be restored until everything is copied")
+
+    async def _catch_up(self, chain: Chain) -> Chain:
+        """Add changes to a chain until it is at most some seconds behind the cluster."""
+        loop = asyncio.get_running_loop()
+        while True:
+            began = loop.time()
+            chain = await self._store_up_to(chain, await self._revision())
+            if loop.time() - began < _CAUGHT_UP_S:
+                return chain
+
+    async def _take_base(self, revision: int, time_ms: int) -> Chain:
+        """Continue an unfinished copy, or else copy all pairs as of a revision that existed at a time."""
+        begun = await aside(self._catalog.begun)
+        if begun is not None and self._keys.are_in_parts_of(begun):
+            await self._remove(await aside(self._catalog.files.list, begun.folder))
+        elif begun is not None:
+            try:
+                # Read its changes again, because a part of them may be damaged. If the cluster still has the
+                # base's revision, it also has all changes after it.
+                return await self._continue_base(msgspec.structs.replace(begun, changes=()))
+            except OutOfRangeError:
+                self._tell(
+                    f"the unfinished copy of revision {begun.base_revision:,} is too old to be continued; a"
+                    " new one begins"
+                )
+                await self._remove(await aside(self._catalog.files.list, begun.folder))
+        return await self._continue_base(
+            Chain(
+                cluster_id=self._cluster_id,
+                writer=self._lock.token,
+                base_revision=revision,
+                base_time_ms=time_ms,
+            )
+        )
+
+    async def _continue_base(self, chain: Chain) -> Chain:
+        """Copy the pairs that are not in the chain's base yet."""
+        chain, page = self._keys.stamp(chain), _PAGE_PAIRS_FIRST
+        while True:
+            start = bytes.fromhex(chain.base[-1].last_key) + b"\0" if chain.base else b""
+            records = await self._read_pairs(start, chain.base_revision, page)
+            if chain.base and not records:
+                break
+            part = Part(records, await self._ttls_of(records))
+            name = base_name(len(chain.base), chain.writer)
+            note = await self._store(
+                chain, name, part, chain.base_revision, chain.base_revision, chain.base_time_ms
+            )
+            chain = msgspec.structs.replace(chain, base=(*chain.base, note))
+            if not records:
+                break
+            await self._save_begun(chain)
+            page = max(1, min(_PAGE_PAIRS_MAX, PAGE_BYTES * note.records // (note.content_bytes + 1)))
+            self._progress(
+                Progress(
+                    sum(part.records for part in chain.base), sum(part.content_bytes for part in chain.base)
+                )
+            )
+        await self._save(chain)
+        return chain
+
+    async def _read_pairs(self, start: bytes, revision: int, page: int) -> list[Record]:
+        """Read pairs from a key on, until they fill a part."""
+        records: list[Record] = []
+        size = 0
+        scan = self._client.scan(start or None, revision=revision, page_size=page, consistency="session")
+        async for pair in scan:
+            if pair.key.startswith(wrapped_keys.PREFIX):
+                continue
+            records.append(to_record(pair))
+            size += memory_bytes(len(pair.key) + len(pair.value), 1)
+            if size >= PART_BYTES:
+                break
+        return records
+
+    # ---- changes
+
+    async def _store_up_to(self, chain: Chain, revision: int) -> Chain:
+        """Add all changes up to a revision to a chain, and return the extended chain.
+
+        Raises `OutOfRangeError` if changes were compacted before they were read.
+        """
+        if revision <= chain.last:
+            return chain
+        pending, times = PendingChanges(chain.last), Times(self._client, chain.parts[-1].time_ms)
+        async with self._client.watch(prefix="", start_revision=chain.last + 1) as watch:
+            while pending.revision < revision:
+                self._lock.check()
+                watch.ask_for_progress()
+                await pending.wait(watch, until=asyncio.get_running_loop().time() + SETTLE_S)
+                if pending.revision >= revision or pending.bytes >= PART_BYTES:
+                    chain = await self._add_changes(chain, pending, times)
+        return chain
+
+    async def _add_changes(self, chain: Chain, pending: PendingChanges, times: Times) -> Chain:
+        """Store the pending changes of all complete revisions as a new part of the chain.
+
+        Previous parts that are less than twice as large are merged into the new one. This keeps the number of
+        parts small, and each change is rewritten only a few times, even if changes are stored every second.
+        """
+        last = pending.revision
+        if last <= chain.last:
+            return chain
+        await self._keys.include(pending.keys_revision)
+        first = chain.last + 1
+        records = pending.take()
+        ttls = await self._ttls_of(records)
+        moments, time_ms = await times.take(last)
+        kept = chain.changes
+        # One more record, so that the size is not 0 if the revisions changed nothing.
+        size = memory_bytes(sum(len(each.key) + len(each.value) for each in records), len(records) + 1)
+        while kept and (earlier_size := memory_bytes(kept[-1].content_bytes, kept[-1].records)) < 2 * size:
+            if earlier_size + size > PART_BYTES:
+                break
+            earlier = await aside(self._catalog.read, chain, kept[-1])
+            records, moments = [*earlier.records, *records], [*earlier.times, *moments]
+            ttls = earlier.leases | ttls
+            first = kept[-1].first
+            kept = kept[:-1]
+            size += earlier_size
+        part = Part(records, ttls, moments)
+        note = await self._store(chain, changes_name(last, chain.writer), part, first, last, time_ms)
+        stored = self._keys.stamp(msgspec.structs.replace(chain, changes=(*kept, note)))
+        await self._save(stored)
+        await self._remove([chain.path(part) for part in chain.changes[len(kept) :]])
+        return stored
+
+    # ---- parts
+
+    async def _store(
+        self, chain: Chain, name: str, part: Part, first: int, last: int, time_ms: int
+    ) -> PartNote:
+        """Write a part, and return its entry for the chain's list. See `PartNote` for the arguments."""
+        self._lock.check()
+        records = part.records
+
+        def write() -> PartNote:
+            file = pack(part)
+            self._catalog.files.write(f"{chain.folder}/{name}", file)
+            return PartNote(
+                name=name,
+                first=first,
+                last=last,
+                records=len(records),
+                bytes=len(file),
+                content_bytes=sum(len(record.key) + len(record.value) for record in records),
+                sha256=hashlib.sha256(file).hexdigest(),
+                time_ms=time_ms,
+                last_key=records[-1].key.hex() if records else "",
+            )
+
+        return await run_to_end(write)
+
+    async def _ttls_of(self, records: Iterable[Record]) -> dict[int, int]:
+        """Return the times to live, in ms, of the leases that records name. Leases that ended before this
+        could read them are left out.
+        """
+        named = {record.lease for record in records} - {0}
+        if named - self._ttls.keys():
+            present = {lease.id: round(lease.ttl_s * 1_000) for lease in await self._client.leases()}
+            self._ttls = {id: ttl for id, ttl in self._ttls.items() if id in named} | present
+        return {id: self._ttls[id] for id in sorted(named) if id in self._ttls}
+
+
+@asynccontextmanager
+async def begin_backup(
+    client: AsyncClient,
+    files: Files,
+    *,
+    tell: Callable[[str], None] = lambda what: None,
+    progress: Callable[[Progress], None] = lambda done: None,
+) -> AsyncIterator[Backup]:
+    """Lock a place, and yield an object that takes backups of a cluster into it.
+
+    Args:
+        client: a client of the cluster, for this backup alone: its timeout and its node for reads change.
+        files: the files of the place.
+        tell: called with warnings for the user.
+        progress: called after each part of a full copy.
+
+    Raises:
+        WrongClusterError: the place holds backups of another cluster.
+        PlaceInUseError: another backup is writing to the place.
+        FailedPreconditionError: the place holds other files.
+        StorageError: the place failed.
+        RaftstateError: the cluster did not answer.
+    """
+    require_nodes(client.endpoints, "support these backups; use `etcdctl snapshot save`")
+    nodes = [node for node in await client.status() if not node.error]
+    client.timeout_s = max(client.timeout_s, PATIENCE_S)
+    followers = [node for node in nodes if node.role != "leader"]
+    if followers:
+        with suppress(InvalidArgumentError):  # the node has just been removed; then any other node will do
+            client.read_from(max(followers, key=lambda node: node.applied_index).endpoint)
+    catalog = Catalog(files, tell)
+    place = await aside(catalog.claim, nodes[0].cluster_id)
+    lock = client.lock(PREFIX + f"lock/{place.id}".encode(), ttl=LOCK_TTL_S)
+    try:
+        await lock.acquire(LOCK_WAIT_S)
+    except DeadlineError as error:
+        raise PlaceInUseError(
+            f"another backup into {files.name} is running, or the cluster does not answer"
+        ) from error
+    try:
+        yield Backup(client, catalog, lock, place, tell, progress)
+    except BaseException:
+        with suppress(RaftstateError):  # the first error matters more, and the lock expires by itself
+            await lock.release()
+        raise
+    await lock.release()
+
+
+def _needs_new_base(chain: Chain) -> bool:
+    """Return whether the changes have grown so large that a new base would make a restore faster."""
+    base, changes = (sum(part.content_bytes for part in parts) for parts in (chain.base, chain.changes))
+    return changes > max(base, CHAIN_BYTES_MIN)
+
+
+def _now_ms() -> int:
+    return time.time_ns() // 1_000_000

@@ -1,0 +1,251 @@
+"""Checks a running cluster: its leader, lagging nodes, diverged states and wrong clocks."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Collection, Iterator, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from raftstate._connect import connect
+from raftstate.admin.doctor import access
+from raftstate.admin.doctor.finding import Finding, all_of, failed, note, ok, warning
+from raftstate.client import Client, KeyValue, NodeStatus
+from raftstate.errors import NoLeaderError, RaftstateError
+from raftstate.protocol.backup_note import (
+    FAILED_PREFIX,
+    HOURS_MAX,
+    LAST_KEY,
+    FailedBackup,
+    LastBackup,
+    decode,
+)
+
+LAG_ENTRIES_MAX = 5_000
+CLOCK_MS_MAX = 500
+"""The wall clock only matters for times shown to people, and for restoring as of a time."""
+CHECKPOINT_AGE_MS_MAX = 60_000
+MAP_PART_MAX = 0.8
+
+
+class Look(NamedTuple):
+    """The nodes' answers, and the wall clock times of this machine before and after asking, in ms."""
+
+    nodes: Sequence[NodeStatus]
+    asked_ms: int
+    answered_ms: int
+
+
+def look(url: str | None, timeout_s: float, *, must_run: bool, tls: Path | None = None) -> Iterator[Finding]:
+    """Yield findings about a cluster.
+
+    `must_run`: it was named explicitly, so not answering is a failure. `tls`: see `connect`.
+    """
+    with connect(url, timeout=timeout_s, tls=tls, keys=False) as client:
+        try:
+            looked = ask(client, lambda: time.time_ns() // 1_000_000)
+        except NoLeaderError as error:
+            if must_run:
+                yield failed("cluster", error.message, "start its nodes, or name their client ports")
+            else:
+                yield note("cluster", "no node answers", "start them, or give --url")
+            return
+        backup = _backup(client)
+    yield from judge(looked)
+    yield backup
+    yield from all_of("access", access.look(url, timeout_s, looked.nodes, tls))
+
+
+def _backup(client: Client) -> Finding:
+    try:
+        pair = client.get(LAST_KEY, consistency="local")
+        notes = client.range(prefix=FAILED_PREFIX, consistency="local").kvs
+        cluster_ids = {node.cluster_id for node in client.status()}
+    except RaftstateError as error:
+        return note("backup", f"not known: {error.message}", "see the other findings")
+    return judge_backup(pair, notes, cluster_ids)
+
+
+def judge_backup(pair: KeyValue | None, notes: Sequence[KeyValue], cluster_ids: Collection[int]) -> Finding:
+    """Say how old the last backup is, and whether one has failed since.
+
+    `pair`: the pair of `LAST_KEY`. `notes`: those below `FAILED_PREFIX`.
+    """
+    for failure in (decode(each.value, FailedBackup) for each in notes):
+        if failure is not None and any(failure.counts(id, time.time_ns() // 1_000_000) for id in cluster_ids):
+            return warning(
+                "backup", f"the last one failed: {failure.why}", "mend this, and run raftstate backup again"
+            )
+    last = None if pair is None else decode(pair.value, LastBackup)
+    if last is None:
+        return note("backup", "none yet", "take one (raftstate backup), and have a service repeat it")
+    if last.cluster_id not in cluster_ids:
+        return warning(
+            "backup",
+            f"none since this cluster was restored; {last.place} belongs to the one before it",
+            "take one into a new place (raftstate backup), and have a service repeat it",
+        )
+    hours = (time.time() - last.time_ms / 1_000) / 3_600
+    found = f"the last one ended {hours:.1f} hours ago, in {last.place}"
+    if hours > HOURS_MAX:
+        return warning("backup", found, "look into the log of the service that takes it")
+    return ok("backup", found)
+
+
+def ask(client: Client, now_ms: Callable[[], int]) -> Look:
+    """Ask all nodes. Raises `NoLeaderError` if none answers."""
+    client.status()  # opens the connections, so that the next answers are fast
+    asked = now_ms()
+    nodes = client.status()
+    return Look(nodes, asked, now_ms())
+
+
+def without_guesses(nodes: list[NodeStatus]) -> list[NodeStatus]:
+    """Leave out addresses of the default URL that don't answer, unless they belong to a member."""
+    members = {member.client_address for node in nodes for member in node.members}
+    return [node for node in nodes if not node.error or node.endpoint in members]
+
+
+def judge(looked: Look) -> Iterator[Finding]:
+    """Evaluate the nodes' answers."""
+    here = [node for node in looked.nodes if not node.error]
+    yield from _members(looked.nodes, here)
+    yield _leader(here)
+    yield _versions(here)
+    yield _clocks(here, looked)
+    if any(node.restricted for node in here):
+        yield note("health", "withheld: this user lacks the right status", "ask as a user who has it")
+        return
+    yield _lag(here)
+    yield _alarms(here)
+    yield _digests(here)
+    yield from _disks(here)
+
+
+def _names(nodes: Sequence[NodeStatus]) -> str:
+    return ", ".join(node.name for node in nodes)
+
+
+def _members(nodes: Sequence[NodeStatus], here: Sequence[NodeStatus]) -> Iterator[Finding]:
+    members = max(here, key=lambda node: node.applied_index).members
+    voters = [member for member in members if not member.learner]
+    answered = {node.node_id for node in here}
+    missing = [member for member in members if member.id not in answered]
+    found = f"{len(members)} members ({len(voters)} voters), {len(here)} answer"
+    spare = (len(voters) - 1) // 2 - sum(not member.learner for member in missing)
+    if missing:
+        names = ", ".join(f"{member.name} ({member.client_address})" for member in missing)
+        advice = f"start {names}, or have it replaced (raftstate member replace)"
+        yield (failed if spare <= 0 else warning)(
+            "members", f"{found}; {max(0, spare)} more may fail", advice
+        )
+    elif len(voters) == 1:
+        yield note("members", found, "one voter survives no failure: add two (raftstate member add)")
+    elif len(voters) % 2 == 0:
+        yield warning("members", found, "an even number of voters survives no more failures than one less")
+    else:
+        yield ok("members", f"{found}; {spare} may fail")
+    strange = [node.endpoint for node in nodes if node.error]
+    if strange and not missing:
+        yield warning("endpoints", f"{', '.join(strange)} does not answer", "name the members' client ports")
+
+
+def _leader(here: Sequence[NodeStatus]) -> Finding:
+    leaders = [node for node in here if node.role == "leader"]
+    newest = max((node.term for node in here), default=0)
+    led = [node for node in leaders if node.term == newest]
+    if len(led) == 1:
+        blind = [node for node in here if node.leader_id != led[0].node_id]
+        found = f"{led[0].name} leads term {newest}"
+        if blind:
+            advice = "check the connections between the nodes"
+            verb = "does" if len(blind) == 1 else "do"
+            return warning("leader", f"{found}; {_names(blind)} {verb} not follow it", advice)
+        return ok("leader", found)
+    return failed(
+        "leader", f"no node leads term {newest}", "a majority of voters must run and reach each other"
+    )
+
+
+def _lag(here: Sequence[NodeStatus]) -> Finding:
+    commit = max(node.commit_index for node in here)
+    behind = [node for node in here if commit - node.applied_index > LAG_ENTRIES_MAX]
+    if behind:
+        told = ", ".join(f"{node.name} by {commit - node.applied_index:,}" for node in behind)
+        return warning("lag", f"behind index {commit:,}: {told}", "its disk or network may be slow")
+    return ok("lag", f"at most {max(commit - node.applied_index for node in here):,} entries")
+
+
+def _alarms(here: Sequence[NodeStatus]) -> Finding:
+    told = [f"{node.name}: {alarm}" for node in here for alarm in node.alarms]
+    return failed("alarms", "; ".join(told), "each says what to do") if told else ok("alarms", "none")
+
+
+def _versions(here: Sequence[NodeStatus]) -> Finding:
+    versions = {node.version for node in here}
+    machine = {node.machine_version for node in here}
+    found = f"raftstate {', '.join(sorted(versions))}; machine {', '.join(map(str, sorted(machine)))}"
+    if len(versions) > 1:
+        return warning("node versions", found, "finish the upgrade: new rules wait for all nodes")
+    return ok("node versions", found)
+
+
+def _digests(here: Sequence[NodeStatus]) -> Finding:
+    by_index: dict[int, dict[int, list[str]]] = {}
+    for node in here:
+        by_index.setdefault(node.applied_index, {}).setdefault(node.digest, []).append(node.name)
+    for index, digests in by_index.items():
+        if len(digests) > 1:
+            sides = " against ".join(", ".join(names) for names in digests.values())
+            return failed(
+                "digests",
+                f"states differ at index {index}: {sides}",
+                "take the minority out of service and replace it",
+            )
+    compared = max(sum(map(len, digests.values())) for digests in by_index.values())
+    if len(here) > 1 and compared == 1:
+        return note("digests", "no two nodes were at the same index", "try again when less is written")
+    return ok("digests", f"{compared} of {len(here)} nodes were at the same index, and agree")
+
+
+def _disks(here: Sequence[NodeStatus]) -> Iterator[Finding]:
+    full = [
+        f"{node.name}'s {what} {size / limit:.0%} of {limit / 1e9:,.1f} GB"
+        for node in here
+        for what, size, limit in (
+            ("log", node.log_bytes, node.log_map_bytes),
+            ("state", node.state_bytes, node.state_map_bytes),
+        )
+        if limit and size > MAP_PART_MAX * limit
+    ]
+    if full:
+        yield warning(
+            "file sizes", "; ".join(full), "raise log_map_bytes or state_map_bytes, or delete and compact"
+        )
+    else:
+        yield ok("file sizes", f"below {MAP_PART_MAX:.0%} of what they can be")
+    old = [node for node in here if node.checkpoint_age_ms > CHECKPOINT_AGE_MS_MAX]
+    if old:
+        told = ", ".join(f"{node.name} {node.checkpoint_age_ms / 1_000:.0f} s" for node in old)
+        yield warning(
+            "checkpoints", f"the last one is old: {told}", "the disk takes long to sync: look at it"
+        )
+    else:
+        yield ok("checkpoints", "recent")
+
+
+def _clocks(here: Sequence[NodeStatus], looked: Look) -> Finding:
+    """An answer was made between question and arrival. A time outside of that means a wrong clock."""
+    wrong = {
+        node.name: max(looked.asked_ms - node.wall_clock_ms, node.wall_clock_ms - looked.answered_ms, 0)
+        for node in here
+        if node.wall_clock_ms
+    }
+    far = {name: off for name, off in wrong.items() if off > CLOCK_MS_MAX}
+    if far:
+        told = ", ".join(f"{name} by at least {off:,} ms" for name, off in far.items())
+        return warning(
+            "wall clocks", f"off from this machine's: {told}", "run a time service (chrony) everywhere"
+        )
+    trip = looked.answered_ms - looked.asked_ms
+    return ok("wall clocks", f"within {max(wrong.values(), default=0) + trip:,} ms of this machine's")

@@ -1,0 +1,192 @@
+"""Checks the disk of a data directory: file system, sync latency and free space."""
+
+from __future__ import annotations
+
+import os
+import re
+import tempfile
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from raftstate._util.fsync import sync_content, sync_file
+from raftstate.admin.doctor.finding import Finding, all_of, failed, note, ok, warning
+
+WRITES = 200
+WRITE_BYTES = 4_096
+PROBE_S_MAX = 10.0
+"""Stop early on a very slow disk: the result is clear before all writes are done."""
+P99_S_GOOD = 0.010
+"""etcd recommends a p99 below 10 ms. Every write waits for the disks of a majority."""
+P99_S_MAX = 0.200
+"""Half the time after which a leader hands over (`leadership.LOG_WRITE_STALL_NS`)."""
+P50_S_DOUBTFUL = 0.000_020
+"""No disk is this fast. It is memory, or a write-back cache that a power cut empties."""
+
+FREE_SOFT_BYTES = 1 << 30
+FREE_HARD_BYTES = 256 << 20
+"""The default floors below which a node refuses puts, and below which it only serves reads: a tenth and a
+25th of a small disk.
+"""
+
+_REMOTE = re.compile(
+    r"^(nfs\d?|cifs|smb\d?|smbfs|9p|afs|ceph|glusterfs|lustre|fuse.*|virtiofs|vboxsf|davfs)$"
+)
+_MEMORY = frozenset({"tmpfs", "ramfs", "devtmpfs"})
+_LAYERED = frozenset({"overlay", "aufs"})
+_WITHOUT_BARRIERS = frozenset({"nobarrier", "barrier=0", "nodiscard,nobarrier"})
+
+
+class Mount(NamedTuple):
+    """A mounted file system."""
+
+    point: Path
+    kind: str
+    options: frozenset[str]
+
+
+def look(data: Path) -> Iterator[Finding]:
+    """Yield findings about the place of the data directory, whether it exists or not."""
+    folder = nearest(data)
+    try:
+        mounts = parse_mounts(Path("/proc/self/mountinfo").read_text("utf-8", "surrogateescape").splitlines())
+    except OSError:
+        yield note("file system", "unknown: this system has no /proc/self/mountinfo")
+    else:
+        mount = mount_of(folder.resolve(), mounts)
+        unseen = note("file system", "unknown: / is no mount here, as in a chroot")
+        yield unseen if mount is None else judge_mount(mount)
+    yield from all_of("disk space", look_at_space(folder))
+    yield look_at_syncs(folder)
+
+
+def nearest(data: Path) -> Path:
+    """Return `data`, or the existing folder in which it would be created."""
+    folder = data.absolute()
+    while not os.path.isdir(folder):  # it also looks missing in a folder that this user may not enter
+        folder = folder.parent
+    return folder
+
+
+def parse_mounts(lines: Iterable[str]) -> list[Mount]:
+    """Return the mounts, in the order of /proc/self/mountinfo (see proc(5))."""
+    mounts = []
+    for line in lines:
+        left, _, right = line.partition(" - ")
+        fields, rest = left.split(), right.split()
+        point = re.sub(r"\\([0-7]{3})", lambda match: chr(int(match[1], 8)), fields[4])
+        options = {*fields[5].split(","), *(rest[2].split(",") if len(rest) > 2 else ())}
+        mounts.append(Mount(Path(point), rest[0], frozenset(options)))
+    return mounts
+
+
+def mount_of(path: Path, mounts: Sequence[Mount]) -> Mount | None:
+    """Return the file system of a path: the last one mounted at the deepest point above it. None: a process
+    in a chroot does not see it.
+    """
+    above = [mount for mount in mounts if path.is_relative_to(mount.point)]
+    deepest = max((len(mount.point.parts) for mount in above), default=0)
+    return next((mount for mount in reversed(above) if len(mount.point.parts) == deepest), None)
+
+
+def judge_mount(mount: Mount) -> Finding:
+    """Evaluate a file system."""
+    check, found = "file system", f"{mount.kind} at {mount.point}"
+    if "ro" in mount.options:
+        return failed(
+            check, f"{found}, mounted read-only", "remount it read-write; the kernel's log may say why"
+        )
+    if _REMOTE.match(mount.kind):
+        return failed(
+            check,
+            found,
+            "locks and memory maps of a shared or user-space file system are not those that LMDB needs: use a"
+            " local disk (ext4, xfs)",
+        )
+    if mount.options & _WITHOUT_BARRIERS:
+        return failed(
+            check, f"{found}, without write barriers", "remount it with barriers: a power cut loses data"
+        )
+    if mount.kind in _MEMORY:
+        return warning(check, found, "it is memory: nothing outlives a restart of the machine; use a disk")
+    if mount.kind in _LAYERED:
+        return warning(check, found, "it is deleted with its container: put the data directory on a volume")
+    return ok(check, found)
+
+
+def space(folder: Path) -> tuple[int, int]:
+    """Return (bytes left for this user, bytes in all) of a folder's file system."""
+    system = os.statvfs(folder)
+    return system.f_bavail * system.f_frsize, system.f_blocks * system.f_frsize
+
+
+def look_at_space(folder: Path) -> Iterator[Finding]:
+    """Yield a finding about the free space of a folder's file system."""
+    yield judge_space(*space(folder))
+
+
+def judge_space(free_bytes: int, total_bytes: int) -> Finding:
+    """Evaluate the free space."""
+    soft = min(FREE_SOFT_BYTES, total_bytes // 10)
+    hard = min(FREE_HARD_BYTES, total_bytes // 25)
+    found = f"{free_bytes / 1e9:,.1f} of {total_bytes / 1e9:,.1f} GB free"
+    if free_bytes < hard:
+        return failed("disk space", f"{found}; below {hard / 1e6:,.0f} MB only reads go on", "make room now")
+    if free_bytes < soft:
+        return failed("disk space", f"{found}; below {soft / 1e6:,.0f} MB no puts are taken", "make room")
+    if free_bytes < 4 * soft:
+        return warning(
+            "disk space", f"{found}; below {soft / 1e6:,.0f} MB no puts are taken", "make room soon"
+        )
+    return ok("disk space", found)
+
+
+def look_at_syncs(folder: Path) -> Finding:
+    """Measure how long the folder's disk takes to make 4 KiB durable."""
+    try:
+        return judge_syncs(time_syncs(folder, time.perf_counter))
+    except OSError as error:
+        return failed(
+            "sync latency",
+            f"nothing could be written in {folder}: {error.strerror}",
+            "let the user that runs the node own the data directory",
+        )
+
+
+def time_syncs(folder: Path, clock: Callable[[], float]) -> list[float]:
+    """Repeatedly write 4 KiB and sync them, in a file that is then removed. Return the times in s."""
+    times: list[float] = []
+    with tempfile.TemporaryFile(dir=folder, prefix="raftstate-doctor-") as file:
+        descriptor = file.fileno()
+        # Append the blocks: the file grows, and the sync has to write its new size, too, as for LMDB's files.
+        os.pwrite(descriptor, bytes(WRITES * WRITE_BYTES), 0)
+        sync_file(descriptor)
+        until = clock() + PROBE_S_MAX
+        for number in range(WRITES):
+            block = number.to_bytes(8, "big") * (WRITE_BYTES // 8)
+            began = clock()
+            os.pwrite(descriptor, block, number * WRITE_BYTES)
+            sync_content(descriptor)
+            ended = clock()
+            times.append(ended - began)
+            if ended > until:
+                break
+    return times
+
+
+def judge_syncs(times: Sequence[float]) -> Finding:
+    """Evaluate the sync times."""
+    ascending = sorted(times)
+    p50, p99 = ascending[len(times) // 2], ascending[min(len(times) - 1, len(times) * 99 // 100)]
+    check = "sync latency"
+    found = f"p50 {p50 * 1e3:.2f} ms, p99 {p99 * 1e3:.2f} ms of {len(times)} writes of {WRITE_BYTES} bytes"
+    if p99 > P99_S_MAX:
+        return failed(check, found, "a leader that waits for 400 ms hands over: use a quicker disk (SSD)")
+    if p99 > P99_S_GOOD:
+        return warning(check, found, f"every write waits for it: a p99 below {P99_S_GOOD * 1e3:g} ms is good")
+    if p50 < P50_S_DOUBTFUL:
+        return note(
+            check, found, "no disk is so quick: if this is a cache without a battery, a power cut loses data"
+        )
+    return ok(check, found)

@@ -1,0 +1,361 @@
+"""`raftstate recover`: turns a stopped node into a new single-node cluster, after a majority was lost for
+good.
+
+The new cluster has a new id. So no node of the old cluster can join it or vote in it, and clients don't
+mistake it for the old one, whose promises it can't keep. The node keeps its id and gets the next incarnation.
+
+All readable log entries are applied, even beyond the commit index. The lost nodes may have acknowledged them,
+and none of them was ever refused for certain. A damaged record ends this, because the entries after it can't
+be applied.
+
+    recovering   durable: holds the new identity. From here on only another `recover` opens the directory
+    state        the log's tail is applied, the history is swept; then, in one transaction, the state becomes
+                 the new cluster's, with revisions far above all that the old one gave out
+    log          restarted after the last applied entry
+    identity     the new one
+    node.toml    the new cluster's id and only member
+    (none)       the marker is removed
+
+A crash may follow any step, and the next call continues. Before the marker exists, nothing has changed.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+import msgspec
+
+from raftstate._util.permissions import leave_to_owner
+from raftstate._util.tomlfile import dump_toml, read_toml
+from raftstate.admin.offline.check import LogContent, examine
+from raftstate.admin.offline.find import find
+from raftstate.config.folder import LOG_FOLDER, new_cluster_id
+from raftstate.config.settings import MemberConfig, NodeSettings
+from raftstate.errors import ConfigError, DataLossError, WrongClusterError
+from raftstate.server.machine.machine import Machine
+from raftstate.server.machine.new_cluster import REVISION_STEP, begin_new_cluster, end_history
+from raftstate.server.machine.rows.hot_rows import Meta, read_meta
+from raftstate.server.machine.types import Member
+from raftstate.server.node.members.known import note_members
+from raftstate.server.raft.conf_change import decode_conf_change
+from raftstate.server.raft.membership import ConfChangeError, next_conf_state
+from raftstate.server.raft.types import NONE, ConfState, Entry, EntryType, HardState
+from raftstate.server.storage.directory import (
+    FORMAT_VERSION,
+    GIVEN_UP,
+    RECOVERING,
+    DataDirectory,
+    Identity,
+    decode_identity,
+    encode_identity,
+    raise_format,
+)
+from raftstate.server.storage.files import disk_errors, durable_remove, durable_write, remove
+from raftstate.server.storage.log.log import LogStore
+from raftstate.server.storage.replacement import FOUNDING, REPLACING
+from raftstate.server.storage.state.state import StateStore
+
+LOG_MAP_BYTES = 16 << 30
+"""The default of the setting, for a node whose settings are not available."""
+_NO_LIMIT = 1 << 62
+_SWEPT_AT_ONCE = 32_768
+_DIRTIED_BYTES_MAX = 64 << 20
+
+
+@dataclass(frozen=True, slots=True)
+class Recovery:
+    """The result of a recovery, planned or done."""
+
+    data: Path
+    settings: NodeSettings | None
+    identity: Identity
+    """The new identity."""
+    is_resumed: bool
+    """Whether it continues an interrupted recovery."""
+    losses: tuple[str, ...]
+    """Sentences that say which data the recovery may lose."""
+    lost_identity: Identity | None = None
+    """The identity of the data, if its file is damaged and the settings and the state still tell it."""
+    member: MemberConfig | None = None
+    """The new cluster's only member, once the recovery is done."""
+
+
+def look(folder: Path) -> Recovery:
+    """Return what a recovery would lose. Changes nothing.
+
+    Args:
+        folder: the folder of a stopped node, or its data directory.
+
+    Raises:
+        FailedPreconditionError: there is no node's data, or the node is running.
+        DataLossError: the state or the identity is damaged, so there is nothing to recover from.
+        WrongClusterError: the settings next to the data belong to another node.
+        ConfigError, StorageError: a file is unreadable.
+    """
+    data, settings = find(folder)
+    marker = data / RECOVERING
+    if marker.exists():
+        identity = decode_identity(marker)
+        _check_settings(settings, identity, None)
+        losses = ("this recovery was begun earlier, with the losses shown then; it is now completed",)
+        return Recovery(data, settings, identity, True, losses)
+    found = examine(data)
+    state = found.state
+    lost = None if found.identity is not None or state is None else _identity_by(settings, state)
+    old = found.identity or lost
+    if old is None or state is None or not state.members:  # without members: it waits for a snapshot
+        problems = [each.problem for each in found.report.findings if each.part in ("identity", "state")]
+        what = problems[0] if problems else "this node never held any data"
+        raise DataLossError(f"nothing can be recovered: {what}. Restore a backup (`raftstate restore`)")
+    _check_settings(settings, old, old.cluster_id)
+    identity = msgspec.structs.replace(old, cluster_id=new_cluster_id(), incarnation=old.incarnation + 1)
+    return Recovery(data, settings, identity, False, tuple(_losses(old, found.log, state)), lost)
+
+
+def _identity_by(settings: NodeSettings | None, state: Meta) -> Identity | None:
+    """Return the identity of data whose own file is damaged; None: the settings are not of this cluster."""
+    if settings is None or settings.cluster.cluster_id != state.cluster_id:
+        return None
+    own = settings.member
+    return Identity(
+        cluster_id=state.cluster_id,
+        node_id=own.id,
+        incarnation=own.incarnation,
+        name=own.name,
+        format_version=FORMAT_VERSION,
+    )
+
+
+def _check_settings(settings: NodeSettings | None, identity: Identity, cluster_id: int | None) -> None:
+    """Check that the settings belong to the node with this data. `cluster_id` None: the recovery was
+    interrupted, so either the old or the new id is valid.
+    """
+    if settings is None:
+        return
+    if settings.node_id != identity.node_id or cluster_id not in (None, settings.cluster.cluster_id):
+        raise WrongClusterError(
+            f"{settings.config_file} is of node {settings.node_id} of cluster "
+            f"{settings.cluster.cluster_id:016x}, the data beside it are of node {identity.node_id} of "
+            f"cluster {identity.cluster_id:016x}"
+        )
+
+
+def _losses(old: Identity, log: LogContent | None, state: Meta) -> Iterable[str]:
+    others = [member.name for member in state.members if member.id != old.node_id]
+    if log is None:
+        yield (
+            f"the log can't be read: everything after entry {state.applied_index}, the state's last "
+            "checkpoint, is lost, even if it was acknowledged"
+        )
+    else:
+        last = log.meta.last_index
+        ahead = [index for index in log.damaged if index > state.applied_index]
+        if ahead:
+            yield (
+                f"entry {ahead[0]} of the log is damaged: it, and the {last - ahead[0]} entries after it, "
+                "are lost"
+            )
+        if others:
+            yield (
+                f"entries after {last}, where this node's log ends, are lost if other nodes acknowledged"
+                " any; this node can't know how many there were"
+            )
+        if last > log.hard_state.commit:
+            yield (
+                f"entries {log.hard_state.commit + 1} to {last} may not have been committed. They are kept,"
+                " so writes may take effect that no client was told had succeeded"
+            )
+    if others:
+        yield (
+            f"the other members ({', '.join(others)}) are not part of the new cluster. Never start them "
+            "again beside it for the same clients: delete their folders"
+        )
+    yield (
+        "the history: past values can't be read any more, and watches start over. Revisions and lock tokens "
+        f"continue {REVISION_STEP:,} higher, above all that the lost nodes can have given out"
+    )
+    yield (
+        "clients must connect again: sessions of the old cluster are refused, and the outcome of unfinished "
+        "writes can't be found out any more. Leases and locks continue as this node knew them: some may have "
+        "been renewed, released or taken over since"
+    )
+
+
+def recover(folder: Path) -> Recovery:
+    """Turn a stopped node's data into a new single-node cluster. Continues an interrupted recovery.
+
+    Args:
+        folder: the node's folder, or its data directory.
+
+    Raises:
+        FailedPreconditionError, DataLossError, WrongClusterError, ConfigError: as `look`.
+        StorageError: the disk failed. The next call continues.
+    """
+    recovery = look(folder)
+    data, identity = recovery.data, recovery.identity
+    if recovery.lost_identity is not None:
+        durable_write(data / "identity", encode_identity(recovery.lost_identity))
+    directory = DataDirectory.open(data, for_recovery=True)
+    try:
+        if not recovery.is_resumed:
+            durable_write(data / RECOVERING, encode_identity(identity))
+        durable_remove(data / REPLACING)  # otherwise the next start would give up the recovered data
+        state = _renew_state(data, identity, recovery.settings)
+        _renew_log(data, recovery.settings, state.applied_index, state.applied_term)
+        # The founding members of the old cluster have no place in the new one.
+        durable_remove(data / FOUNDING)
+        # The next start uses the addresses by which the node was known.
+        note_members(data, identity.cluster_id, state.members)
+        # Applying the log may have raised the format.
+        format_version = decode_identity(data / "identity").format_version
+        renewed = msgspec.structs.replace(identity, format_version=format_version)
+        durable_write(data / "identity", encode_identity(renewed))
+        durable_remove(data / GIVEN_UP)  # the cluster with the new id exists now
+        written = [] if recovery.settings is None else _renew_settings(recovery.settings, identity)
+        with disk_errors("giving the files to their owner", data):
+            leave_to_owner(data, written)
+        durable_remove(data / RECOVERING)
+    finally:
+        directory.close()
+    own = state.members[0]
+    member = MemberConfig(
+        id=own.id,
+        name=own.name,
+        incarnation=own.incarnation,
+        peer_address=own.peer_address,
+        client_address=own.client_address,
+    )
+    return dataclasses.replace(recovery, member=member)
+
+
+def _renew_state(data: Path, identity: Identity, settings: NodeSettings | None) -> Meta:
+    """Apply the rest of the log, and make the state that of the new cluster. Return its `Meta`."""
+    state = StateStore.open(data, map_bytes=0 if settings is None else settings.state_map_bytes)
+    clean = False
+    try:
+        with state.read() as tables:
+            machine = Machine(tables, partial(raise_format, data))
+        if machine.cluster_id != identity.cluster_id:
+            member = _own_record(machine, identity, settings)
+            _apply_tail(state, machine, _tail(data, settings, machine.applied_index))
+            _sweep(state, machine)
+            with state.write() as tables:
+                begin_new_cluster(tables, identity.cluster_id, [member])
+            state.checkpoint(machine.applied_index)
+        with state.read() as tables:
+            renewed = read_meta(tables)
+        # If the state was distrusted because other nodes had a better one, that would keep the only node from
+        # leading.
+        state.trust()
+        clean = True
+        return renewed
+    finally:
+        state.close(clean=clean)
+
+
+def _apply_tail(state: StateStore, machine: Machine, entries: Sequence[Entry]) -> None:
+    """Apply entries, and end the history after them."""
+    conf_state = machine.conf_state()
+    with state.write() as tables:
+        for entry in entries:
+            conf_states: Mapping[int, ConfState] = {}
+            if entry.type is not EntryType.NORMAL:
+                conf_state = _after(conf_state, entry)
+                conf_states = {entry.index: conf_state}
+            machine.apply(tables, [entry], conf_states)
+        end_history(tables)
+    with state.read() as tables:
+        machine.load(tables)
+
+
+def _sweep(state: StateStore, machine: Machine) -> None:
+    """Delete the history's rows in several transactions. After each checkpoint their pages are reused, so a
+    small disk is enough.
+    """
+    while machine.sweep_pending:
+        with state.write() as tables:
+            machine.sweep(tables, _SWEPT_AT_ONCE)
+        if state.dirtied_bytes > _DIRTIED_BYTES_MAX:
+            state.checkpoint(machine.applied_index)
+
+
+def _after(conf_state: ConfState, entry: Entry) -> ConfState:
+    try:
+        return next_conf_state(conf_state, decode_conf_change(entry))
+    except ConfChangeError:
+        return conf_state  # has no effect, as on a node
+
+
+def _tail(data: Path, settings: NodeSettings | None, applied_index: int) -> list[Entry]:
+    """Return the entries after the applied one, up to the first that is damaged or missing."""
+    try:
+        # Earlier entries may be damaged, because the state contains them.
+        log = LogStore.open(data / LOG_FOLDER, map_bytes=_log_map_bytes(settings), verify_after=applied_index)
+    except DataLossError:
+        return []
+    try:
+        if not log.first_index() - 1 <= applied_index:
+            return []
+        end = min([index for index in log.damaged if index > applied_index], default=log.last_index() + 1)
+        return log.entries(applied_index + 1, end, _NO_LIMIT) if end > applied_index + 1 else []
+    finally:
+        log.close()
+
+
+def _log_map_bytes(settings: NodeSettings | None) -> int:
+    return LOG_MAP_BYTES if settings is None else settings.log_map_bytes
+
+
+def _own_record(machine: Machine, identity: Identity, settings: NodeSettings | None) -> Member:
+    """Return the node as a voter of the new cluster, with its last recorded addresses."""
+    known = next((member for member in machine.members if member.id == identity.node_id), None)
+    if known is not None:
+        return msgspec.structs.replace(known, incarnation=identity.incarnation, learner=False, promote=False)
+    if settings is None:
+        raise ConfigError(
+            "the state does not know under which addresses this node is reached, and there is no node.toml: "
+            "give the node's folder",
+            field="dir",
+        )
+    own = settings.member
+    return Member(own.id, identity.incarnation, own.name, own.peer_address, own.client_address)
+
+
+def _renew_log(data: Path, settings: NodeSettings | None, index: int, term: int) -> None:
+    """Restart the log after the last entry in the state."""
+    remove(data / LOG_FOLDER)
+    make_log(data / LOG_FOLDER, _log_map_bytes(settings), index, term)
+
+
+def make_log(path: Path, map_bytes: int, index: int, term: int) -> None:
+    """Create an empty log that begins after an entry. So nodes that join get a snapshot, not only the log."""
+    log = LogStore.open(path, map_bytes=map_bytes, create=True)
+    try:
+        if index:
+            log.publish(log.reset(HardState(term, NONE, index), index, term))
+    finally:
+        log.close()
+
+
+def _renew_settings(settings: NodeSettings, identity: Identity) -> list[Path]:
+    """Rewrite node.toml for the new cluster and its only member, and keep the old file next to it. Return
+    both paths.
+    """
+    file = settings.config_file
+    assert file is not None  # `find` reads settings from files only
+    kept = file.with_name(file.name + ".before-recover")
+    with disk_errors("reading the settings", file):
+        old = file.read_bytes()
+    if settings.cluster.cluster_id != identity.cluster_id:
+        durable_write(kept, old)
+    values = read_toml(file)
+    own = settings.member.model_dump() | {"incarnation": identity.incarnation}
+    values["cluster"] = values.get("cluster", {}) | {"cluster_id": identity.cluster_id, "members": [own]}
+    values.pop("join", None)
+    values.pop("peer_addresses", None)
+    durable_write(file, dump_toml(values).encode())
+    return [file, kept]

@@ -1,0 +1,216 @@
+"""`raftstate restore`: turns a backup into the folders of a new cluster's nodes.
+
+The first node gets the data. The others are learners in its state, as after `raftstate member add`: they
+start empty, fetch the data from the first one, and then get a vote.
+
+    DIR/restoring/data          filled first. The identity is written last, so no node starts on partial data
+    DIR/restoring/node.toml     written when the data are complete
+    DIR/data, DIR/node.toml     moved here in this order, because no node starts without node.toml
+
+DIR is the folder of the first node. If there are others, each has a folder within the one that the user
+named. An interrupted restore leaves `restoring` behind. The next one starts over.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+import msgspec
+
+from raftstate._util.permissions import make_folder, require_access
+from raftstate.admin.backup.catalog import Catalog
+from raftstate.admin.backup.reading import Selection, read_parts
+from raftstate.admin.offline.recover import LOG_MAP_BYTES, make_log
+from raftstate.config.folder import (
+    HOST,
+    LOG_FOLDER,
+    check_joinable,
+    check_unused,
+    only_maker,
+    write_joinable,
+    write_node_file,
+)
+from raftstate.config.settings import ClusterConfig, NodeSettings
+from raftstate.errors import FailedPreconditionError
+from raftstate.server.machine.bulk_load import BulkLoad
+from raftstate.server.machine.machine import Machine
+from raftstate.server.machine.new_cluster import REVISION_STEP
+from raftstate.server.machine.types import Member
+from raftstate.server.storage.directory import FORMAT_VERSION, DataDirectory, Identity
+from raftstate.server.storage.files import disk_errors, fsync_directory
+from raftstate.server.storage.state.state import StateStore
+
+RESTORING = "restoring"
+_STATE_MAP_BYTES: int = NodeSettings.model_fields["state_map_bytes"].default
+_ROWS_BYTES = 1_000
+"""The most room that a pair takes in the state besides its key and value."""
+_DIRTIED_BYTES_MAX = 64 << 20
+"""Take a checkpoint when this much of the state is in memory but not on disk yet."""
+_FIRST_INDEX = _FIRST_TERM = 1
+
+
+REVISIONS_PER_S_MAX = 1 << 18
+"""No cluster makes more revisions per second."""
+_GENERATION = 1 << 48
+"""The revisions of a restored cluster begin at this, plus `REVISIONS_PER_S_MAX` for each second since
+`_EPOCH_S`, for which there is room until 2059. So whichever backup is restored, new revisions are above those
+of all clusters that were restored earlier.
+"""
+_EPOCH_S = 1_735_689_600
+"""The beginning of 2025."""
+
+
+def node_folder(folder: Path, config: ClusterConfig, name: str) -> Path:
+    """Return the folder of a node: `folder` itself if the node is alone, otherwise one within it."""
+    return folder / name if len(config.members) > 1 else folder
+
+
+def check_target(folder: Path, config: ClusterConfig) -> None:
+    """Check that a restore may fill a folder: it is empty, or only has the rest of an interrupted restore.
+
+    Raises `FailedPreconditionError`.
+    """
+    first, *others = config.members
+    if others:
+        _check_is_folder(folder)
+        check_unused(folder, [member.name for member in config.members])
+    for member in others:
+        check_joinable(node_folder(folder, config, member.name))
+    home = node_folder(folder, config, first.name)
+    _check_is_folder(home)
+    cut_short = (home / RESTORING).exists() and not (home / "node.toml").exists()
+    check_unused(home, (RESTORING, "data") if cut_short else ())
+
+
+def _check_is_folder(folder: Path) -> None:
+    require_access(folder)
+    if os.path.exists(folder) and not folder.is_dir():
+        raise FailedPreconditionError(f"{folder} is a file; give an empty directory")
+
+
+def restore(
+    catalog: Catalog,
+    selection: Selection,
+    folder: Path,
+    config: ClusterConfig,
+    *,
+    is_beside: bool = False,
+    done: Callable[[int], None] = lambda size: None,
+) -> None:
+    """Create the folders of a new cluster's nodes, with the store's contents as of a revision.
+
+    All needed parts of the backup are read and checked before anything is written.
+
+    Args:
+        catalog: the backup's catalog.
+        selection: what to restore.
+        folder: the new folder. Call `check_target` first.
+        config: the new cluster. Its first member gets the data, and the others fetch them from there.
+        is_beside: whether other nodes on this machine use the default ports. Then the first node takes free
+            ports for metrics and streams, too.
+        done: called with the size of each part in bytes, after it is checked and again after it is restored.
+
+    Raises:
+        DataLossError: a part of the backup is missing or damaged; nothing was written.
+        FailedPreconditionError: somebody else has filled the folder meanwhile.
+        StorageError: the backup can't be read, or the disk failed.
+    """
+    for _ in read_parts(catalog, selection, done):
+        pass
+    own, *others = config.members
+    home = node_folder(folder, config, own.name)
+    identity = Identity(
+        cluster_id=config.cluster_id,
+        node_id=own.id,
+        incarnation=own.incarnation,
+        name=own.name,
+        format_version=FORMAT_VERSION,
+    )
+    staging = home / RESTORING
+    any_port = f"{HOST}:0" if is_beside else None
+
+    def populate(data: Path) -> None:
+        make_log(data / LOG_FOLDER, LOG_MAP_BYTES, _FIRST_INDEX, _FIRST_TERM)
+        _make_state(data, config, catalog, selection, done)
+
+    with disk_errors("restoring", folder):
+        make_folder(folder)
+        make_folder(home)
+        with only_maker(home):
+            check_target(folder, config)  # again, because another restore may have finished meanwhile
+            for member in others:
+                write_joinable(node_folder(folder, config, member.name), member.name, config)
+            for leftover in (home / "data", staging):  # staging last: it tells that the data are no node's
+                if leftover.exists():
+                    shutil.rmtree(leftover)
+            make_folder(staging)
+            DataDirectory.create(staging / "data", identity, populate).close()
+            write_node_file(staging, own.name, config, listen_metrics=any_port, listen_streams=any_port)
+            os.rename(staging / "data", home / "data")
+            fsync_directory(home)
+            os.rename(staging / "node.toml", home / "node.toml")
+            staging.rmdir()
+            fsync_directory(home)
+
+
+def _last_given_out(last: int) -> int:
+    """Return a revision that is above all that were ever given out: by the backed-up cluster, also after its
+    backup, and by clusters restored earlier from its backups.
+
+    Args:
+        last: the last revision in the backup.
+    """
+    now = _GENERATION + int(max(0.0, time.time() - _EPOCH_S) * REVISIONS_PER_S_MAX)
+    if last < now + REVISION_STEP:  # by which `BulkLoad.finish` goes on
+        return now
+    # The cluster was itself recovered, or restored with a clock that was ahead of this one.
+    return now + last // _GENERATION * _GENERATION
+
+
+def _map_bytes(selection: Selection) -> int:
+    """Return the state's maximum size: the default, or more if the backup needs it."""
+    # A value just over half a page may take a whole page.
+    needed = sum(2 * part.content_bytes + _ROWS_BYTES * part.records for part in selection.parts)
+    if selection.keys is not None:
+        needed += sum(2 * len(record.value) + _ROWS_BYTES for record in selection.keys.records)
+    return max(_STATE_MAP_BYTES, needed)
+
+
+def _make_state(
+    data: Path,
+    config: ClusterConfig,
+    catalog: Catalog,
+    selection: Selection,
+    done: Callable[[int], None],
+) -> None:
+    own, *others = (
+        Member(each.id, each.incarnation, each.name, each.peer_address, each.client_address)
+        for each in config.members
+    )
+    learners = [msgspec.structs.replace(member, learner=True, promote=True) for member in others]
+    state = StateStore.create(data, _map_bytes(selection))
+    clean = False
+    try:
+        with state.write() as tables:
+            Machine.bootstrap(tables, config.cluster_id, [own])
+        with state.read() as tables:
+            load = BulkLoad(tables)
+        for part in read_parts(catalog, selection, done):
+            with state.write() as tables:
+                load.add(tables, part.records, part.leases)
+            if state.dirtied_bytes > _DIRTIED_BYTES_MAX:
+                state.checkpoint(0)
+        last = selection.chain.last
+        with state.write() as tables:
+            if selection.keys is not None:
+                load.add(tables, selection.keys.records, {})
+                last = max(last, selection.keys.revision)
+            load.finish(tables, _last_given_out(last), [own, *learners])
+        state.checkpoint(_FIRST_INDEX)
+        clean = True
+    finally:
+        state.close(clean=clean)

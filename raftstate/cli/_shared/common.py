@@ -1,0 +1,194 @@
+"""Output and signals for all commands. It does not import the client, because `serve` does not need it."""
+
+from __future__ import annotations
+
+import base64
+import json
+import os
+import select
+import shlex
+import shutil
+import signal
+import sys
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
+from types import FrameType
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from raftstate.cli._shared.dashes import START
+from raftstate.errors import InvalidArgumentError
+
+if TYPE_CHECKING:
+    from rich.console import Console
+    from rich.table import Table
+
+    from raftstate.client import KeyValue
+
+JsonOption = Annotated[bool, typer.Option("--json", help="Print only JSON to stdout.")]
+
+
+_TABLE_WIDTH_MAX = 1_000
+
+
+def group(name: str, help: str) -> typer.Typer:
+    """Return the app of a command with subcommands."""
+    return typer.Typer(
+        name=name, help=help, no_args_is_help=True, add_completion=False, pretty_exceptions_enable=False
+    )
+
+
+def program() -> str:
+    """Return how to run this command from the shell. It may not be on PATH."""
+    started = sys.argv[0]
+    if os.path.basename(started) != "raftstate":
+        return f"{shlex.quote(sys.executable)} -m raftstate"
+    found = shutil.which("raftstate")
+    is_on_path = started == "raftstate" or (found is not None and os.path.samefile(found, started))
+    return "raftstate" if is_on_path else shlex.quote(started)
+
+
+def console(*, err: bool = False) -> Console:
+    """Return a console for readable output. It is plain and never wraps if it is not a terminal."""
+    # Imported here, because commands without tables don't need it.
+    from rich.console import Console
+
+    stream = sys.stderr if err else sys.stdout
+    return Console(
+        stderr=err, soft_wrap=not stream.isatty(), highlight=False, width=None if stream.isatty() else 200
+    )
+
+
+def new_table(*headings: str, right: Collection[str] = ()) -> Table:
+    """Return an empty table. `right`: the headings of columns with numbers."""
+    # Imported here, because commands without tables don't need it.
+    from rich.table import Table
+
+    table = Table(box=None, header_style="bold")
+    for heading in headings:
+        table.add_column(heading, justify="right" if heading in right else "left", no_wrap=True)
+    return table
+
+
+def print_table(table: Table) -> None:
+    """Print a table. If it is wider than the terminal, the terminal wraps it: columns cut short would be
+    useless.
+    """
+    output = console()
+    shown = output.width
+    output.width = _TABLE_WIDTH_MAX
+    output.width = max(shown, output.measure(table).maximum)
+    output.print(table)
+
+
+def write_out(raw: bytes) -> None:
+    """Write all of `raw` to stdout, at once.
+
+    It does not use `sys.stdout`, which in unbuffered mode (PYTHONUNBUFFERED) drops whatever a full pipe did
+    not take, and fails on a non-blocking pipe. Raises OSError.
+    """
+    sys.stdout.flush()
+    descriptor = sys.stdout.fileno()
+    rest = memoryview(raw)
+    while rest:
+        try:
+            rest = rest[os.write(descriptor, rest) :]
+        except BlockingIOError:
+            select.select([], [descriptor], [])
+
+
+def reader_has_gone() -> bool:
+    """Return whether stdout is a pipe that nobody reads any more."""
+    poll = select.poll()
+    poll.register(sys.stdout.fileno(), 0)
+    return any(events & select.POLLERR for _, events in poll.poll(0))
+
+
+def print_text(line: str) -> None:
+    """Print a line to stdout, at once."""
+    write_out(f"{line}\n".encode(errors="backslashreplace"))
+
+
+def print_json(value: object) -> None:
+    """Print one line of JSON to stdout, at once."""
+    print_text(json.dumps(value))
+
+
+def raw_argument(argument: str) -> bytes:
+    """Return the bytes of a command line argument."""
+    return os.fsencode(argument)
+
+
+def interval_arguments(
+    start: str | None, end: str | None, prefix: str | None
+) -> tuple[bytes | None, bytes | None, bytes | None]:
+    """Return START, END and the prefix of a command that reads a range. Raises `InvalidArgumentError`."""
+    if prefix == START and start is not None and end is None:
+        start, prefix = None, start
+    if prefix == START:
+        raise InvalidArgumentError("give PREFIX --prefix, or --prefix PREFIX, and no END", field="prefix")
+    if prefix is not None and (start is not None or end is not None):
+        raise InvalidArgumentError("give START and END, or --prefix, not both", field="prefix")
+    first, last, stem = (None if each is None else raw_argument(each) for each in (start, end, prefix))
+    return first, last, stem
+
+
+def megabytes(size_bytes: int) -> str:
+    """Return a readable size."""
+    return f"{size_bytes / 1e6:,.1f} MB"
+
+
+def bytes_field(name: str, raw: bytes) -> dict[str, str]:
+    """Return bytes as a JSON field: as text under `name` if they are UTF-8, else as base64 under
+    `name`_base64.
+    """
+    try:
+        return {name: raw.decode()}
+    except UnicodeDecodeError:
+        return {f"{name}_base64": base64.b64encode(raw).decode()}
+
+
+def pair_fields(pair: KeyValue, *, with_value: bool = True) -> dict[str, object]:
+    """Return a pair as a JSON object. The lease is text, because some JSON readers lose digits of 64-bit
+    numbers.
+    """
+    return {
+        **bytes_field("key", pair.key),
+        **(bytes_field("value", pair.value) if with_value else {}),
+        "create_revision": pair.create_revision,
+        "mod_revision": pair.mod_revision,
+        "version": pair.version,
+        "lease": str(pair.lease),
+    }
+
+
+def printable(raw: bytes) -> str:
+    """Return bytes as text on one line, with Python escapes for anything unprintable."""
+    text = raw.replace(b"\\", b"\\\\").decode("utf-8", errors="backslashreplace")
+    return "".join(char if char.isprintable() else char.encode("unicode_escape").decode() for char in text)
+
+
+@contextmanager
+def interrupted_once() -> Iterator[None]:
+    """Raise KeyboardInterrupt at the first SIGINT or SIGTERM, or when the terminal is closed. Later signals
+    don't disturb the cleanup.
+    """
+    asked = False
+
+    def interrupt(signum: int, frame: FrameType | None) -> None:
+        nonlocal asked
+        if not asked:
+            asked = True
+            raise KeyboardInterrupt
+
+    signals = [signal.SIGINT, signal.SIGTERM]
+    # Windows has no SIGHUP, and nohup wants it ignored.
+    if hasattr(signal, "SIGHUP") and signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
+        signals.append(signal.SIGHUP)
+    previous = {each: signal.signal(each, interrupt) for each in signals}
+    try:
+        yield
+    finally:
+        for each, handler in previous.items():
+            signal.signal(each, handler)

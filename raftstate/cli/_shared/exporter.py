@@ -1,0 +1,45 @@
+"""Prints or serves the figures of a model, for Prometheus.
+
+Nodes don't have these: they know nothing of models, and an etcd may be the store. Workers can't have them,
+because the figures matter most when no worker runs.
+"""
+
+from __future__ import annotations
+
+import threading
+from typing import Annotated
+
+import typer
+from prometheus_client import CollectorRegistry, generate_latest, start_http_server
+from prometheus_client.registry import Collector
+
+from raftstate._util.address import split_address
+from raftstate.cli._shared.common import interrupted_once, write_out
+from raftstate.errors import ListenError
+
+ListenOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="HOST:PORT",
+        help="Serve them here over HTTP, to everybody who reaches the port, until interrupted.",
+        show_default="print them once",
+    ),
+]
+
+
+def export(collector: Collector, listen: str | None) -> None:
+    """Print the figures once, or serve them at `listen` until interrupted."""
+    registry = CollectorRegistry()
+    registry.register(collector)
+    text = generate_latest(registry)  # also before serving, so that a wrong URL shows at once
+    if listen is None:
+        write_out(text)
+        return
+    host, port = split_address(listen)
+    try:
+        start_http_server(port, host, registry)
+    except OSError as error:
+        raise ListenError(f"can't listen on {listen}: {error}; give another address by --listen") from None
+    typer.echo(f"raftstate: serving http://{listen}/metrics; interrupt to stop", err=True)
+    with interrupted_once():
+        threading.Event().wait()

@@ -1,0 +1,21 @@
+"""The options --since and --until of lists."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from raftstate.models.base.filters import MOMENT_FORMS, Period, parse_moment
+
+SinceOption = Annotated[
+    str | None, typer.Option(metavar="TIME", help=f"Only from then on: {MOMENT_FORMS}.", show_default=False)
+]
+UntilOption = Annotated[
+    str | None, typer.Option(metavar="TIME", help="Only from before then.", show_default=False)
+]
+
+
+def period_of(since: str | None, until: str | None) -> Period:
+    """Return what the options say. Raises InvalidArgumentError."""
+    return Period(parse_moment(since, "--since"), parse_moment(until, "--until"))

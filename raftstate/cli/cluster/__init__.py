@@ -1,0 +1,1 @@
+"""The commands for operators: members, users, keys, backups and repair."""

@@ -1,0 +1,250 @@
+"""backup: copies of a cluster in a folder or a bucket."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import signal
+import sys
+import time
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager, suppress
+from typing import Annotated, Any
+
+import typer
+
+from raftstate._connect import connect_async
+from raftstate.admin.backup.catalog import PLACE_LOST, Catalog
+from raftstate.admin.backup.layout import Chain
+from raftstate.admin.backup.noting import note_failure
+from raftstate.admin.backup.places import Files, NoRoomError, open_place
+from raftstate.admin.backup.reading import time_text, verify
+from raftstate.admin.backup.taking import STORE_S, PlaceInUseError, Progress, begin_backup
+from raftstate.cli import EXIT_INTERRUPTED
+from raftstate.cli._shared.common import (
+    interrupted_once,
+    megabytes,
+    new_table,
+    print_json,
+    print_table,
+    program,
+)
+from raftstate.cli._shared.remote import ClusterOptions
+from raftstate.errors import DataLossError, InvalidArgumentError, OutOfRangeError, RaftstateError
+
+FOLLOW_S = 1.0
+"""With --follow, changes are stored after this time at the latest. Storing takes additional time."""
+EVERY_S_DEFAULT = 3_600.0
+_PROGRESS_S = 2.0
+_UNITS_S = {"s": 1, "m": 60, "h": 3_600, "d": 86_400}
+
+MachineIdentityOption = Annotated[
+    bool,
+    typer.Option(
+        "--machine-identity",
+        help="For a bucket: use the credentials that the cloud gives this machine, from its metadata service."
+        " Without this option, they come from the environment.",
+    ),
+]
+
+
+def backup(
+    options: ClusterOptions,
+    to: Annotated[str, typer.Argument(metavar="TO|list|verify")],
+    place: Annotated[str | None, typer.Argument(metavar="FROM")] = None,
+    every: Annotated[str | None, typer.Option(metavar="TIME", show_default="once")] = None,
+    follow: bool = False,
+    keep: Annotated[int | None, typer.Option(min=1, show_default="all")] = None,
+    full: bool = False,
+    machine_identity: MachineIdentityOption = False,
+) -> None:
+    """Back up the whole cluster while it runs.
+
+    The first backup copies everything, and later ones only what has changed. If one is interrupted, the next
+    one continues it. `list` shows what can be restored. `verify` reads everything, and exits with code 1 if
+    something is damaged.
+
+    Args:
+        to: Where to store the backup: a folder, s3://BUCKET/PATH, gs://... or az://... Or `list` or `verify`,
+            followed by FROM.
+        place: For `list` and `verify`: where the backup is.
+        every: Keep running, with a backup every 30m, 1h, 1d, ...
+        follow: Keep running, and store each change within seconds of its commit.
+        keep: Keep the newest N backups, and remove what they don't need.
+        full: Copy everything again, not only what has changed.
+    """
+    if place is None:
+        if to in ("list", "verify"):
+            raise InvalidArgumentError(
+                f"`backup {to}` needs the place of the backup; to back up into a folder named {to!r}, give"
+                f" ./{to}"
+            )
+        every_s = _seconds(every) if every else EVERY_S_DEFAULT if follow else None
+        # One event loop for both: gRPC prints a traceback if it meets a call of a loop that is closed.
+        with asyncio.Runner() as runner, _failure_noted(to, options, runner):
+            files = open_place(to, machine_identity=machine_identity)
+            _take(files, options, every_s, follow=follow, keep=keep, full=full, run_on_loop=runner.run)
+        return
+    if to not in ("list", "verify"):
+        raise InvalidArgumentError(
+            f"give one place, or `list` or `verify` and a place, not {to!r} and {place!r}"
+        )
+    if every or follow or keep or full:
+        raise InvalidArgumentError(f"`backup {to}` does not take --every, --follow, --keep or --full")
+    catalog = Catalog(open_place(place, machine_identity=machine_identity))
+    (_list if to == "list" else _verify)(catalog, json=options.json)
+
+
+def _seconds(text: str) -> float:
+    match = re.fullmatch(r"(\d+(?:\.\d+)?)([smhd])", text)
+    if match is None or not float(match[1]):
+        raise InvalidArgumentError(f"--every takes a time such as 30m, 1h or 1d, not {text!r}", field="every")
+    return float(match[1]) * _UNITS_S[match[2]]
+
+
+# ---- taking
+
+
+@contextmanager
+def _failure_noted(to: str, options: ClusterOptions, runner: asyncio.Runner) -> Iterator[None]:
+    """If the backup in this context fails, note that in the cluster. Its nodes export it for an alert."""
+    try:
+        yield
+    except (typer.Exit, PlaceInUseError):  # interrupted, or left to the backup that is running
+        raise
+    except Exception as error:
+        with suppress(RaftstateError):  # if the cluster can't be told, the first error still matters more
+            runner.run(_note_failure(to, options, error))
+        raise
+
+
+async def _note_failure(to: str, options: ClusterOptions, error: Exception) -> None:
+    for each in (signal.SIGINT, signal.SIGTERM):
+        asyncio.get_running_loop().remove_signal_handler(each)  # the backup that they would cancel is over
+    async with connect_async(options.url, timeout=options.timeout, keys=False) as client:
+        await note_failure(client, to, error)
+
+
+def _take(
+    files: Files,
+    options: ClusterOptions,
+    every_s: float | None,
+    *,
+    follow: bool,
+    keep: int | None,
+    full: bool,
+    run_on_loop: Callable[[Coroutine[Any, Any, None]], None] = asyncio.run,
+) -> None:
+    store_s = FOLLOW_S if follow else min(STORE_S, every_s or STORE_S)
+
+    async def run() -> None:
+        task = asyncio.current_task()
+        assert task is not None
+        for each in (signal.SIGINT, signal.SIGTERM):
+            asyncio.get_running_loop().add_signal_handler(each, task.cancel)
+        async with (
+            connect_async(options.url, timeout=options.timeout, keys=False) as client,
+            begin_backup(client, files, tell=_tell, progress=_Progress()) as backup,
+        ):
+            removed = 0 if keep is None else len(await backup.prune(keep))  # make room first
+            chain = await backup.take(full=full, store_s=store_s)
+            while True:
+                removed += 0 if keep is None else len(await backup.prune(keep))
+                _report(files, chain, removed, json=options.json)
+                removed = 0
+                if every_s is None:
+                    return
+                try:
+                    await backup.follow(chain, for_s=every_s, store_s=store_s)
+                except OutOfRangeError:
+                    _tell("some changes were compacted before they could be stored")
+                except (DataLossError, NoRoomError) as error:
+                    # `take` copies everything again if the last part is damaged, and makes room.
+                    _tell(error.message)
+                chain = await backup.take(store_s=store_s)
+
+    try:
+        run_on_loop(run())
+    except asyncio.CancelledError:
+        if every_s is None:
+            raise typer.Exit(EXIT_INTERRUPTED) from None
+
+
+def _tell(warning: str) -> None:
+    typer.echo(f"raftstate: {warning}", err=True)
+
+
+class _Progress:
+    """Prints the progress of a full copy to stderr every few seconds."""
+
+    def __init__(self) -> None:
+        self._told_s = time.monotonic()
+
+    def __call__(self, done: Progress) -> None:
+        if time.monotonic() - self._told_s >= _PROGRESS_S:
+            self._told_s = time.monotonic()
+            typer.echo(f"copied {done.keys:,} keys, {megabytes(done.bytes)}", err=True)
+
+
+def _report(files: Files, chain: Chain, removed: int, *, json: bool) -> None:
+    point = chain.points[-1]
+    if json:
+        print_json({"place": files.name, **_fields(chain), "removed": removed})
+        return
+    stored = sum(part.bytes for part in chain.parts)
+    typer.echo(
+        f"stored revision {point.revision:,} in {files.name}, with all changes since"
+        f" {chain.base_revision:,}: {megabytes(stored)}"
+    )
+    sys.stdout.flush()
+
+
+# ---- listing and verifying
+
+
+def _fields(chain: Chain) -> dict[str, object]:
+    return {
+        "first_revision": chain.base_revision,
+        "last_revision": chain.last,
+        "keys": sum(part.records for part in chain.base),
+        "changes": sum(part.records for part in chain.changes),
+        "bytes": sum(part.bytes for part in chain.parts),
+        "backups": [{"revision": point.revision, "time_ms": point.time_ms} for point in chain.points],
+    }
+
+
+def _list(catalog: Catalog, *, json: bool) -> None:
+    cluster_id, chains = catalog.cluster_id(), catalog.chains()
+    if json:
+        print_json({"cluster_id": f"{cluster_id:016x}", "chains": [_fields(chain) for chain in chains]})
+        return
+    if not chains:
+        typer.echo(f"no backup in {catalog.files.name} is finished yet")
+        return
+    numbers = ("revision", "restores from", "size so far")
+    table = new_table("backup", *numbers, right=numbers)
+    for chain in chains:
+        for point in chain.points:
+            size = sum(part.bytes for part in chain.parts if part.first <= point.revision)
+            table.add_row(
+                time_text(point.time_ms), f"{point.revision:,}", f"{chain.base_revision:,}", megabytes(size)
+            )
+    print_table(table)
+
+
+def _verify(catalog: Catalog, *, json: bool) -> None:
+    with interrupted_once():
+        chains, problems = verify(catalog)
+    if json:
+        print_json({"ok": not problems, "problems": problems, "chains": [_fields(chain) for chain in chains]})
+    else:
+        for chain in chains:
+            typer.echo(f"read     revisions {chain.base_revision:,} to {chain.last:,}")
+        for problem in problems:
+            typer.echo(f"DAMAGE   {problem}")
+        if not problems:
+            typer.echo("no damage found")
+        elif not any(PLACE_LOST in problem for problem in problems):
+            typer.echo(f"To copy everything again:  {program()} backup {catalog.files.name} --full")
+    if problems:
+        raise typer.Exit(1)

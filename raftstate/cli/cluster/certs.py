@@ -1,0 +1,77 @@
+"""certs: makes a certificate authority, and certificates for nodes and clients."""
+
+from __future__ import annotations
+
+import os
+import re
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from raftstate._util.address import NAME_FORM, NAME_PATTERN
+from raftstate._util.tls import CA_FILE
+from raftstate.cli._shared.common import group
+from raftstate.errors import ConfigError, FailedPreconditionError
+
+CA_KEY_FILE = "ca.key"
+CA_DAYS = 3_650
+DAYS = 365
+
+app = group("certs", "Make certificates for TLS.")
+
+FolderOption = Annotated[
+    Path, typer.Option("--dir", help="The directory of the CA, with a folder for each certificate.")
+]
+
+
+@app.command()
+def init(
+    folder: FolderOption = Path("certs"),
+    days: Annotated[int, typer.Option(min=1)] = CA_DAYS,
+) -> None:
+    """Make a certificate authority (CA): DIR/ca.crt, and DIR/ca.key, which stays here.
+
+    Anybody who has ca.key can make certificates for your cluster. Nodes and clients don't need it.
+
+    Args:
+        days: How long the CA is valid.
+    """
+    if os.path.exists(folder / CA_KEY_FILE):
+        raise FailedPreconditionError(
+            f"{folder} already has a CA; make its certificates with `raftstate certs issue`, or give another"
+            " --dir for another CA"
+        )
+    # Imported here, because `cryptography` takes long to load, and `raftstate --help` loads this module.
+    from raftstate.cli.cluster.make_certificates import make_authority
+
+    end = make_authority(folder, days)
+    typer.echo(
+        f"a new CA, valid until {end:%Y-%m-%d}: {folder / CA_FILE}; keep {folder / CA_KEY_FILE} to yourself"
+    )
+
+
+@app.command()
+def issue(
+    name: str,
+    host: list[str] | None = None,
+    folder: FolderOption = Path("certs"),
+    days: Annotated[int, typer.Option(min=1)] = DAYS,
+) -> None:
+    """Make a certificate: the folder DIR/NAME with ca.crt, tls.crt and tls.key. Copy it as a whole.
+
+    Run this again before the certificate expires. Nodes load the new files without a restart.
+
+    Args:
+        name: The name of the node, or of the user or program that connects.
+        host: For a node: an address or host name where others reach it. Can be repeated. Without hosts, the
+            certificate is for a client.
+        days: How long it is valid, within the time of its CA.
+    """
+    if not re.fullmatch(NAME_PATTERN, name):
+        raise ConfigError(f"{name!r} is not a valid name; a name has {NAME_FORM}", field="name")
+    from raftstate.cli.cluster.make_certificates import make_certificate
+
+    end = make_certificate(folder, name, host or (), days)
+    what = f"for {', '.join(host)}" if host else "of a client"
+    typer.echo(f"a certificate {what}, valid until {end:%Y-%m-%d}: {folder / name}")

@@ -1,0 +1,88 @@
+"""doctor: checks whether this machine and the cluster are fit for use."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Annotated
+
+import typer
+from rich.markup import escape
+from rich.table import Table
+
+from raftstate.admin.doctor import cluster, disk, host
+from raftstate.admin.doctor.finding import Finding, Verdict, all_of, failed
+from raftstate.admin.offline.find import NO_LISTENER, find
+from raftstate.cli._shared.common import JsonOption, console, print_json
+from raftstate.cli._shared.remote import TimeoutOption
+from raftstate.config.settings import NodeSettings
+from raftstate.config.sources import load_settings
+from raftstate.errors import ConfigError, FailedPreconditionError
+from raftstate.protocol.limits import TIMEOUT_S_DEFAULT
+
+_STYLES = {Verdict.OK: "green", Verdict.NOTE: "cyan", Verdict.WARNING: "yellow", Verdict.FAILED: "bold red"}
+
+
+def doctor(
+    data: Path | None = None,
+    config: Path | None = None,
+    url: Annotated[
+        str | None,
+        typer.Option(envvar="RAFTSTATE_URL", show_default="the members in the settings, if any answers"),
+    ] = None,
+    timeout: TimeoutOption = TIMEOUT_S_DEFAULT,
+    json: JsonOption = False,
+) -> None:
+    """Check this machine, the disk of a data directory and a running cluster, and say what to do.
+
+    Nothing is changed. The disk test makes a few hundred small writes in the data directory and removes them.
+    The exit code is 1 if a check failed, but not for warnings.
+
+    Args:
+        data: The node's directory, as for `serve`, or any directory on the disk that the node will use.
+        config: The node's settings, a TOML file.
+        url: Address of a running cluster.
+    """
+    findings = list(_look(data, config, url, timeout))
+    failures = sum(finding.verdict is Verdict.FAILED for finding in findings)
+    if json:
+        print_json({"ok": not failures, "checks": [finding._asdict() for finding in findings]})
+    else:
+        _show(findings)
+    if failures:
+        raise typer.Exit(1)
+
+
+def _look(data: Path | None, config: Path | None, url: str | None, timeout_s: float) -> Iterator[Finding]:
+    folder = data
+    settings: NodeSettings | None = None
+    try:
+        if config is not None:
+            settings = load_settings(config, {**NO_LISTENER, "data_dir": data and data.absolute()})
+            folder = settings.data_path
+        elif data is not None and os.path.isdir(data):
+            folder, settings = find(data)
+    except ConfigError as error:
+        yield host.settings_finding(error)
+    except FailedPreconditionError as error:
+        yield failed("data directory", error.message, "run this as the user who runs the node")
+    yield from all_of("this machine", host.look(settings))
+    if folder is not None:
+        yield from all_of("disk", disk.look(folder))
+    members = "" if settings is None else ",".join(each.client_address for each in settings.cluster.members)
+    if url or members:
+        tls = settings.tls_path if settings is not None and not url else None
+        looks = cluster.look(url or members, timeout_s, must_run=url is not None, tls=tls)
+        yield from all_of("cluster", looks)
+
+
+def _show(findings: Iterable[Finding]) -> None:
+    table = Table(box=None, header_style="bold")
+    for heading in ("check", "verdict", "found"):
+        table.add_column(heading, no_wrap=heading != "found", overflow="fold")
+    for finding in findings:
+        style = _STYLES[finding.verdict]
+        advice = f"\n[{style}]{escape(finding.advice)}[/]" if finding.advice else ""
+        table.add_row(finding.check, f"[{style}]{finding.verdict}[/]", f"{escape(finding.found)}{advice}")
+    console().print(table)

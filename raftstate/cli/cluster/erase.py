@@ -1,0 +1,134 @@
+"""erase, defragment: rewrite the files of the nodes."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from typing import Annotated
+
+import msgspec
+import typer
+
+from raftstate.cli._shared.common import megabytes, print_json, print_text, raw_argument
+from raftstate.cli._shared.remote import ClusterOptions
+from raftstate.client import Client, MemberErase, NodeStatus
+from raftstate.errors import FailedPreconditionError, InvalidArgumentError
+
+_LOOK_S = 0.5
+"""How often to ask the nodes for their progress."""
+
+
+def erase(
+    options: ClusterOptions,
+    key: Annotated[str | None, typer.Argument(show_default=False)] = None,
+    wait: bool = False,
+    keep_other_history: bool = False,
+    progress: Annotated[int | None, typer.Option(min=1, metavar="INDEX", show_default=False)] = None,
+) -> None:
+    """Delete KEY and its history for good, from every file of every member.
+
+    It disappears for all readers at once, and so does the history of all other keys up to this point, unless
+    you keep it. Then each member rewrites its files. --wait waits for that. --progress INDEX shows it (exit
+    code 1 while a member is not done). Copies that clients and backups hold are not erased.
+
+    Args:
+        key: 1 to 480 bytes.
+        wait: Wait until every member has rewritten its files.
+        keep_other_history: Erase only the values of KEY. Its name stays until the history is compacted.
+        progress: Show the progress of the erase with this index.
+    """
+    if (key is None) == (progress is None):
+        raise InvalidArgumentError("give KEY or --progress INDEX", field="key")
+    if keep_other_history and key is None:
+        raise InvalidArgumentError("--keep-other-history needs KEY", field="key")
+    with options.client() as client:
+        if key is None:
+            assert progress is not None
+            index, fields = progress, {"index": progress}
+        else:
+            result = client.erase(raw_argument(key), keep_other_history=keep_other_history)
+            index, fields = result.index, msgspec.to_builtins(result)
+            if not options.json:
+                there = "" if result.deleted else " (the key did not exist)"
+                print_text(f"erased up to revision {result.revision}, index {index}{there}")
+            if not wait:
+                if options.json:
+                    print_json(fields)
+                return
+        members = members_after_erase(client, index, wait=wait, json=options.json)
+    if options.json:
+        print_json({**fields, "members": msgspec.to_builtins(members)})
+    if any(member.state != "done" for member in members):
+        raise typer.Exit(1)
+
+
+def members_after_erase(client: Client, index: int, *, wait: bool, json: bool) -> list[MemberErase]:
+    """Return how far the members are; with `wait`, once all are done. Print each change, unless the output is
+    JSON.
+    """
+    before: dict[int, str] = {}
+    while True:
+        members = client.erase_progress(index)
+        if not json:
+            _print_members([each for each in members if before.get(each.id) != each.state])
+        if not wait or all(member.state == "done" for member in members):
+            return members
+        before = {member.id: member.state for member in members}
+        time.sleep(_LOOK_S)
+
+
+def _print_members(members: Sequence[MemberErase]) -> None:
+    for member in members:
+        print_text(f"{member.name}: {member.state}")
+
+
+def defragment(
+    options: ClusterOptions,
+    node: Annotated[str | None, typer.Argument(show_default="all members in turn, the leader last")] = None,
+) -> None:
+    """Rewrite a node's state files without their unused space. The node keeps serving.
+
+    The node's disk needs room for a second copy of the data.
+
+    Args:
+        node: Name or id of a member.
+    """
+    done = []
+    with options.client() as client:
+        for each in _nodes(client, node):
+            name = each.name
+            _await_rebuild(client, each)  # an erase may be rewriting the files already
+            before_bytes = client.defragment(each.node_id)
+            after = _await_rebuild(client, each)
+            done.append({"node": name, "before_bytes": before_bytes, "after_bytes": after.state_bytes})
+            if not options.json:
+                print_text(f"{name}: {megabytes(before_bytes)}, now {megabytes(after.state_bytes)}")
+    if options.json:
+        print_json({"nodes": done})
+
+
+def _nodes(client: Client, wanted: str | None) -> list[NodeStatus]:
+    """Return the nodes to defragment, the leader last. Raises `FailedPreconditionError` if one is down."""
+    nodes = client.status()
+    members = {member.id: member for node in nodes for member in node.members}
+    chosen = [
+        member for member in members.values() if wanted is None or wanted in (member.name, str(member.id))
+    ]
+    if not chosen:
+        known = ", ".join(f"{member.name} ({member.id})" for member in members.values())
+        raise InvalidArgumentError(f"no member is {wanted!r}; members are {known}", field="node")
+    answered = {node.node_id: node for node in nodes if not node.error}
+    down = [member.name for member in chosen if member.id not in answered]
+    if down:
+        raise FailedPreconditionError(f"{', '.join(down)} can't be reached, so nothing was started")
+    found = [answered[member.id] for member in chosen]
+    return sorted(found, key=lambda node: (node.role == "leader", node.node_id))
+
+
+def _await_rebuild(client: Client, node: NodeStatus) -> NodeStatus:
+    """Wait until a node has rewritten its files, and return its status."""
+    while True:
+        [status] = client.status(node.endpoint)
+        if not status.rebuild:
+            return status
+        time.sleep(_LOOK_S)

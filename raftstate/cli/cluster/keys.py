@@ -1,0 +1,220 @@
+"""keys: encrypt a store, rotate its keys, and forget owners."""
+
+from __future__ import annotations
+
+import shlex
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from datetime import UTC, datetime
+from typing import Annotated, cast
+
+import msgspec
+import typer
+from rich.text import Text
+
+from raftstate._util.sync_wrapper import SyncIterator
+from raftstate.cli._shared.common import (
+    JsonOption,
+    group,
+    new_table,
+    print_json,
+    print_table,
+    print_text,
+    printable,
+)
+from raftstate.cli._shared.remote import ClusterOptions
+from raftstate.cli.cluster.erase import members_after_erase
+from raftstate.client import Client
+from raftstate.client.connection.url import ETCD
+from raftstate.encryption import managing, moving
+from raftstate.encryption.client import EncryptingClient
+from raftstate.encryption.keyring import Keyring, new_master_key
+from raftstate.models.base.arguments import owner_component
+from raftstate.models.base.store import Store
+from raftstate.models.base.tuples import pack
+from raftstate.models.memory.rows import KIND as MEMORY
+from raftstate.protocol.escapes import escaped
+from raftstate.protocol.sealed import checked_owner
+
+app = group(
+    "keys",
+    "Encrypt a store, rotate its keys, and forget owners. The master keys come from RAFTSTATE_KEYS, or from"
+    " the file that RAFTSTATE_KEYS_FILE names.",
+)
+
+_TELL_S = 2.0
+_NEXT = {
+    "announced": "the store has keys, but still writes in clear. Give the master key to all its programs, and"
+    " then run `raftstate keys init --move`",
+    "moving": "a move to encryption has begun; if it no longer runs, run `raftstate keys init --move` again",
+    "encrypted": "the store is encrypted. Keep a copy of the master key: without it, nobody can read the"
+    " store or its backups",
+}
+
+
+@contextmanager
+def _with_keys(options: ClusterOptions) -> Iterator[tuple[Client, EncryptingClient]]:
+    Keyring.from_env()  # raises if there are none
+    with options.client() as client:
+        assert isinstance(client._async, EncryptingClient)
+        yield client, client._async
+
+
+class _Teller:
+    """Prints to stderr every few seconds."""
+
+    def __init__(self) -> None:
+        self._next_s = time.monotonic() + _TELL_S
+
+    def __call__(self, text: str) -> None:
+        if time.monotonic() >= self._next_s:
+            self._next_s = time.monotonic() + _TELL_S
+            typer.echo(text, err=True)
+
+
+@app.command()
+def new(
+    name: Annotated[str | None, typer.Argument(show_default="today's date")] = None, json: JsonOption = False
+) -> None:
+    """Print a new master key, as NAME:TEXT. This needs no store.
+
+    Args:
+        name: The key's name, which the store and all messages use for it.
+    """
+    key = new_master_key(name or f"{datetime.now(UTC):%Y-%m-%d}")
+    print_json({"key": key}) if json else print_text(key)
+
+
+@app.command()
+def init(options: ClusterOptions, move: bool = False, wait: bool = False) -> None:
+    """Give a store its keys. An empty store is then encrypted.
+
+    A store that has values goes on in clear, so that you can give the master key to its programs one by one.
+    Then --move encrypts all values while it serves, and erases its history. You can repeat both.
+
+    Args:
+        move: Encrypt all values. From then on, programs without the master key are refused.
+        wait: With --move, wait until every member has removed the old values from its files.
+    """
+    with _with_keys(options) as (client, inner):
+        phase = client._run(managing.init(inner.encryption))
+        if not move:
+            options.tell({"phase": phase}, _NEXT[phase])
+            return
+        tell = _Teller()
+
+        def progress(done: moving.Progress) -> None:
+            waiting = f", {done.waiting:,} wait for the next pass" if done.waiting else ""
+            tell(f"pass {done.passes}: {done.read:,} rows read, {done.written:,} written in all{waiting}")
+
+        written, index = client._run(moving.move(inner, progress))
+        fields: dict[str, object] = {"phase": "encrypted", "written": written, "index": index}
+        text = f"wrote {written:,} rows; {_NEXT['encrypted']}. Earlier backups still hold values in clear"
+        if client.endpoints[0].startswith(ETCD):
+            options.tell(fields, f"{text}, and so does the etcd until you compact and defragment it")
+        else:
+            _tell_with_members(options, client, fields, text, index, wait)
+
+
+@app.command()
+def add(options: ClusterOptions, owner: Annotated[str, typer.Argument(show_default=False)]) -> None:
+    """Give OWNER a key now, and print the right that covers the owner's memories.
+
+    Programs make a key with an owner's first write. This is for those whose role may not.
+    """
+    with _with_keys(options) as (client, inner):
+        key = client._run(inner.encryption.owner(checked_owner(owner), None))
+        right = "rw " + escaped(pack((MEMORY, owner_component(owner, MEMORY, cast(Store, inner)))))
+    options.tell(
+        {"id": key.key_id.hex(), "memory_right": right},
+        f"{owner!r} has the key {key.key_id.hex()}. The right to the owner's memories: {shlex.quote(right)}",
+    )
+
+
+@app.command()
+def rotate(
+    options: ClusterOptions,
+    to: Annotated[str, typer.Option(metavar="NAME", show_default=False)],
+) -> None:
+    """Wrap all keys by another master key, and give each owner a new secret for new values.
+
+    The store keeps serving. All its programs need both master keys before you begin. Afterwards, you can drop
+    the old one, once the backup has run again. If this is interrupted, repeat it.
+
+    Args:
+        to: The new master key. Name the present one to renew only the secrets.
+    """
+    with _with_keys(options) as (client, inner):
+        tell = _Teller()
+        count = client._run(managing.rotate(inner.encryption, to, lambda done: tell(f"{done:,} keys")))
+    options.tell(
+        {"master": to, "keys": count},
+        f"master key {to!r} now wraps {count:,} key{'' if count == 1 else 's'}. Keep the old one until"
+        " the backup has run in each place, and for as long as you keep other copies of a backup",
+    )
+
+
+@app.command("list")
+def list_keys(
+    options: ClusterOptions, owner: Annotated[str | None, typer.Option(show_default=False)] = None
+) -> None:
+    """List the keys of the store and its owners, and the forgotten ones. With --json, one object per line.
+
+    Args:
+        owner: Show only this owner's keys. This also tells whether the owner was forgotten, and when.
+    """
+    table = new_table("owner", "id", "master key", "secrets", "made or forgotten (UTC)", right=["secrets"])
+    with _with_keys(options) as (client, inner):
+        for key in SyncIterator(managing.listed(inner.encryption, owner), client._run):
+            at = datetime.fromtimestamp(key.at_ms / 1_000, UTC)
+            if options.json:
+                fields = {"id": key.id, "owner": key.owner, "master": key.master, "secrets": key.generations}
+                print_json({**fields, "forgotten": key.owner is None, "at": at.isoformat()})
+            else:
+                name = "(forgotten)" if key.owner is None else printable(key.owner.encode()) or "(the store)"
+                table.add_row(Text(name), key.id, key.master, str(key.generations), f"{at:%Y-%m-%d %H:%M:%S}")
+        phase = client._run(inner.encryption.phase(None))
+    if table.rows:
+        print_table(table)
+    if phase != "encrypted":
+        typer.echo(_NEXT[phase], err=True)
+
+
+@app.command()
+def forget(
+    options: ClusterOptions,
+    owner: Annotated[str, typer.Argument(show_default=False)],
+    no_sweep: bool = False,
+    wait: bool = False,
+) -> None:
+    """Destroy the key of OWNER, and with it all that was encrypted under it. This can't be undone.
+
+    Nobody can read it from now on. Each member then removes the key from its files, and each backup loses it
+    with its next run. Everybody else keeps their history. If this is interrupted, repeat it.
+
+    Args:
+        no_sweep: Leave the owner's rows to the next upkeep. Deleting them reads the whole store.
+        wait: Wait until every member has removed the key from its files, also those that are down.
+    """
+    with _with_keys(options) as (client, _):
+        done = client.forget(owner, sweep=not no_sweep)
+        fields = msgspec.to_builtins(done)
+        if not done.index:
+            options.tell(fields, f"{owner!r} never had a key; `raftstate keys list` shows all owners")
+            raise typer.Exit(1)
+        text = f"{owner!r} is forgotten{'' if done.had_key else ' already'}; deleted {done.rows:,} rows"
+        _tell_with_members(options, client, fields, text, done.index, wait)
+
+
+def _tell_with_members(
+    options: ClusterOptions, client: Client, fields: dict[str, object], text: str, index: int, wait: bool
+) -> None:
+    """Print a result, and how far each member is with an erase."""
+    if not options.json:
+        print_text(text)
+    members = members_after_erase(client, index, wait=wait, json=options.json)
+    if options.json:
+        print_json({**fields, "members": msgspec.to_builtins(members)})
+    elif any(member.state != "done" for member in members):
+        print_text(f"`raftstate erase --progress {index}` shows when their files are clean")

@@ -1,0 +1,25 @@
+"""transfer-leader."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from raftstate.cli._shared.remote import ClusterOptions
+
+
+def transfer_leader(
+    options: ClusterOptions,
+    target: Annotated[str | None, typer.Argument(show_default="the most up-to-date one")] = None,
+) -> None:
+    """Hand leadership to another voter.
+
+    Args:
+        target: Name or id of a voter.
+    """
+    with options.client() as client:
+        leader_id = client.transfer_leader(int(target) if target and target.isdecimal() else target)
+        names = {member.id: member.name for node in client.status() for member in node.members}
+    name = names.get(leader_id, "")
+    options.tell({"leader_id": leader_id, "leader": name}, f"{name or leader_id} leads")

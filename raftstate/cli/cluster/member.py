@@ -1,0 +1,333 @@
+"""member: shows and changes the cluster's members."""
+
+from __future__ import annotations
+
+import shlex
+import sys
+import tempfile
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Annotated, Any, NamedTuple
+
+import msgspec
+import typer
+
+from raftstate._connect import certificates_for
+from raftstate._util.address import is_loopback, is_wildcard, split_address
+from raftstate._util.permissions import make_folder, require_access
+from raftstate._util.port_check import is_elsewhere
+from raftstate._util.tomlfile import read_toml
+from raftstate.admin.joiner_folder import write_joiner
+from raftstate.cli._shared.common import group, new_table, print_json, program
+from raftstate.cli._shared.remote import ClusterOptions
+from raftstate.client import MemberAdded, MemberList, MemberStatus
+from raftstate.client.connection.url import parse_url
+from raftstate.config.folder import PEER_PORT_OFFSET, check_joinable, keep_settings
+from raftstate.config.settings import OFF
+from raftstate.config.sources import load_settings
+from raftstate.errors import InvalidArgumentError, StorageError
+
+_LISTENERS = ("listen_client", "listen_peer", "listen_metrics", "listen_streams")
+_OF_ONE_NODE = ("name", "join", "advertise", "advertise_peer")
+"""Settings that a new node doesn't share with others."""
+
+app = group(
+    "member",
+    "Show and change the cluster's members. Only one change runs at a time, and each command returns"
+    " when its change is committed. Exit code 1: refused, and nothing was changed. 3: the outcome is"
+    " unknown; `member list` shows it.",
+)
+
+NameArgument = Annotated[str, typer.Argument(help="The member's name.", show_default=False)]
+OutOption = Annotated[
+    Path | None,
+    typer.Option(
+        "--out",
+        help="Write DIR/node.toml. Copy DIR to the node's machine and start the node there with `raftstate"
+        " serve --data DIR`.",
+        metavar="DIR",
+        show_default=False,
+    ),
+]
+ConfigOption = Annotated[
+    Path | None,
+    typer.Option(
+        "--config",
+        help="A member's settings file, for nodes that are started with `serve --config`. With --out, the new"
+        " node gets a file for the same place: with the same settings, but its own name and addresses.",
+        metavar="FILE",
+        show_default=False,
+    ),
+]
+_PEER_PORT_HELP = f"the host of --address, and its port + {PEER_PORT_OFFSET}"
+
+
+@app.command("list")
+def list_members(options: ClusterOptions) -> None:
+    """Show the members: id, name, role, addresses, and how many log entries each is behind."""
+    with options.client() as client:
+        members = client.members()
+    rows = [_row(members, member) for member in members]
+    headings = ("id", "name", "role", "incarnation", "clients", "peers", "lag", "state")
+    table = new_table(*headings, right=("id", "incarnation", "lag"))
+    for row in rows:
+        role = "[bold green]leader" if row["role"] == "leader" else str(row["role"])
+        shown = ("incarnation", "client_address", "peer_address", "lag", "state")
+        table.add_row(str(row["id"]), str(row["name"]), role, *(_cell(row[key]) for key in shown))
+    fields = {
+        "cluster_id": f"{members.cluster_id:016x}",
+        "leader_id": members.leader_id,
+        "commit_index": members.commit_index,
+        "members": rows,
+    }
+    options.tell(fields, table)
+
+
+@app.command()
+def add(
+    options: ClusterOptions,
+    name: Annotated[str, typer.Argument(show_default=False)],
+    address: Annotated[str, typer.Option(show_default=False)],
+    peer_address: Annotated[str | None, typer.Option(show_default=_PEER_PORT_HELP)] = None,
+    learner: bool = False,
+    out: OutOption = None,
+    config: ConfigOption = None,
+) -> None:
+    """Add a node, for example: raftstate member add n4 --address 127.0.0.1:7004 --out ./n4
+
+    The node joins as a learner. Once started, it receives the cluster's data, and gets a vote when it has
+    caught up. Until the node is started, you can repeat this command, for example to add --out.
+
+    Args:
+        name: Name, unique in the cluster: letters, digits, dot, dash, underscore.
+        address: HOST:PORT where clients will reach the node.
+        peer_address: HOST:PORT where the other nodes will reach it.
+        learner: Keep it as a learner without a vote, until `member promote`.
+    """
+    shared = {} if config is None else _shared_settings(config, out)
+    with _folder(out), options.client() as client:
+        added = client.add_member(
+            name,
+            peer_address=_default_peer_address(address) if peer_address is None else peer_address,
+            client_address=address,
+            learner=learner,
+        )
+    role = "a learner" if learner else "a learner until it has caught up"
+    again = "already " if added.already else ""
+    what = f"{name} is {again}node {added.member.id} of the cluster, {role}"
+    start = None if out is None else _prepare(added, out, options.url, config, shared)
+    _tell_how_to_start(added, what, start, json=options.json)
+
+
+@app.command()
+def promote(options: ClusterOptions, name: NameArgument) -> None:
+    """Give a learner a vote. This is refused while it is too far behind; the message says how far."""
+    with options.client() as client:
+        members = client.promote_member(name)
+    _tell_members(options, members, f"{name} votes")
+
+
+@app.command()
+def remove(
+    options: ClusterOptions,
+    names: Annotated[list[str], typer.Argument(metavar="NAME...", show_default=False)],
+) -> None:
+    """Remove members for good, several in one step if you like. Their nodes stop by themselves.
+
+    This is refused if the remaining members that answer are no majority. Then add or restart nodes first, or
+    remove the dead ones first.
+
+    Args:
+        names: Names of the members.
+    """
+    with options.client() as client:
+        members = client.remove_members(names)
+    are = "is no member" if len(names) == 1 else "are no members"
+    _tell_members(options, members, f"{', '.join(names)} {are} any more")
+
+
+@app.command()
+def replace(
+    options: ClusterOptions,
+    name: NameArgument,
+    address: Annotated[str | None, typer.Option(show_default="as before")] = None,
+    peer_address: Annotated[str | None, typer.Option(show_default="as before")] = None,
+    out: OutOption = None,
+    config: ConfigOption = None,
+) -> None:
+    """Replace a member by a node with empty data, because its disk is lost or it moves to another machine.
+
+    A node that lost its data must not return under its old identity, because the writes that it acknowledged
+    would be missing. This gives it a new incarnation. Start it with --out's directory. It then receives the
+    cluster's data, and votes again when it has caught up. This is refused unless a majority answers without
+    it.
+
+    Args:
+        address: HOST:PORT where clients will reach the node.
+        peer_address: HOST:PORT where the other nodes will reach it.
+    """
+    shared = {} if config is None else _shared_settings(config, out)
+    with _folder(out), options.client() as client:
+        replaced = client.replace_member(name, peer_address=peer_address, client_address=address)
+    member = replaced.member
+    what = f"{name} begins anew as incarnation {member.incarnation} of node {member.id}"
+    start = None if out is None else _prepare(replaced, out, options.url, config, shared)
+    _tell_how_to_start(replaced, what, start, json=options.json)
+
+
+@contextmanager
+def _folder(out: Path | None) -> Iterator[None]:
+    """Create the node's folder before changing the cluster, so that a problem with the folder shows first. If
+    the change fails, the folder is removed.
+
+    Raises `FailedPreconditionError`, `StorageError`.
+    """
+    if out is None:
+        yield
+        return
+    require_access(out)
+    check_joinable(out)
+    is_new = not out.exists()
+    try:
+        make_folder(out)
+        with tempfile.TemporaryFile(dir=out):
+            pass
+    except OSError as error:
+        raise StorageError(
+            f"can't write to {out}: {error.strerror}. The cluster was not changed; give another --out"
+        ) from error
+    try:
+        yield
+    except BaseException:
+        if is_new:
+            with suppress(OSError):
+                out.rmdir()
+        raise
+
+
+class _Start(NamedTuple):
+    """How to start a new node: what to do before, the command, and the command for its certificates."""
+
+    how: str
+    command: str
+    certificates: str
+
+
+def _shared_settings(config: Path, out: Path | None) -> dict[str, Any]:
+    """Return the settings in a member's file that a new node shares, except for those in tables.
+
+    Raises `ConfigError`, and `InvalidArgumentError` if there is no place for the new file.
+    """
+    if out is None:
+        raise InvalidArgumentError(
+            "--config needs --out DIR, too: the new file is DIR/node.toml", field="out"
+        )
+    load_settings(config, use_environment=False)
+    return {
+        name: value
+        for name, value in read_toml(config).items()
+        if name not in _OF_ONE_NODE
+        and not isinstance(value, dict)
+        and (name not in _LISTENERS or value == OFF or is_wildcard(split_address(value)[0]))
+    }
+
+
+def _prepare(
+    added: MemberAdded, out: Path, url: str | None, config: Path | None, shared: Mapping[str, Any]
+) -> _Start:
+    """Write the settings of a new node. Return how to start it."""
+    file = write_joiner(out, added)
+    member = added.member
+    has_tls = bool(certificates_for(parse_url(url)))
+    certificates = f"{program()} certs issue {_certificate_of(member)}" if has_tls else ""
+    is_for_another = is_elsewhere(member.client_address)
+    host = split_address(member.client_address)[0]
+    is_local = _is_local(member.client_address) and _is_local(member.peer_address)
+    if not is_local:
+        _warn_of_local(added, "--listen and --peer" if has_tls else "--listen, --peer and --insecure")
+    if config is not None:
+        keep_settings(file, {**shared, "bootstrap": True})
+        if is_local and read_toml(config).get("name") != member.name:
+            how = f"It shares this machine: in {file}, give it a `data_dir` of its own. Then start it with"
+            return _Start(how, f"{program()} serve --config {shlex.quote(str(file))}", certificates)
+        place = config.absolute()
+        how = f"Copy {file} to {host} as {place}, and start it there with"
+        return _Start(how, f"raftstate serve --config {shlex.quote(str(place))}", certificates)
+    how = f"Copy {out} to {host}, and start it there with" if is_for_another else "Start it with"
+    command = f"{'raftstate' if is_for_another else program()} serve --data {shlex.quote(str(out))}"
+    if has_tls:
+        command += f" --tls certs/{member.name}"
+    elif not is_local:
+        command += " --insecure"  # required for such an address; a person has to decide
+    return _Start(how, command, certificates)
+
+
+def _tell_how_to_start(added: MemberAdded, what: str, start: _Start | None, *, json: bool) -> None:
+    if json:
+        print_json(
+            {
+                "member": msgspec.to_builtins(added.member),
+                "members": msgspec.to_builtins(added.members),
+                "cluster_id": f"{added.cluster_id:016x}",
+                "already": added.already,
+                "start": start and start.command,
+            }
+        )
+    elif start is not None:
+        hint = start.certificates and f"\nFirst issue its certificates: {start.certificates}"
+        typer.echo(f"{what}. {start.how}: {start.command}{hint}")
+    else:
+        again = shlex.join([*sys.argv[1:], "--out", f"./{added.member.name}"])
+        typer.echo(f"{what}. Its settings are not written yet. Write them with: {program()} {again}")
+
+
+def _certificate_of(member: MemberStatus) -> str:
+    """Return the arguments of `certs issue` for a node."""
+    hosts = dict.fromkeys(split_address(each)[0] for each in (member.client_address, member.peer_address))
+    return " ".join([member.name, *(f"--host {host}" for host in hosts)])
+
+
+def _warn_of_local(added: MemberAdded, options: str) -> None:
+    """Warn about members that a node on another machine can't reach. `options`: what changes that."""
+    local = [each for each in added.members if each.id != added.member.id and _is_local(each.peer_address)]
+    if local:
+        names = ", ".join(f"{member.name} ({member.peer_address})" for member in local)
+        typer.echo(
+            f"other machines can't reach {names}. Restart it with {options};"
+            f" otherwise {added.member.name} can only join on this machine",
+            err=True,
+        )
+
+
+def _is_local(address: str) -> bool:
+    return is_loopback(split_address(address)[0])
+
+
+def _tell_members(options: ClusterOptions, members: tuple[MemberStatus, ...], what: str) -> None:
+    named = ", ".join(member.name for member in members)
+    options.tell({"members": msgspec.to_builtins(members)}, f"{what}; members are {named}")
+
+
+def _default_peer_address(address: str) -> str:
+    host, port = split_address(address)
+    return f"[{host}]:{port + PEER_PORT_OFFSET}" if ":" in host else f"{host}:{port + PEER_PORT_OFFSET}"
+
+
+def _row(members: MemberList, member: MemberStatus) -> dict[str, object]:
+    progress = {peer.id: peer for peer in members.progress}.get(member.id)
+    leads = member.id == members.leader_id
+    role = "leader" if leads else "learner" if member.learner else "voter"
+    fields: dict[str, object] = msgspec.to_builtins(member)
+    lag = None if progress is None else max(0, members.commit_index - progress.match_index)
+    return {
+        **fields,
+        "role": role,
+        "match_index": members.commit_index if leads else progress and progress.match_index,
+        "lag": 0 if leads else lag,
+        "state": progress and progress.state,
+    }
+
+
+def _cell(value: object) -> str:
+    return "" if value is None else str(value)

@@ -1,0 +1,147 @@
+"""check, trust, recover: work on the directory of a stopped node."""
+
+from __future__ import annotations
+
+import json as jsonlib
+import sys
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from raftstate._util.permissions import as_owner
+from raftstate._util.tomlfile import dump_toml
+from raftstate.cli._shared.common import JsonOption, print_json
+from raftstate.config.sources import environment
+
+if TYPE_CHECKING:
+    from raftstate.admin.offline.check import Report
+
+_QUIET_S = 1.0
+"""How long a check runs before it shows its progress."""
+
+FolderArgument = Annotated[
+    Path, typer.Argument(help="The node's directory, or its data directory.", metavar="DIR", readable=False)
+]
+
+
+def check(folder: FolderArgument, json: JsonOption = False) -> None:
+    """Check everything in the directory of a stopped node, without changing anything.
+
+    Shows each problem, its consequences and what to do. The exit code is 1 if there is damage.
+    """
+    # Imported here, because the other commands don't need the store.
+    from raftstate.admin.offline.check import check as check_node
+
+    _show(check_node(folder, _Progress()), json=json)
+
+
+def trust(folder: FolderArgument, json: JsonOption = False) -> None:
+    """Let a stopped node serve its data again that it took for damaged, if a check finds no damage.
+
+    Use it if all nodes answer no reads because of that: stop them, run this for each, and start them.
+    """
+    from raftstate.admin.offline.trust import trust as trust_node
+
+    report, is_lifted = trust_node(folder, _Progress())
+    _show(report, json=json, trusted=is_lifted)
+    if not json:
+        typer.echo("the node serves its data again" if is_lifted else "the node had no doubts about its data")
+
+
+def _show(report: Report, *, json: bool, **more: bool) -> None:
+    """Print what a check has found. Exit if there is damage."""
+    if json:
+        print_json(
+            {
+                "ok": not report.findings,
+                "findings": [finding._asdict() for finding in report.findings],
+                "pending": report.pending,
+                "fine": report.fine,
+                **more,
+            }
+        )
+    else:
+        for line in report.fine:
+            typer.echo(f"fine     {line}")
+        for line in report.pending:
+            typer.echo(f"pending  {line}")
+        for finding in report.findings:
+            typer.echo(f"DAMAGE   {finding.part}: {finding.problem}")
+            typer.echo(f"         {finding.meaning}")
+        if not report.findings:
+            typer.echo("no damage found")
+    if report.findings:
+        raise typer.Exit(1)
+
+
+def recover(
+    folder: FolderArgument,
+    accept_loss: bool = False,
+    json: JsonOption = False,
+) -> None:
+    """Turn a stopped node's data into a new single-node cluster, after a majority was lost for good.
+
+    Shows what may be missing. Without --accept-loss, it changes nothing and the exit code is 1.
+
+    Args:
+        accept_loss: Go ahead, after you have read what may be missing.
+    """
+    from raftstate.admin.offline.recover import look
+    from raftstate.admin.offline.recover import recover as recover_node
+
+    found = recover_node(folder) if accept_loss else look(folder)
+    cluster_id, name = found.identity.cluster_id, found.identity.name
+    if json:
+        print_json(
+            {
+                "recovered": accept_loss,
+                "losses": list(found.losses),
+                **(
+                    {"cluster_id": str(cluster_id), "incarnation": found.identity.incarnation}
+                    if accept_loss
+                    else {}
+                ),
+            }
+        )
+    else:
+        typer.echo("What may be missing:" if not accept_loss else "Recovered. What may be missing:")
+        for loss in found.losses:
+            typer.echo(f"  - {loss}")
+        if accept_loss:
+            typer.echo(f"{name} is now the only voter of a new cluster, {cluster_id:016x}.")
+            if found.member is not None and (found.settings is None or _environment_has_cluster()):
+                member = found.member.model_dump()
+                typer.echo("In its settings file, replace the old cluster id and members by this:\n")
+                typer.echo(dump_toml({"cluster": {"cluster_id": cluster_id, "members": [member]}}))
+                typer.echo("If its settings come from the environment, set these:")
+                typer.echo(f"  RAFTSTATE_CLUSTER__CLUSTER_ID=0x{cluster_id:016x}")
+                typer.echo(f"  RAFTSTATE_CLUSTER__MEMBERS='[{jsonlib.dumps(member)}]'")
+            home = found.data.absolute().parent
+            start = as_owner(found.data) + (
+                f"raftstate serve --data {home}"
+                if (home / "node.toml").exists()
+                else f"RAFTSTATE_DATA_DIR={found.data.absolute()} raftstate serve --config FILE"
+            )
+            typer.echo(f"Next: start its service, or `{start}`. Then add nodes (`raftstate member add`).")
+        else:
+            typer.echo("Nothing was changed. If no other node can be brought back, add --accept-loss.")
+    if not accept_loss:
+        raise typer.Exit(1)
+
+
+def _environment_has_cluster() -> bool:
+    """Whether the environment names a cluster, which overrides the rewritten file."""
+    return not {"cluster_id", "members"}.isdisjoint(environment().get("cluster", {}))
+
+
+class _Progress:
+    """Shows the progress of a long check on stderr, if that is a terminal."""
+
+    def __init__(self) -> None:
+        self._began_s = time.monotonic()
+
+    def __call__(self, what: str) -> None:
+        if sys.stderr.isatty() and time.monotonic() - self._began_s > _QUIET_S:
+            typer.echo(f"checking {what}", err=True)

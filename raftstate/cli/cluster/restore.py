@@ -1,0 +1,243 @@
+"""restore: turns a backup into a new cluster, or copies keys from it into a running one."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from dataclasses import asdict
+from datetime import datetime
+from pathlib import Path
+from typing import Annotated
+
+import typer
+from pydantic import ValidationError
+
+from raftstate._connect import connect_async
+from raftstate._util.address import check_new_address, is_loopback, join_address, split_address
+from raftstate._util.tomlfile import dump_toml
+from raftstate.admin.backup.catalog import Catalog
+from raftstate.admin.backup.giving_back import GivenBack, give_back
+from raftstate.admin.backup.places import open_place
+from raftstate.admin.backup.reading import Selection, select, time_text
+from raftstate.cli._shared.common import JsonOption, interrupted_once, print_json, program, raw_argument
+from raftstate.cli._shared.remote import TimeoutOption
+from raftstate.cli.cluster.backup import MachineIdentityOption
+from raftstate.config.folder import CLIENT_PORT_DEFAULT, HOST, NAME_DEFAULT, PEER_PORT_OFFSET, new_cluster_id
+from raftstate.config.settings import ClusterConfig, MemberConfig
+from raftstate.errors import ConfigError, DataLossError, InvalidArgumentError
+from raftstate.protocol.limits import TIMEOUT_S_DEFAULT
+from raftstate.supervisor import NODES_DEFAULT, free_ports, is_free
+
+
+def restore(
+    source: Annotated[str, typer.Argument(metavar="FROM")],
+    folder: Annotated[Path | None, typer.Argument(metavar="DIR")] = None,
+    revision: Annotated[int | None, typer.Option(min=1, show_default="the last one")] = None,
+    time: Annotated[str | None, typer.Option(metavar="TIME", show_default="the last one")] = None,
+    port: Annotated[
+        int | None, typer.Option(min=0, max=65_000, show_default=f"{CLIENT_PORT_DEFAULT}, or a free one")
+    ] = None,
+    node: Annotated[
+        list[str] | None, typer.Option(metavar="NAME=HOST:PORT", show_default="one node on this machine")
+    ] = None,
+    into: Annotated[str | None, typer.Option(metavar="URL")] = None,
+    prefix: str | None = None,
+    overwrite: bool = False,
+    without_keys: bool = False,
+    machine_identity: MachineIdentityOption = False,
+    timeout: TimeoutOption = TIMEOUT_S_DEFAULT,
+    json: JsonOption = False,
+) -> None:
+    """Make a new cluster from a backup, or copy keys from it into a running cluster.
+
+    In a new cluster, keys keep their revisions, versions and leases. The next revisions and lock tokens are
+    far above all earlier ones, so that none is given out twice. In a running cluster, the copied keys are new
+    writes.
+
+    Args:
+        source: Where the backup is.
+        folder: An empty directory for the new node.
+        revision: Restore as of this revision.
+        time: Restore as of this time, such as 2026-05-01T12:30Z. Without a time zone, it is local time.
+        port: The new node's port.
+        node: A node of the new cluster, and where clients will reach it. Repeat this for each node. With
+            several, each gets a folder in DIR: the first one has the data, and the others join it.
+        into: Copy keys into the running cluster at this URL, instead of making a new one.
+        prefix: With --into: copy the keys with this prefix; "" matches every key.
+        overwrite: With --into: also replace keys that exist there.
+        without_keys: Leave out the key file, if both copies are lost. Encrypted values then stay unreadable.
+    """
+    if revision is not None and time is not None:
+        raise InvalidArgumentError("give --revision or --time, not both")
+    if (folder is None) == (into is None):
+        raise InvalidArgumentError("give either DIR, for a new cluster, or --into URL")
+    if node and (port is not None or into is not None):
+        raise InvalidArgumentError("--node has the port already, and is only for a new cluster")
+    if (into is None) != (prefix is None) or (overwrite and into is None):
+        raise InvalidArgumentError("--into needs --prefix, and --prefix and --overwrite need --into")
+    time_ms = None if time is None else _time_ms(time)
+    if folder is not None:
+        # Imported here, because the other commands don't need the store.
+        from raftstate.admin.offline.restore import check_target
+
+        config, is_beside = (_named_nodes(node), False) if node else _place_node(port)
+        check_target(folder, config)
+    catalog = Catalog(open_place(source, machine_identity=machine_identity))
+    catalog.cluster_id()  # raises if there is no backup, before `reading` writes there
+    with interrupted_once(), catalog.reading() as is_kept:
+        if not is_kept:
+            typer.echo(
+                f"raftstate: {catalog.files.name} is not writable, so this restore can't protect the backup"
+                " that it reads; don't run `raftstate backup` with --keep until it is done",
+                err=True,
+            )
+        selection = select(catalog, revision, time_ms, with_keys=not without_keys)
+        if time_ms is not None and selection.time_ms is not None:
+            typer.echo(
+                f"raftstate: the last revision in the backup before {time_text(time_ms)} is"
+                f" {selection.revision:,}, of {time_text(selection.time_ms)}",
+                err=True,
+            )
+        try:
+            if folder is not None:
+                from raftstate.admin.offline.restore import restore as restore_folder
+
+                restore_folder(catalog, selection, folder, config, is_beside=is_beside)
+                _report(folder, selection, config, json=json)
+            elif into is not None and prefix is not None:
+                _give_back(
+                    into, timeout, catalog, selection, raw_argument(prefix), overwrite=overwrite, json=json
+                )
+        except DataLossError as error:
+            raise DataLossError(
+                f"{error.message}. To see which revisions can be restored:  {program()} backup verify"
+                f" {catalog.files.name}"
+            ) from error
+
+
+def _give_back(
+    url: str,
+    timeout: float,
+    catalog: Catalog,
+    selection: Selection,
+    prefix: bytes,
+    *,
+    overwrite: bool,
+    json: bool,
+) -> None:
+    async def run() -> GivenBack:
+        async with connect_async(url, timeout=timeout, keys=False) as client:
+            return await give_back(client, catalog, selection, prefix, overwrite=overwrite)
+
+    done = asyncio.run(run())
+    if json:
+        print_json({"revision": selection.revision, **asdict(done)})
+        return
+    typer.echo(f"wrote {done.written:,} keys as they were at revision {selection.revision:,}")
+    if done.present:
+        typer.echo(f"left out {done.present:,} keys that already exist; --overwrite replaces them")
+    if done.leased:
+        typer.echo(f"left out {done.leased:,} keys that had a lease: their owners have to put them again")
+    if done.without_key:
+        typer.echo(f"left out {done.without_key:,} keys of forgotten owners, or of another encrypted store")
+    if done.in_clear:
+        typer.echo(
+            f"{done.in_clear:,} of the values are in clear, so this encrypted cluster's clients refuse them"
+            " until you run `raftstate keys init --move`"
+        )
+    if done.encryption_keys_left_out:
+        typer.echo(
+            f"left out {done.encryption_keys_left_out:,} encryption keys, which the cluster needs to read"
+            ' encrypted values. They are copied only with --prefix "", into another cluster that has none'
+            " of its own"
+        )
+
+
+def _time_ms(text: str) -> int:
+    try:
+        return int(datetime.fromisoformat(text).timestamp() * 1_000)
+    except (ValueError, OverflowError, OSError):
+        raise InvalidArgumentError(
+            f"--time takes a time such as 2026-05-01T12:30 or 2026-05-01T12:30:05Z, not {text!r}",
+            field="time",
+        ) from None
+
+
+def _named_nodes(nodes: Sequence[str]) -> ClusterConfig:
+    """Return a new cluster with the nodes that --node names."""
+    members = []
+    try:
+        for id, node in enumerate(nodes, 1):
+            name, _, address = node.partition("=")
+            check_new_address(address)
+            host, port = split_address(address)
+            peer = join_address(host, port + PEER_PORT_OFFSET)
+            members.append(MemberConfig(id=id, name=name, client_address=address, peer_address=peer))
+        return ClusterConfig(cluster_id=new_cluster_id(), members=tuple(members))
+    except (ConfigError, ValidationError) as error:
+        why = error.message if isinstance(error, ConfigError) else error.errors()[0]["msg"]
+        raise InvalidArgumentError(
+            f"--node takes NAME=HOST:PORT, such as n1=10.0.0.1:7001, not {' '.join(nodes)}: {why}",
+            field="node",
+        ) from error
+
+
+def _place_node(port: int | None) -> tuple[ClusterConfig, bool]:
+    """Return a new single-node cluster, and whether it uses free ports instead of the default ones."""
+    wanted = CLIENT_PORT_DEFAULT if port is None else port
+    # Also if only the cluster's other nodes run: its first node needs the port again.
+    cluster_ports = range(wanted, wanted + NODES_DEFAULT)
+    is_taken = port is None and not all(
+        is_free(HOST, each) and is_free(HOST, each + PEER_PORT_OFFSET) for each in cluster_ports
+    )
+    is_beside = is_taken or not wanted
+    client, peer = free_ports(2) if is_beside else (wanted, wanted + PEER_PORT_OFFSET)
+    member = MemberConfig(
+        id=1, name=NAME_DEFAULT, client_address=f"{HOST}:{client}", peer_address=f"{HOST}:{peer}"
+    )
+    return ClusterConfig(cluster_id=new_cluster_id(), members=(member,)), is_beside
+
+
+def _report(folder: Path, selection: Selection, config: ClusterConfig, *, json: bool) -> None:
+    from raftstate.admin.offline.restore import node_folder
+
+    folders = [node_folder(folder, config, member.name) for member in config.members]
+    # Only what differs from the defaults. The rest of the settings is the user's choice.
+    settings = dump_toml({"cluster": config.model_dump(exclude_defaults=True)})
+    if json:
+        print_json(
+            {
+                "data": str(folders[0].absolute()),
+                "revision": selection.revision,
+                "cluster_id": f"{config.cluster_id:016x}",
+                "endpoint": config.members[0].client_address,
+                "nodes": [
+                    {"name": member.name, "endpoint": member.client_address, "folder": str(each.absolute())}
+                    for member, each in zip(config.members, folders, strict=True)
+                ],
+                "settings": settings,
+            }
+        )
+        return
+    first, *others = config.members
+    typer.echo(
+        f"{folders[0]} holds revision {selection.revision:,}, as {first.name} of a new cluster, at"
+        f" {first.client_address}"
+    )
+    for member, each in zip(others, folders[1:], strict=True):
+        typer.echo(f"{each} is for {member.name} at {member.client_address}, which gets the data from there")
+    typer.echo("It has no users, so anybody who can reach it may do everything")
+    is_here = is_loopback(split_address(first.client_address)[0])
+    # `dev` finds several nodes by these names alone.
+    names = [member.name for member in config.members]
+    if is_here and (not others or names == [f"n{number}" for number in range(1, len(names) + 1)]):
+        typer.echo(f"To look at it:  {program()} dev --data {folder}")
+    serve = f"{program()} serve --data {'FOLDER' if others else folder}"
+    safely = "" if is_here else ", with --tls DIR or --insecure"
+    then = "copy each folder to its machine first" if others else f"then add nodes ({program()} member add)"
+    typer.echo(f"To serve it:    {serve}{safely}; {then}")
+    typer.echo(
+        "If there are settings files already, replace [cluster] in each by this, and move"
+        f" {folders[0] / 'data'} to the data_dir of {first.name}:"
+    )
+    typer.echo(settings, nl=False)

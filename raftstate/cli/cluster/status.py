@@ -1,0 +1,250 @@
+"""status."""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Callable
+from typing import Annotated
+
+import msgspec
+import typer
+from rich.console import Group
+from rich.live import Live
+from rich.markup import escape
+from rich.table import Table
+from rich.text import Text
+
+from raftstate.admin.doctor.cluster import without_guesses
+from raftstate.cli._shared.common import (
+    console,
+    interrupted_once,
+    megabytes,
+    new_table,
+    print_json,
+    print_table,
+    reader_has_gone,
+)
+from raftstate.cli._shared.remote import ClusterOptions
+from raftstate.client import NodeStatus
+from raftstate.errors import NoLeaderError
+
+Look = Callable[[], list[NodeStatus]]
+"""Returns the current status of the nodes."""
+
+_COUNTERS = ("term", "commit", "applied", "checkpoint")
+_CONTENTS = ("revision", "compacted", "keys", "leases", "watches")
+_LARGE = ("cluster_id", "birth", "digest")
+"""Not all JSON readers keep 64-bit numbers exact."""
+
+
+def status(
+    options: ClusterOptions,
+    watch: bool = False,
+    interval: Annotated[float, typer.Option(min=0.1, max=3_600)] = 1.0,
+) -> None:
+    """Show the role, progress and size of every node. Exit code 4: no node answers.
+
+    "lag": committed entries that the node has not applied yet. "compacted": the oldest revision for reads of
+    the past and for watches. "watches": the watches served by this node. The followers table is the leader's
+    view.
+
+    Args:
+        watch: Refresh until SIGINT or SIGTERM. With --json, print a line each time.
+        interval: Seconds between refreshes.
+    """
+    with options.client() as client:
+
+        def look() -> list[NodeStatus]:
+            nodes = client.status()
+            return nodes if options.url else without_guesses(nodes)
+
+        if not watch:
+            nodes = look()
+            if options.json:
+                print_json(_fields(nodes))
+            else:
+                for table in _tables(nodes):
+                    print_table(table)
+                console().print(
+                    _cluster(nodes), _restricted(nodes), _works(nodes), _alarms(nodes), sep="", end=""
+                )
+            return
+        try:
+            with interrupted_once():
+                if options.json:
+                    _watch_json(look, interval)
+                elif sys.stdout.isatty():
+                    _watch_screen(look, interval)
+                else:
+                    _watch_text(look, interval)
+        except KeyboardInterrupt:
+            return
+
+
+def _watch_json(look: Look, interval_s: float) -> None:
+    while True:
+        try:
+            print_json(_fields(look()))
+        except NoLeaderError as error:
+            print_json({"error": error.message})
+        time.sleep(interval_s)
+        if reader_has_gone():
+            raise BrokenPipeError
+
+
+def _watch_screen(look: Look, interval_s: float) -> None:
+    with Live(console=console(), auto_refresh=False, vertical_overflow="visible") as live:
+        while True:
+            live.update(Group(*_moving(look)), refresh=True)
+            time.sleep(interval_s)
+
+
+def _watch_text(look: Look, interval_s: float) -> None:
+    while True:
+        for part in _moving(look):
+            if isinstance(part, Table):
+                print_table(part)
+            else:
+                console().print(part)
+        time.sleep(interval_s)
+        if reader_has_gone():
+            raise BrokenPipeError
+
+
+def _moving(look: Look) -> list[Table | Text]:
+    """Return the parts that change between refreshes."""
+    try:
+        nodes = look()
+    except NoLeaderError as error:
+        return [Text(error.message, style="bold red")]
+    return [
+        _progress_table(nodes),
+        *_followers_tables(nodes),
+        _restricted(nodes),
+        _works(nodes),
+        _alarms(nodes),
+    ]
+
+
+def _fields(nodes: list[NodeStatus]) -> dict[str, object]:
+    commit = _commit(nodes)
+    return {"nodes": [_node_fields(node, commit) for node in nodes]}
+
+
+def _commit(nodes: list[NodeStatus]) -> int:
+    """Return the highest index known to be committed on any node."""
+    return max(node.commit_index for node in nodes)
+
+
+def _node_fields(node: NodeStatus, commit: int) -> dict[str, object]:
+    if node.error:
+        return {"endpoint": node.endpoint, "error": node.error}
+    fields: dict[str, object] = msgspec.to_builtins(node)
+    del fields["error"]
+    for key in _LARGE:
+        fields[key] = f"{getattr(node, key):016x}"
+    fields["rights"] = [str(right) for right in node.rights]
+    fields["lag"] = max(0, commit - node.applied_index)
+    return fields
+
+
+def _tables(nodes: list[NodeStatus]) -> list[Table]:
+    return [_progress_table(nodes), _details_table(nodes), *_followers_tables(nodes)]
+
+
+def _progress_table(nodes: list[NodeStatus]) -> Table:
+    """The progress and contents of each node."""
+    commit = _commit(nodes)
+    numbers = (*_COUNTERS, "lag", *_CONTENTS, "log", "state")
+    table = new_table("node", "endpoint", "role", *numbers, right=numbers)
+    for node in nodes:
+        if node.error:
+            table.add_row("?", node.endpoint, f"[red]unreachable[/]: {escape(node.error)}")
+            continue
+        counters = (node.term, node.commit_index, node.applied_index, node.durable_applied_index)
+        contents = (node.revision, node.compacted_revision, node.keys, node.leases, node.watches)
+        table.add_row(
+            node.name,
+            node.endpoint,
+            f"[bold green]{node.role}" if node.role == "leader" else node.role,
+            *map(str, counters),
+            str(max(0, commit - node.applied_index)),
+            *map(str, contents),
+            megabytes(node.log_bytes),
+            megabytes(node.state_bytes),
+        )
+    return table
+
+
+def _details_table(nodes: list[NodeStatus]) -> Table:
+    """The identity, version and limits of each node."""
+    texts = ("node", "id", "incarnation", "version", "machine", "digest", "metrics")
+    numbers = ("checkpoint age", "disk free", "log max", "state max")
+    table = new_table(*texts, *numbers, right=numbers)
+    for node in nodes:
+        if not node.error:
+            table.add_row(
+                node.name,
+                str(node.node_id),
+                str(node.incarnation),
+                node.version,
+                str(node.machine_version),
+                f"{node.digest:016x}",
+                node.metrics_address or "none",
+                f"{node.checkpoint_age_ms / 1_000:.1f} s",
+                megabytes(node.disk_free_bytes),
+                megabytes(node.log_map_bytes),
+                megabytes(node.state_map_bytes),
+            )
+    return table
+
+
+def _followers_tables(nodes: list[NodeStatus]) -> list[Table]:
+    """The leader's view of the other nodes. Empty if there is no leader or no follower."""
+    leaders = [node for node in nodes if node.progress]
+    if not leaders:
+        return []
+    leader = max(leaders, key=lambda node: node.term)
+    names = {member.id: member.name for member in leader.members}
+    numbers = ("match", "entries behind", "ms behind")
+    table = new_table("follower", "replication", "active", *numbers, right=numbers)
+    for peer in leader.progress:
+        table.add_row(
+            names.get(peer.id, str(peer.id)),
+            peer.state,
+            "yes" if peer.recently_active else "[bold red]no",
+            str(peer.match_index),
+            str(peer.lag_entries),
+            f"{peer.lag_ms:,}",
+        )
+    return [table]
+
+
+def _restricted(nodes: list[NodeStatus]) -> Text:
+    """Say that numbers are missing, where they are."""
+    if not any(node.restricted for node in nodes):
+        return Text()
+    return Text("most numbers are withheld, and shown as 0: this user lacks the right status\n")
+
+
+def _cluster(nodes: list[NodeStatus]) -> Text:
+    """Return the cluster's id in the form that clients accept."""
+    return Text(f"cluster {next(node.cluster_id for node in nodes if not node.error):016x}\n")
+
+
+def _works(nodes: list[NodeStatus]) -> Text:
+    """Return the file rewrites that nodes are doing or still have to do."""
+    lines = []
+    for node in nodes:
+        if node.rebuild:
+            copied = f"{megabytes(node.rebuild_done_bytes)} of {megabytes(node.rebuild_total_bytes)}"
+            lines.append(f"{node.name}: rewriting its files ({node.rebuild}), {copied}\n")
+        if node.erased_index < node.last_erase_index:
+            lines.append(f"{node.name}: still has erased data in its files\n")
+    return Text("".join(lines))
+
+
+def _alarms(nodes: list[NodeStatus]) -> Text:
+    lines = [f"{node.name}: {alarm}\n" for node in nodes for alarm in node.alarms]
+    return Text("".join(lines), style="bold red")

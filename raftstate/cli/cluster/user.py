@@ -1,0 +1,190 @@
+"""`raftstate user` and `raftstate role`: who may do what."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from raftstate._connect import connect
+from raftstate._util.address import is_wildcard, join_address, split_address
+from raftstate.admin.offline.find import find, noted_address
+from raftstate.cli._shared.common import group, new_table, print_json, print_text
+from raftstate.cli._shared.remote import ClusterOptions
+from raftstate.client import Client
+from raftstate.config.owner_token import read_owner_token
+from raftstate.errors import ConfigError, RaftstateError
+
+app = group("user", "Manage users: who may call the cluster.")
+roles = group("role", "Manage roles: what their users may do.")
+
+NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="The user's name.")]
+RoleArgument = Annotated[str, typer.Argument(metavar="NAME", help="The role's name.")]
+
+
+@dataclass(frozen=True)
+class UserOptions(ClusterOptions):
+    """The options of these commands: one may also act as a node's owner, who needs no token."""
+
+    data: Annotated[
+        Path | None,
+        typer.Option(
+            help="Act as the owner of the node with this directory, which must run on this machine. You"
+            " need no token then. Add the first user this way. The directory of `raftstate dev --data` works,"
+            " too.",
+            show_default="use the token in RAFTSTATE_TOKEN or RAFTSTATE_TOKEN_FILE",
+        ),
+    ] = None
+
+    def client(self) -> Client:
+        """See `ClusterOptions.client`."""
+        if self.data is None:
+            return super().client()
+        data = self.data
+        path, settings = find(data / "n1" if (data / "n1" / "node.toml").exists() else data)
+        connect_as_owner = partial(connect, timeout=self.timeout, token=read_owner_token(path))
+        url = self.url
+        if url is not None and "," in url:
+            # Only this node knows the token, so don't ask the other nodes in the URL.
+            _, mark, options = url.partition("?")
+            address = settings.client_address if settings is not None else noted_address(path)
+            url = None if address is None else address + mark + options
+        if url is not None:
+            return connect_as_owner(url)
+        if settings is None:
+            raise ConfigError(f"{data} does not say where its node is reached; give --url, too", field="url")
+        if settings.tls_path is not None:
+            # The node accepts its own certificate, which is for the address that it announces.
+            return connect_as_owner(settings.client_address, tls=settings.tls_path)
+        host, port = split_address(settings.client_listener)
+        return connect_as_owner(join_address("127.0.0.1" if is_wildcard(host) else host, port))
+
+
+@app.command("add")
+def add(
+    options: UserOptions,
+    name: NameArgument,
+    role: list[str] | None = None,
+) -> None:
+    """Add a user, and print its token. It is shown only once.
+
+    As soon as there is a user with the role `admin`, every call needs a token.
+
+    Args:
+        role: Give the user this role. Can be repeated. `admin` has every right.
+    """
+    with options.client() as client:
+        _print_token(name, client.add_user(name, role or []), options.json)
+        with suppress(RaftstateError):  # the user was added, and the token can't be shown again
+            if client.users().is_open:
+                typer.echo(
+                    "the cluster is still open to everybody: add a user with the role admin to close it",
+                    err=True,
+                )
+
+
+@app.command("rotate")
+def rotate(
+    options: UserOptions,
+    name: NameArgument,
+    keep: bool = False,
+) -> None:
+    """Give a user a new token, and print it. It is shown only once.
+
+    Args:
+        keep: Keep the old token valid until the next rotation.
+    """
+    with options.client() as client:
+        token = client.rotate_token(name, keep=keep)
+    _print_token(name, token, options.json)
+
+
+@app.command("remove")
+def remove(
+    options: UserOptions,
+    name: NameArgument,
+    last: bool = False,
+) -> None:
+    """Remove a user. Its tokens are refused within a second.
+
+    Args:
+        last: Remove even the last administrator. Then everybody may do everything.
+    """
+    with options.client() as client:
+        client.remove_user(name, last=last)
+    options.tell({"removed": name}, f"removed {name}")
+
+
+@app.command("roles")
+def set_roles(
+    options: UserOptions,
+    name: NameArgument,
+    role: Annotated[list[str] | None, typer.Argument(metavar="[ROLE]...")] = None,
+) -> None:
+    """Replace the roles of a user.
+
+    Args:
+        role: All roles that the user will have.
+    """
+    with options.client() as client:
+        client.set_user_roles(name, role or [])
+    options.tell({"name": name, "roles": role or []}, f"{name}: {', '.join(role or []) or 'no role'}")
+
+
+@app.command("list")
+def list_users(options: UserOptions) -> None:
+    """List the users and their roles."""
+    with options.client() as client:
+        users = client.users().users
+    table = new_table("user", "roles", "valid tokens")
+    for user in users:
+        table.add_row(user.name, ", ".join(user.roles), str(user.tokens))
+    options.tell([{"name": user.name, "roles": user.roles, "tokens": user.tokens} for user in users], table)
+
+
+@roles.command("set")
+def set_role(
+    options: UserOptions,
+    name: RoleArgument,
+    rights: Annotated[list[str], typer.Argument(metavar="RIGHT...")],
+) -> None:
+    """Create a role, or replace its rights.
+
+    Args:
+        rights: All rights of the role: "r PREFIX", "w PREFIX" or "rw PREFIX" for keys with this prefix, or
+            members, erase, compact, defragment, transfer-leader, backup, status, users.
+    """
+    with options.client() as client:
+        client.set_role(name, rights)
+    options.tell({"name": name, "rights": rights}, f"{name}: {', '.join(rights)}")
+
+
+@roles.command("remove")
+def remove_role(options: UserOptions, name: RoleArgument) -> None:
+    """Remove a role that no user has."""
+    with options.client() as client:
+        client.remove_role(name)
+    options.tell({"removed": name}, f"removed {name}")
+
+
+@roles.command("list")
+def list_roles(options: UserOptions) -> None:
+    """List the roles and their rights, without `admin`, which always exists and has every right."""
+    with options.client() as client:
+        found = client.users().roles
+    table = new_table("role", "rights")
+    for name, rights in found.items():
+        table.add_row(name, ", ".join(map(str, rights)))
+    options.tell([{"name": name, "rights": list(map(str, rights))} for name, rights in found.items()], table)
+
+
+def _print_token(name: str, token: str, json: bool) -> None:
+    if json:
+        print_json({"name": name, "token": token})
+        return
+    typer.echo(f"the token of {name}, shown this once:", err=True)
+    print_text(token)

@@ -1,0 +1,1 @@
+"""The commands for keys: put, get, txn, watch, lease and lock."""

@@ -1,0 +1,248 @@
+"""put, get, delete, range."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator
+from typing import Annotated, Literal
+
+import typer
+
+from raftstate.cli._shared.common import (
+    interval_arguments,
+    pair_fields,
+    print_json,
+    print_text,
+    printable,
+    raw_argument,
+    write_out,
+)
+from raftstate.cli._shared.remote import ClusterOptions, RevisionOption
+from raftstate.client import Client, RangeResult, SortBy
+from raftstate.errors import InvalidArgumentError
+from raftstate.protocol.limits import MAX_LAG_MS_DEFAULT, VALUE_BYTES_MAX
+from raftstate.protocol.types import IfStale
+
+ConsistencyOption = Annotated[
+    # "session" is left out: it only helps several calls of one process, and each command is a process of its
+    # own.
+    Literal["linearizable", "bounded", "local"],
+    typer.Option(help='How fresh the answer must be. "bounded" means at most --max-lag-ms old.'),
+]
+LagOption = Annotated[
+    int, typer.Option("--max-lag-ms", min=1, help="Maximum age in milliseconds for --consistency bounded.")
+]
+IfStaleOption = Annotated[
+    IfStale,
+    typer.Option(
+        help="What to do if a node's data may be older than --max-lag-ms: ask another node, wait for this"
+        " one, or fail and say how old it may be."
+    ),
+]
+
+
+def put(
+    options: ClusterOptions,
+    key: str,
+    value: str,
+    lease: Annotated[int, typer.Option(min=0, show_default="none")] = 0,
+    owner: Annotated[str | None, typer.Option(show_default="none")] = None,
+) -> None:
+    """Store VALUE under KEY. Without --lease, KEY is detached from the lease that it had.
+
+    Args:
+        key: 1 to 480 bytes.
+        value: The value, at most 8 MiB. "-" reads it from stdin.
+        lease: Attach KEY to the lease with this id. The key is deleted when the lease ends.
+        owner: Encrypt VALUE under this owner's key; see `raftstate keys`.
+    """
+    raw = _read_value() if value == "-" else raw_argument(value)
+    with options.client() as client:
+        result = client.put(raw_argument(key), raw, lease=lease, owner=owner)
+    options.tell({"revision": result.revision}, f"revision {result.revision}")
+
+
+def get(
+    options: ClusterOptions,
+    key: str,
+    revision: RevisionOption = None,
+    consistency: ConsistencyOption = "linearizable",
+    max_lag_ms: LagOption = MAX_LAG_MS_DEFAULT,
+    if_stale: IfStaleOption = "forward",
+) -> None:
+    """Print the value of KEY, byte for byte. Exit code 1: there is no such key.
+
+    Args:
+        key: 1 to 480 bytes.
+    """
+    with options.client() as client:
+        pair = client.get(
+            raw_argument(key),
+            revision=revision,
+            consistency=consistency,
+            max_lag_ms=max_lag_ms,
+            if_stale=if_stale,
+        )
+    if options.json:
+        print_json(None if pair is None else {**pair_fields(pair), "staleness_ms": pair.staleness_ms})
+    elif pair is not None:
+        write_out(pair.value + (b"\n" if sys.stdout.isatty() else b""))
+    if pair is None:
+        typer.echo(f"raftstate: there is no key {printable(raw_argument(key))}", err=True)
+        raise typer.Exit(1)
+
+
+def delete(
+    options: ClusterOptions,
+    key: str,
+    end: Annotated[str | None, typer.Argument()] = None,
+    prefix: bool = False,
+    every_key: Annotated[bool, typer.Option("--all")] = False,
+    in_portions: bool = False,
+) -> None:
+    """Delete KEY, the range [KEY, END), or all keys with the prefix KEY.
+
+    This is one step, for at most 100,000 keys, and all other clients wait for it. With --in-portions they
+    don't. If such a command is interrupted, some keys are left: run it again.
+
+    Args:
+        key: The key, or the first key of a range.
+        end: Delete all keys from KEY up to, but not including, END.
+        prefix: Delete all keys that begin with KEY.
+        every_key: Confirm that --prefix with an empty KEY deletes every key.
+        in_portions: Delete any number of keys, 1,000 at a time.
+    """
+    if prefix and end is not None:
+        raise InvalidArgumentError("give END or --prefix, not both", field="end")
+    if prefix and not key and not every_key:
+        raise InvalidArgumentError(
+            "an empty prefix matches every key; add --all to delete them all", field="key"
+        )
+    with options.client() as client:
+        range_end = None if end is None else raw_argument(end)
+        result = client.delete(raw_argument(key), range_end=range_end, prefix=prefix, in_portions=in_portions)
+    options.tell(
+        {"deleted": result.deleted, "revision": result.revision},
+        f"deleted {result.deleted}, revision {result.revision}",
+    )
+
+
+def range_(
+    options: ClusterOptions,
+    start: Annotated[str | None, typer.Argument(show_default="the lowest key")] = None,
+    end: Annotated[str | None, typer.Argument(show_default="none")] = None,
+    prefix: str | None = None,
+    limit: Annotated[int | None, typer.Option(min=1, show_default="all")] = None,
+    revision: RevisionOption = None,
+    sort: Annotated[SortBy | None, typer.Option(show_default="key")] = None,
+    descending: bool = False,
+    keys_only: bool = False,
+    count_only: bool = False,
+    consistency: ConsistencyOption = "linearizable",
+    max_lag_ms: LagOption = MAX_LAG_MS_DEFAULT,
+    if_stale: IfStaleOption = "forward",
+) -> None:
+    """Print the pairs of [START, END), one per line, with a tab between key and value.
+
+    Unprintable bytes are escaped as in Python; --json has the exact bytes. A large range is read in several
+    pages, each as fresh as --consistency says. Writes made in between show only in later pages; use `scan` to
+    read everything at one revision. In --json, count, revision and age are those of the first page. --sort
+    and --descending work only if the result fits one answer: 10,000 pairs or 3 MiB.
+
+    Args:
+        start: The first key.
+        end: End of the range, not included.
+        prefix: Print all keys with this prefix, instead of a range. Without a value: with START.
+        limit: Maximum number of pairs to print.
+        sort: Sort order. "create" and "mod" are the revisions of the first and the last put.
+        descending: Largest first.
+        keys_only: Don't fetch the values.
+        count_only: Print only the number of keys.
+    """
+    interval_start, interval_end, stem = interval_arguments(start, end, prefix)
+
+    def read(client: Client, first: bytes | None, wanted: int | None) -> RangeResult:
+        return client.range(
+            first,
+            interval_end,
+            prefix=stem,
+            limit=wanted,
+            revision=revision,
+            sort=sort,
+            descending=descending,
+            keys_only=keys_only,
+            count_only=count_only,
+            consistency=consistency,
+            max_lag_ms=max_lag_ms,
+            if_stale=if_stale,
+        )
+
+    with options.client() as client:
+        pages = _pages(read, client, interval_start, limit)
+        if options.json:
+            _print_range_json(list(pages), keys_only=keys_only)
+        else:
+            _print_range(pages, keys_only=keys_only, count_only=count_only)
+
+
+def _pages(
+    read: Callable[[Client, bytes | None, int | None], RangeResult],
+    client: Client,
+    first: bytes | None,
+    limit: int | None,
+) -> Iterator[RangeResult]:
+    """Yield answers until the range ends or `limit` pairs were read.
+
+    Raises `InvalidArgumentError` for a sorted range that does not fit one answer.
+    """
+    left = limit
+    while True:
+        page = read(client, first, left)
+        left = None if left is None else left - len(page)
+        is_last = left == 0 or not page.more or not page.kvs
+        if not is_last and not page.by_key:
+            raise InvalidArgumentError(
+                f"--sort and --descending only work if the result fits one answer, but only {len(page)} of"
+                f" {page.count} pairs do. Give a smaller --limit, or sort the output of `raftstate scan`",
+                field="sort",
+            )
+        yield page
+        if is_last:
+            return
+        first = page.next_start
+
+
+def _print_range_json(pages: list[RangeResult], *, keys_only: bool) -> None:
+    pairs = [pair_fields(pair, with_value=not keys_only) for page in pages for pair in page]
+    first = pages[0]
+    fields = {"count": first.count, "revision": first.revision, "staleness_ms": first.staleness_ms}
+    print_json({"kvs": pairs, "more": pages[-1].more, **fields})
+
+
+def _print_range(pages: Iterator[RangeResult], *, keys_only: bool, count_only: bool) -> None:
+    shown = 0
+    left_out = 0
+    for page in pages:
+        if count_only:
+            print_text(str(page.count))
+            return
+        lines = [printable(pair.key) + ("" if keys_only else "\t" + printable(pair.value)) for pair in page]
+        write_out("".join(f"{line}\n" for line in lines).encode())
+        shown += len(page)
+        left_out = page.count - len(page)
+    if left_out:
+        typer.echo(f"raftstate: {shown} of {shown + left_out} keys; --limit left the others out", err=True)
+
+
+def _read_value() -> bytes:
+    """Read stdin, up to one byte more than a value may have. That is enough to refuse it."""
+    if sys.stdin is None:
+        raise InvalidArgumentError("VALUE is -, but stdin is closed", field="value")
+    raw = sys.stdin.buffer.read(VALUE_BYTES_MAX + 1)
+    if len(raw) > VALUE_BYTES_MAX:
+        raise InvalidArgumentError(
+            f"stdin has more than {VALUE_BYTES_MAX} bytes, the maximum for a value; split it over several"
+            " keys",
+            field="value",
+        )
+    return raw

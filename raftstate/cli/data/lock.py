@@ -1,0 +1,194 @@
+"""lock: holds a lock while a command runs."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from types import FrameType
+from typing import Annotated
+
+import typer
+
+from raftstate.cli._shared.common import bytes_field, interrupted_once, print_json, print_text, raw_argument
+from raftstate.cli._shared.remote import ClusterOptions
+from raftstate.client import Lock
+from raftstate.client.coordination.lock_queue import TTL_S_DEFAULT
+from raftstate.errors import FailedPreconditionError, InvalidArgumentError, LockLostError
+from raftstate.protocol.limits import TIMEOUT_S_MAX
+
+_LOOK_S = 0.05
+"""How often to check that the lock is still held and the command still runs."""
+_END_S = 5.0
+"""How long a command may take to end after the lock was lost."""
+_PASSED_ON = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
+_OF_TERMINAL = (signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
+"""Signals that a terminal sends to the whole foreground group, including the command."""
+_NOT_FOUND = 127
+_NOT_EXECUTABLE = 126
+"""The exit codes that shells use."""
+
+
+def lock(
+    options: ClusterOptions,
+    name: str,
+    command: Annotated[
+        list[str] | None, typer.Argument(show_default="hold the lock until interrupted")
+    ] = None,
+    ttl: float = TTL_S_DEFAULT,
+    wait: Annotated[float | None, typer.Option(min=0, max=TIMEOUT_S_MAX, show_default="for ever")] = None,
+) -> None:
+    """Hold the lock NAME while COMMAND runs, and return its exit code: raftstate lock backup -- tar c /srv.
+
+    Signals are passed on to the command, and the lock is held until it has ended. If the lock is lost, the
+    command gets SIGTERM, then SIGKILL after 5 s, and the exit code is 1. A command can outlive its lock if it
+    ignores this or if this process is killed. Guard against that with RAFTSTATE_LOCK_TOKEN: the token grows
+    from holder to holder, so the system that the command writes to can refuse older tokens.
+
+    Without a command, print the token and hold the lock until SIGINT or SIGTERM.
+
+    Args:
+        name: The lock's name.
+        command: Command to run while the lock is held. It gets RAFTSTATE_LOCK_TOKEN and RAFTSTATE_LOCK_KEY.
+        ttl: Seconds until the lock is free again if this process dies or loses the cluster.
+        wait: Seconds to wait for the lock. 0: run the command only if the lock is free.
+    """
+    if command and options.json:
+        raise InvalidArgumentError(
+            "with a command, stdout belongs to the command; leave out --json", field="json"
+        )
+    with options.client() as client:
+        held = client.lock(_readable(raw_argument(name)), ttl=ttl, timeout=wait)
+        code = _run(held, command) if command else _hold(held, json=options.json)
+    raise typer.Exit(code)
+
+
+def _readable(name: bytes) -> str | bytes:
+    """Return a name as text if it is UTF-8, because messages look better that way."""
+    try:
+        return name.decode()
+    except UnicodeDecodeError:
+        return name
+
+
+def _hold(held: Lock, *, json: bool) -> int:
+    with interrupted_once():
+        try:
+            held.acquire()
+            try:
+                if json:
+                    print_json({"token": held.token, **bytes_field("key", held.key)})
+                else:
+                    print_text(str(held.token))
+                typer.echo("raftstate: holding the lock; interrupt to release it", err=True)
+                while True:
+                    held.check()
+                    time.sleep(_LOOK_S)
+            except KeyboardInterrupt:
+                return 0
+        finally:
+            _release(held)
+
+
+def _run(held: Lock, command: list[str]) -> int:
+    """Run a command under the lock. Return its exit code, as a shell would."""
+    with interrupted_once():
+        try:
+            held.acquire()
+            with _signals_kept() as signals:
+                return _supervise(held, command, signals)
+        finally:
+            _release(held)
+
+
+def _release(held: Lock) -> None:
+    # Not held: it was never acquired. Lost: that error is already on its way.
+    with suppress(FailedPreconditionError, LockLostError):
+        held.release()
+
+
+@contextmanager
+def _signals_kept() -> Iterator[list[int]]:
+    """Collect signals for the command in the list that this yields."""
+    signals: list[int] = []
+
+    def keep(signum: int, frame: FrameType | None) -> None:
+        signals.append(signum)
+
+    # If this process was started to ignore a signal, as by nohup, the command ignores it, too.
+    kept = [each for each in _PASSED_ON if signal.getsignal(each) is not signal.SIG_IGN]
+    previous = {each: signal.signal(each, keep) for each in kept}
+    try:
+        yield signals
+    finally:
+        for each, handler in previous.items():
+            signal.signal(each, handler)
+
+
+def _supervise(held: Lock, command: list[str], signals: list[int]) -> int:
+    environment = {
+        **os.environ,
+        "RAFTSTATE_LOCK_TOKEN": str(held.token),
+        "RAFTSTATE_LOCK_KEY": os.fsdecode(held.key),
+    }
+    at_terminal = _is_in_foreground()
+    try:
+        # At a terminal, the command must stay in this process group: others can't read from the terminal.
+        process = subprocess.Popen(command, env=environment, process_group=None if at_terminal else 0)
+    except FileNotFoundError as error:
+        return _not_started(command, error, _NOT_FOUND)
+    except OSError as error:
+        return _not_started(command, error, _NOT_EXECUTABLE)
+    with process:
+        try:
+            while process.poll() is None:
+                held.check()
+                while signals:
+                    signum = signals.pop(0)
+                    if not (at_terminal and signum in _OF_TERMINAL):
+                        _send(process, signum, to_group=not at_terminal)
+                with suppress(subprocess.TimeoutExpired):
+                    process.wait(_LOOK_S)
+        except LockLostError as error:
+            typer.echo(f"raftstate: {error.message}; telling the command to end", err=True)
+            _end(process, to_group=not at_terminal)
+            raise typer.Exit(1) from error
+    return process.returncode if process.returncode >= 0 else 128 - process.returncode
+
+
+def _not_started(command: list[str], error: OSError, code: int) -> int:
+    typer.echo(f"raftstate: can't run {command[0]}: {error.strerror}", err=True)
+    return code
+
+
+def _is_in_foreground() -> bool:
+    """Return whether the terminal sends its signals to this process and its children."""
+    try:
+        terminal = os.open("/dev/tty", os.O_RDONLY | os.O_CLOEXEC | os.O_NOCTTY)
+    except OSError:
+        return False
+    try:
+        return os.tcgetpgrp(terminal) == os.getpgrp()
+    except OSError:
+        return False
+    finally:
+        os.close(terminal)
+
+
+def _send(process: subprocess.Popen[bytes], signum: int, *, to_group: bool) -> None:
+    if not to_group:
+        process.send_signal(signum)
+    elif process.poll() is None:
+        os.killpg(process.pid, signum)
+
+
+def _end(process: subprocess.Popen[bytes], *, to_group: bool) -> None:
+    _send(process, signal.SIGTERM, to_group=to_group)
+    try:
+        process.wait(_END_S)
+    except subprocess.TimeoutExpired:
+        _send(process, signal.SIGKILL, to_group=to_group)
+        process.wait()

@@ -1,0 +1,237 @@
+"""txn, compact, scan: transactions, and the past."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterable
+from typing import Annotated
+
+import typer
+
+from raftstate.cli._shared.common import (
+    interval_arguments,
+    pair_fields,
+    print_json,
+    print_text,
+    printable,
+    raw_argument,
+    write_out,
+)
+from raftstate.cli._shared.remote import ClusterOptions, RevisionOption
+from raftstate.client import Delete, DeleteResult, Get, KeyValue, Put, PutResult, Range, RangeResult, where
+from raftstate.client.txn import TxnOperation
+from raftstate.errors import InvalidArgumentError
+from raftstate.protocol.compare import Compare
+from raftstate.protocol.types import Response
+
+_COMPARE_FORM = "KEY (version|create|mod|lease|value) (=|!=|<|>) OPERAND, or KEY (exists|missing)"
+_OPERATION_FORM = (
+    "put KEY VALUE [LEASE], get KEY [REVISION], range START END, prefix PREFIX, delete KEY [END], or"
+    " delete-prefix PREFIX"
+)
+_ATTRIBUTES = {
+    "version": "version",
+    "create": "create_revision",
+    "mod": "mod_revision",
+    "lease": "lease",
+    "value": "value",
+}
+_LINES_SHOWN = 1_000
+"""How many pairs a scan prints at once. This saves writes, and the first ones still appear soon."""
+
+
+def txn(
+    options: ClusterOptions,
+    when: Annotated[
+        list[str] | None, typer.Option(metavar="COMPARE", help=f"A condition: {_COMPARE_FORM}.")
+    ] = None,
+    then: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="OPERATION", help=f"An operation to run if all conditions hold: {_OPERATION_FORM}."
+        ),
+    ] = None,
+    otherwise: Annotated[list[str] | None, typer.Option("--else", metavar="OPERATION")] = None,
+) -> None:
+    """Check conditions, then run one of two lists of operations, all in one step. Exit code 1: a condition
+    was false.
+
+    Each option is one argument, which is split like in a shell: raftstate txn --when "jobs/1 value = queued"
+    --then "put jobs/1 running" --else "get jobs/1". You can give each option several times.
+
+    Args:
+        otherwise: An operation to run if a condition does not hold.
+    """
+    if not (then or otherwise):
+        raise InvalidArgumentError("there is nothing to do; give --then or --else", field="then")
+    compares = [_compare(each) for each in when or ()]
+    success = [_operation(each) for each in then or ()]
+    failure = [_operation(each) for each in otherwise or ()]
+    with options.client() as client:
+        result = client.txn().when(*compares).then(*success).otherwise(*failure).commit()
+    if options.json:
+        responses = [_response_fields(each) for each in result.responses]
+        fields = {"succeeded": result.succeeded, "revision": result.revision, "responses": responses}
+        print_json(fields)
+    else:
+        print_text(f"{'succeeded' if result.succeeded else 'failed'}, revision {result.revision}")
+        for operation, response in zip(
+            success if result.succeeded else failure, result.responses, strict=True
+        ):
+            _print_response(operation, response)
+    if not result.succeeded:
+        raise typer.Exit(1)
+
+
+def compact(
+    options: ClusterOptions,
+    revision: int,
+) -> None:
+    """Forget the history before REVISION. Each node frees the space gradually.
+
+    Args:
+        revision: The oldest revision to keep. Reads and watches can't go further back.
+    """
+    with options.client() as client:
+        client.compact(revision)
+    options.tell({"compacted_revision": revision}, f"compacted up to revision {revision}")
+
+
+def scan(
+    options: ClusterOptions,
+    start: Annotated[str | None, typer.Argument(show_default="the lowest key")] = None,
+    end: Annotated[str | None, typer.Argument(show_default="none")] = None,
+    prefix: str | None = None,
+    revision: RevisionOption = None,
+    keys_only: bool = False,
+) -> None:
+    """Print all pairs of [START, END) as they were at one revision, however many there are.
+
+    One line per pair in key order, with a tab between key and value. Unprintable bytes are escaped as in
+    Python. With --json, each line is a JSON object.
+
+    Args:
+        start: The first key.
+        end: End of the range, not included.
+        prefix: Print all keys with this prefix, instead of a range. Without a value: with START.
+        keys_only: Don't fetch the values.
+    """
+    interval_start, interval_end, stem = interval_arguments(start, end, prefix)
+    with options.client() as client:
+        pairs = client.scan(
+            interval_start,
+            interval_end,
+            prefix=stem,
+            revision=revision,
+            keys_only=keys_only,
+        )
+        lines: list[str] = []
+        for pair in pairs:
+            if options.json:
+                print_json(pair_fields(pair, with_value=not keys_only))
+                continue
+            lines.append(_line(pair, keys_only=keys_only))
+            if len(lines) == _LINES_SHOWN:
+                _write(lines)
+                lines = []
+        _write(lines)
+
+
+def _line(pair: KeyValue, *, keys_only: bool = False) -> str:
+    return printable(pair.key) + ("" if keys_only else "\t" + printable(pair.value))
+
+
+def _write(lines: Iterable[str]) -> None:
+    write_out("".join(f"{line}\n" for line in lines).encode())
+
+
+# ---- arguments
+
+
+def _words(text: str, form: str) -> list[str]:
+    try:
+        return shlex.split(text)
+    except ValueError as error:
+        raise InvalidArgumentError(f"{text!r}: {error}; the form is {form}") from error
+
+
+def _compare(text: str) -> Compare:
+    match _words(text, _COMPARE_FORM):
+        case [key, "exists"]:
+            return where(raw_argument(key)).exists()
+        case [key, "missing"]:
+            return where(raw_argument(key)).missing()
+        case [key, attribute, "=" | "==" | "!=" | "<" | ">" as sign, operand] if attribute in _ATTRIBUTES:
+            subject = getattr(where(raw_argument(key)), _ATTRIBUTES[attribute])
+            value = raw_argument(operand) if attribute == "value" else _number(operand, text)
+            compares = {
+                "=": subject.__eq__,
+                "==": subject.__eq__,
+                "!=": subject.__ne__,
+                "<": subject.__lt__,
+                ">": subject.__gt__,
+            }
+            compare: Compare = compares[sign](value)
+            return compare
+    raise InvalidArgumentError(f"{text!r} is not a condition; the form is {_COMPARE_FORM}", field="when")
+
+
+def _operation(text: str) -> TxnOperation:
+    match _words(text, _OPERATION_FORM):
+        case ["put", key, value]:
+            return Put(raw_argument(key), raw_argument(value))
+        case ["put", key, value, lease]:
+            return Put(raw_argument(key), raw_argument(value), lease=_number(lease, text))
+        case ["get", key]:
+            return Get(raw_argument(key))
+        case ["get", key, revision]:
+            return Get(raw_argument(key), revision=_number(revision, text))
+        case ["range", start, end]:
+            return Range(raw_argument(start), raw_argument(end))
+        case ["prefix", prefix]:
+            return Range(prefix=raw_argument(prefix))
+        case ["delete", key]:
+            return Delete(raw_argument(key))
+        case ["delete", key, end]:
+            return Delete(raw_argument(key), range_end=raw_argument(end))
+        case ["delete-prefix", prefix] if prefix:
+            return Delete(raw_argument(prefix), prefix=True)
+    raise InvalidArgumentError(f"{text!r} is not an operation; the form is {_OPERATION_FORM}", field="then")
+
+
+def _number(word: str, text: str) -> int:
+    if word.isascii() and word.isdecimal():
+        return int(word)
+    raise InvalidArgumentError(f"{text!r}: {word!r} is not a whole number")
+
+
+# ---- results
+
+
+def _response_fields(response: Response) -> dict[str, object] | None:
+    match response:
+        case None:
+            return None
+        case KeyValue():
+            return pair_fields(response)
+        case PutResult():
+            return {"revision": response.revision}
+        case DeleteResult():
+            return {"deleted": response.deleted}
+        case RangeResult():
+            kvs = [pair_fields(pair) for pair in response]
+            return {"kvs": kvs, "count": response.count, "more": response.more}
+
+
+def _print_response(operation: TxnOperation, response: Response) -> None:
+    match response:
+        case KeyValue():
+            print_text(_line(response))
+        case DeleteResult():
+            print_text(f"deleted {response.deleted}")
+        case RangeResult():
+            _write(_line(pair) for pair in response)
+        case None if isinstance(operation, Get):
+            print_text("there is no such key")
+        case _:
+            print_text("done")

@@ -1,0 +1,295 @@
+"""agent: look at agents, send them events, and draw their tables."""
+
+from __future__ import annotations
+
+import json as jsonlib
+from datetime import UTC, datetime
+from itertools import islice
+from typing import Annotated, Any
+
+import msgspec
+import typer
+from rich.text import Text
+
+from raftstate.cli._shared.common import group, new_table, print_json, print_table, print_text, printable
+from raftstate.cli._shared.remote import ClusterOptions
+from raftstate.cli.models.agent_metrics import metrics
+from raftstate.client import Client
+from raftstate.errors import FailedPreconditionError, InvalidArgumentError, OutOfRangeError
+from raftstate.models import AgentStatus, Transition
+from raftstate.models.agent import drawing as agent_drawing
+from raftstate.models.base.filters import seconds_of
+
+app = group("agent", "Look at agents, send them events, and draw their tables.")
+
+NameArgument = Annotated[str, typer.Argument(help="The agent's name.", show_default=False)]
+OwnerOption = Annotated[str | None, typer.Option(help="Only this owner's agents.", show_default=False)]
+IdOption = Annotated[
+    str | None, typer.Option(help="Makes it safe to repeat the command.", show_default=False)
+]
+ByOption = Annotated[str | None, typer.Option(help="Who does this, for the history.", show_default=False)]
+WhyOption = Annotated[str | None, typer.Option(help="The reason, for the history.", show_default=False)]
+DataOption = Annotated[
+    str | None,
+    typer.Option(metavar="JSON", help="Its keys replace those of the agent's data.", show_default=False),
+]
+_SHOWN_MAX = 60
+
+
+@app.command("list")
+def list_agents(
+    options: ClusterOptions,
+    state: Annotated[str | None, typer.Option(show_default=False)] = None,
+    idle: Annotated[str | None, typer.Option(metavar="AGE", show_default=False)] = None,
+    owner: OwnerOption = None,
+    limit: Annotated[int | None, typer.Option(min=1, show_default="all")] = None,
+) -> None:
+    """List agents, those first that have been idle longest. With --json, one object per line.
+
+    Args:
+        state: Only those in this state.
+        idle: Only those that have accepted no event for so long, such as 90m, 2h or 7d.
+        limit: Maximum number of agents.
+    """
+    seconds = None if idle is None else seconds_of(idle)
+    if idle is not None and seconds is None:
+        raise InvalidArgumentError(
+            f"--idle takes an age such as 90m, 2h or 7d; got {idle!r:.80}", field="idle"
+        )
+    table = new_table("agent", "state", "idle", "owner", "conversation", "data", right=["idle"])
+    with options.client() as client:
+        for agent in islice(client.agents(state=state, idle=seconds, owner=owner), limit):
+            status = agent.listed
+            assert status is not None
+            if options.json:
+                print_json(_fields(status))
+                continue
+            age = _duration((datetime.now(UTC) - status.changed_at).total_seconds())
+            cells = status.name, status.state, age, status.owner, status.context
+            table.add_row(*map(_text, cells), _short(status.data))
+    if table.rows:
+        print_table(table)
+
+
+@app.command()
+def show(options: ClusterOptions, name: NameArgument) -> None:
+    """Show an agent's state, its data, and the events that it allows now. --json also has its table."""
+    with options.client() as client:
+        fields = _fields(_status(client, name))
+    if options.json:
+        print_json(fields)
+        return
+    for field, value in fields.items():
+        if value is not None and field != "states":
+            text = value if isinstance(value, str) else jsonlib.dumps(value, ensure_ascii=False)
+            print_text(f"{field:<11} {printable(text.encode())}")
+
+
+@app.command()
+def history(
+    options: ClusterOptions,
+    name: NameArgument,
+    limit: Annotated[int, typer.Option(min=1)] = 20,
+    before: Annotated[int | None, typer.Option(min=1, show_default="the end")] = None,
+) -> None:
+    """List the last events of an agent, refused ones included. With --json, one object per line.
+
+    Args:
+        limit: Maximum number of events.
+        before: Show only events before this position.
+    """
+    with options.client() as client:
+        _status(client, name)
+        agent = client.agent(name)
+        events = agent.latest(limit) if before is None else agent.history(before=before, limit=limit)
+    table = new_table("#", "time (UTC)", "event", "state", "after", "by", "data", "why", right=["#", "after"])
+    for each in events:
+        if options.json:
+            print_json(_plain(each))
+            continue
+        when, spent = f"{each.at:%Y-%m-%d %H:%M:%S}", _duration(each.seconds)
+        event = each.event + (f" ({each.other})" if each.other else "")
+        cells = str(each.position), when, event, "refused" if each.error else _way(each), spent, each.by
+        why = "; ".join(filter(None, (each.why, each.error)))
+        table.add_row(*map(_text, cells), _short(each.sent), _text(why))
+    if table.rows:
+        print_table(table)
+
+
+@app.command()
+def send(
+    options: ClusterOptions,
+    name: NameArgument,
+    event: Annotated[str, typer.Argument(help="The event's name in the table.", show_default=False)],
+    data: DataOption = None,
+    id: IdOption = None,
+    by: ByOption = None,
+    why: WhyOption = None,
+) -> None:
+    """Send an event to an agent. If its state does not allow that, the exit code is 1."""
+    sent = _parsed(data)
+    with options.client() as client:
+        _status(client, name)
+        _tell(options, client.agent(name).send(event, sent, id=id, by=by, why=why))
+
+
+@app.command()
+def back(
+    options: ClusterOptions,
+    name: NameArgument,
+    to: Annotated[str | None, typer.Argument(show_default="undo the last event")] = None,
+    id: IdOption = None,
+    by: ByOption = None,
+    why: WhyOption = None,
+) -> None:
+    """Return an agent to an earlier state, with the data of that time.
+
+    Args:
+        to: The name of a state, or a position in the history.
+    """
+    with options.client() as client:
+        states = _status(client, name).states
+        place = int(to) if to is not None and to.isdecimal() and to not in states else to
+        _tell(options, client.agent(name).back(place, id=id, by=by, why=why))
+
+
+@app.command("hand-over")
+def hand_over(
+    options: ClusterOptions,
+    name: NameArgument,
+    to: Annotated[str, typer.Argument(help="The other agent's name.", show_default=False)],
+    context: Annotated[str | None, typer.Option(metavar="CONVERSATION", show_default=False)] = None,
+    event: Annotated[str | None, typer.Option(show_default="take over")] = None,
+    data: DataOption = None,
+    id: IdOption = None,
+    by: ByOption = None,
+    why: WhyOption = None,
+) -> None:
+    """Hand an agent's work over to another one that exists. Both change in one commit.
+
+    Args:
+        context: The conversation to assign to the other agent.
+        event: The event that the other agent gets.
+    """
+    sent = _parsed(data)
+    with options.client() as client:
+        for each in (name, to):
+            _status(client, each)
+        done = client.agent(name).hand_over(
+            to, context=context, data=sent, event=event, id=id, by=by, why=why
+        )
+    _tell(options, done)
+
+
+@app.command()
+def draw(options: ClusterOptions, name: NameArgument, svg: bool = False) -> None:
+    """Print a drawing of an agent's table, in Mermaid. Its state is highlighted.
+
+    Args:
+        svg: Print an SVG image instead.
+    """
+    with options.client() as client:
+        status = _status(client, name)
+    if not status.states:
+        raise FailedPreconditionError(f"no program has declared agent {name!r} yet, so it has no table")
+    drawing = (agent_drawing.svg if svg else agent_drawing.mermaid)(status.states, status.state)
+    options.tell({"svg" if svg else "mermaid": drawing}, drawing.rstrip())
+
+
+@app.command()
+def stats(
+    options: ClusterOptions,
+    name: Annotated[str | None, typer.Argument(help="An agent's name.", show_default="all agents")] = None,
+    owner: OwnerOption = None,
+) -> None:
+    """Show how long agents were in each state, how often they made each transition, and what they refused."""
+    with options.client() as client:
+        if name is not None:
+            _status(client, name)
+        found = client.agent_stats(owner=owner) if name is None else client.agent(name, owner=owner).stats()
+    if options.json:
+        keys = "source", "event", "target", "count"
+        made = [dict(zip(keys, (*way, count), strict=True)) for way, count in found.transitions.items()]
+        print_json({**msgspec.structs.asdict(found), "states": _plain(found.states), "transitions": made})
+        return
+    columns = "agents", "longest idle", "time in all", "mean time"
+    states = new_table("state", *columns, right=columns)
+    for state, each in found.states.items():
+        times = each.idle_s if each.agents else None, each.seconds, each.mean_s
+        states.add_row(_text(state), f"{each.agents:,}", *map(_duration, times))
+    transitions = new_table("from", "event", "to", "count", right=["count"])
+    for way, count in found.transitions.items():
+        transitions.add_row(*map(_text, way), f"{count:,}")
+    for table in (states, transitions):
+        if table.rows:
+            print_table(table)
+            print_text("")
+    print_text(f"refused: {found.refused:,} by a state, {found.invalid:,} by a type")
+
+
+app.command()(metrics)
+
+
+@app.command()
+def delete(options: ClusterOptions, name: NameArgument) -> None:
+    """Delete an agent and its history. If this is interrupted, repeat it."""
+    with options.client() as client:
+        if not client.agent(name).delete():
+            raise _unknown(name)
+    options.tell({"deleted": name}, f"deleted {printable(name.encode())}")
+
+
+def _status(client: Client, name: str) -> AgentStatus:
+    status = client.agent(name).status()
+    if status is None:
+        raise _unknown(name)
+    return status
+
+
+def _unknown(name: str) -> OutOfRangeError:
+    return OutOfRangeError(f"there is no agent {name!r}; `raftstate agent list` shows the names")
+
+
+def _parsed(data: str | None) -> object:
+    try:
+        return None if data is None else jsonlib.loads(data)
+    except ValueError as error:
+        raise InvalidArgumentError(
+            f"""--data takes JSON, such as '{{"number": 7}}': {error}""", field="data"
+        ) from None
+
+
+def _tell(options: ClusterOptions, done: Transition) -> None:
+    readable = printable(f"{done.event}: {_way(done)}".encode()) + ("" if done.new else " (was done before)")
+    options.tell({**_plain(done), "new": done.new}, readable)
+
+
+def _way(done: Transition) -> str:
+    return done.target or "" if done.source == done.target else f"{done.source} -> {done.target}"
+
+
+def _fields(status: AgentStatus) -> dict[str, Any]:
+    return {**_plain(status), "events": status.events}
+
+
+def _plain(value: object) -> Any:
+    return msgspec.to_builtins(value, enc_hook=str, str_keys=True)
+
+
+def _text(text: str | None) -> Text:
+    """Return a cell of a table. A str would be parsed as markup."""
+    return Text(printable((text or "").encode()))
+
+
+def _short(data: object) -> Text:
+    text = "" if data is None else jsonlib.dumps(_plain(data), ensure_ascii=False)
+    return _text(text[:_SHOWN_MAX] + "..." * (len(text) > _SHOWN_MAX))
+
+
+def _duration(seconds: float | None) -> str:
+    if seconds is None:
+        return ""
+    for unit, unit_s in (("d", 86_400), ("h", 3_600), ("min", 60)):
+        if seconds >= unit_s:
+            return f"{seconds / unit_s:,.1f} {unit}"
+    return f"{max(0, seconds):.1f} s"

@@ -1,0 +1,52 @@
+"""agent metrics: the figures of all agents, for Prometheus.
+
+All are gauges: a deleted agent leaves the sums, and Prometheus would take a counter that falls for a restart.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import typer
+from prometheus_client.metrics_core import GaugeMetricFamily
+from prometheus_client.registry import Collector
+
+from raftstate.cli._shared.exporter import ListenOption, export
+from raftstate.cli._shared.remote import ClusterOptions
+from raftstate.client import Client
+
+_OF_STATES = {
+    "raftstate_agents": ("agents", "Agents in a state."),
+    "raftstate_agent_idle_seconds": ("idle_s", "The longest time that one of them has had no event."),
+    "raftstate_agent_state_seconds": ("seconds", "Time that agents spent in a state before an event."),
+}
+
+
+class _Agents(Collector):
+    def __init__(self, client: Client) -> None:
+        self._client = client
+
+    def collect(self) -> Iterator[GaugeMetricFamily]:
+        stats = self._client.agent_stats()
+        for metric, (field, meaning) in _OF_STATES.items():
+            family = GaugeMetricFamily(metric, meaning, labels=("state",))
+            for state, figures in stats.states.items():
+                family.add_metric((state,), getattr(figures, field))
+            yield family
+        labels = "source", "event", "target"
+        family = GaugeMetricFamily("raftstate_agent_transitions", "Events that were accepted.", labels=labels)
+        for transition, count in stats.transitions.items():
+            family.add_metric(transition, count)
+        yield family
+        family = GaugeMetricFamily("raftstate_agent_refusals", "Events that were refused.", labels=("by",))
+        family.add_metric(("state",), stats.refused)
+        family.add_metric(("type",), stats.invalid)
+        yield family
+
+
+def metrics(options: ClusterOptions, listen: ListenOption = None) -> None:
+    """Print the figures of all agents for Prometheus, or serve them."""
+    if options.json:
+        raise typer.BadParameter("`raftstate agent stats --json` has these figures as JSON")
+    with options.client() as client:
+        export(_Agents(client), listen)

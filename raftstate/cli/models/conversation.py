@@ -1,0 +1,128 @@
+"""conversation: read and erase conversations."""
+
+from __future__ import annotations
+
+import json as jsonlib
+from collections.abc import Iterable
+from typing import Annotated
+
+import msgspec
+import typer
+from rich.text import Text
+
+from raftstate.cli._shared.common import group, new_table, print_json, print_table, print_text, printable
+from raftstate.cli._shared.periods import SinceOption, UntilOption, period_of
+from raftstate.cli._shared.remote import ClusterOptions
+from raftstate.errors import InvalidArgumentError, OutOfRangeError
+from raftstate.models.base.filters import Period
+
+app = group("conversation", "Read and erase conversations.")
+
+NameArgument = Annotated[str, typer.Argument(help="The conversation's name.", show_default=False)]
+
+
+@app.command("list")
+def list_conversations(
+    options: ClusterOptions,
+    owner: Annotated[str | None, typer.Option(show_default=False)] = None,
+    pending: bool = False,
+    newest: Annotated[int | None, typer.Option(min=1, metavar="COUNT", show_default=False)] = None,
+    since: SinceOption = None,
+    until: UntilOption = None,
+) -> None:
+    """List conversations. With --json, one object per line.
+
+    --since and --until look at the time of the last message.
+
+    Args:
+        owner: Show only this owner's conversations.
+        pending: Show only conversations with unanswered messages.
+        newest: Show only so many of the owner's, the newest first. This reads no others.
+    """
+    period = period_of(since, until)
+    if newest is not None and (owner is None or pending):
+        raise InvalidArgumentError("--newest needs --owner, and does not go with --pending", field="newest")
+    table = new_table("conversation", "owner", "messages", "pending", "last", "title")
+    with options.client() as client:
+        names: Iterable[str] = client.conversations(owner=owner, pending=pending)
+        if owner is not None and newest is not None:
+            recent = client.recent_conversations(owner, newest, since=period.since, until=period.until)
+            names, period = [each.name for each in recent], Period()
+        for name in names:
+            chat = client.conversation(name)
+            last = chat.latest(1)
+            length, last_at = (last[0].position, last[0].created_at) if last else (0, None)
+            if not period.is_open and (last_at is None or not period.has(last_at)):
+                continue
+            whose, waiting, title = chat.owner(), len(chat.pending()), chat.title()
+            if options.json:
+                fields = {"name": name, "owner": whose, "messages": length, "pending": waiting}
+                print_json({**fields, "last_at": last_at and last_at.isoformat(), "title": title})
+                continue
+            when = f"{last_at:%Y-%m-%d %H:%M:%S}" if last_at else ""
+            # Use Text for names, because a str would be parsed as markup.
+            cells = (name, whose or "", f"{length:,}", f"{waiting:,}", when, title or "")
+            table.add_row(*(Text(printable(text.encode())) for text in cells))
+    if table.rows:
+        print_table(table)
+
+
+@app.command()
+def show(
+    options: ClusterOptions,
+    name: NameArgument,
+    limit: Annotated[int, typer.Option(min=1)] = 20,
+    before: Annotated[int | None, typer.Option(min=1, show_default="the end")] = None,
+) -> None:
+    """Print the last messages, one per line. --json also has the contents from before an edit.
+
+    Args:
+        limit: Maximum number of messages.
+        before: Show only messages before this position.
+    """
+    with options.client() as client:
+        chat = client.conversation(name)
+        if not chat.length():
+            raise OutOfRangeError(_unknown(name))
+        messages = chat.latest(limit) if before is None else chat.messages(before=before, limit=limit)
+    for message in messages:
+        told = msgspec.to_builtins(message, enc_hook=str)
+        if options.json:
+            print_json(told)
+        else:
+            content = message.content
+            text = (
+                printable(content.encode())
+                if isinstance(content, str)
+                else jsonlib.dumps(told["content"], ensure_ascii=False)
+            )
+            print_text(f"{message.position:>5}  {message.created_at:%Y-%m-%d %H:%M:%S}  {text}")
+
+
+@app.command()
+def erase(
+    options: ClusterOptions,
+    name: NameArgument,
+    forks: bool = False,
+) -> None:
+    """Delete a conversation and its history. Its bytes leave the files of all nodes within minutes.
+
+    Messages shared with other conversations stay there, and the names of these conversations are printed. If
+    this is interrupted, repeat it.
+
+    Args:
+        forks: Also erase all forks that share messages with this one.
+    """
+    with options.client() as client:
+        chat = client.conversation(name)
+        if not chat.length():  # not an error: this may complete an interrupted erase
+            typer.echo(f"raftstate: {_unknown(name)}", err=True)
+        sharing = chat.erase(forks=forks)
+    if options.json:
+        print_json({"shared_with": sharing})
+    for other in [] if options.json else sharing:
+        print_text(f"{printable(other.encode())} still has some of its messages")
+
+
+def _unknown(name: str) -> str:
+    return f"there is no conversation {name!r}; `raftstate conversation list` shows the names"

@@ -1,0 +1,206 @@
+"""memory: read, search and change what is remembered about an owner."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, redirect_stdout
+from typing import Annotated, Any
+
+import msgspec
+import typer
+from rich.text import Text
+
+from raftstate.cli._shared.common import group, new_table, print_json, print_table, printable
+from raftstate.cli._shared.functions import imported
+from raftstate.cli._shared.periods import SinceOption, UntilOption, period_of
+from raftstate.cli._shared.remote import ClusterOptions
+from raftstate.models import Memory, Remembered
+from raftstate.models.memory.item import FACT
+from raftstate.models.memory.writes import unknown
+
+app = group("memory", "Read, search and change what is remembered about an owner.")
+
+OwnerArgument = Annotated[str, typer.Argument(help="Whose memories.", show_default=False)]
+IdArgument = Annotated[str, typer.Argument(help="The memory's id, as lists show it.", show_default=False)]
+KindOption = Annotated[str | None, typer.Option(help="Only memories of this kind.", show_default=False)]
+LimitOption = Annotated[int, typer.Option(min=1, help="Maximum number of memories.")]
+EmbedOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="MODULE:FUNCTION",
+        help="A function that takes a list of texts, and returns a list of numbers for each.",
+        show_default="search by words",
+    ),
+]
+KeepOption = Annotated[
+    float | None,
+    typer.Option(
+        metavar="SECONDS", help="Forget a memory that is not used for so long.", show_default="never"
+    ),
+]
+
+
+@app.command("list")
+def list_owners(options: ClusterOptions) -> None:
+    """List the owners that have memories. With --json, one object per line."""
+    table = new_table("owner", "memories", right=["memories"])
+    with options.client() as client:
+        for owner in client.memories():
+            count = client.memory(owner).count()
+            if options.json:
+                print_json({"owner": owner, "memories": count})
+            else:
+                table.add_row(_cell(owner), f"{count:,}")
+    if table.rows:
+        print_table(table)
+
+
+@app.command()
+def show(
+    options: ClusterOptions,
+    owner: OwnerArgument,
+    limit: LimitOption = 20,
+    kind: KindOption = None,
+    since: SinceOption = None,
+    until: UntilOption = None,
+) -> None:
+    """Print an owner's newest memories. With --json, one object per line."""
+    period = period_of(since, until)
+    with options.client() as client:
+        _print(options, client.memory(owner).recent(limit, kind=kind, since=period.since, until=period.until))
+
+
+@app.command()
+def search(
+    options: ClusterOptions,
+    owner: OwnerArgument,
+    query: str,
+    limit: LimitOption = 10,
+    kind: KindOption = None,
+    embed: EmbedOption = None,
+) -> None:
+    """Print the memories that fit a query best. This does not count as a use of them. With --json, one object
+    per line.
+
+    Args:
+        query: A question, or some words.
+    """
+    with _opened(options, owner, embed) as memory:
+        found = memory.search(query, limit, kind=kind, renew=False)
+    _print(options, found)
+
+
+@app.command()
+def history(options: ClusterOptions, owner: OwnerArgument, id: IdArgument) -> None:
+    """Print all versions of a memory, the oldest first. With --json, one object per line."""
+    with options.client() as client:
+        versions = _one(client.memory(owner), id).history()
+    table = new_table("since (UTC)", "text", "because", "outcome", "score")
+    for each in versions:
+        if options.json:
+            print_json(msgspec.to_builtins(each))
+        else:
+            texts = (
+                each.text,
+                each.because or "",
+                each.result or "",
+                "" if each.score is None else f"{each.score:g}",
+            )
+            table.add_row(f"{each.at:%Y-%m-%d %H:%M:%S}", *map(_cell, texts))
+    if table.rows:
+        print_table(table)
+
+
+@app.command()
+def add(
+    options: ClusterOptions,
+    owner: OwnerArgument,
+    text: str,
+    kind: str = FACT,
+    because: Annotated[str | None, typer.Option(show_default=False)] = None,
+    keep: KeepOption = None,
+    embed: EmbedOption = None,
+) -> None:
+    """Remember something, and print its id. A fact that is known already keeps its id.
+
+    Args:
+        text: What to remember.
+        kind: A name of your own, such as preference, pattern or decision.
+        because: The reason for a decision.
+    """
+    with _opened(options, owner, embed, keep) as memory:
+        added = memory.add(text, kind=kind, because=because)
+    options.tell({**added.to_dict(), "new": added.new}, added.id)
+
+
+@app.command()
+def update(
+    options: ClusterOptions, owner: OwnerArgument, id: IdArgument, text: str, embed: EmbedOption = None
+) -> None:
+    """Replace the text of a memory. The old one stays in its history.
+
+    Args:
+        text: The new text.
+    """
+    with _opened(options, owner, embed) as memory:
+        found = _one(memory, id)
+        found.update(text)
+    options.tell(found.to_dict(), f"updated {id}")
+
+
+@app.command()
+def forget(options: ClusterOptions, owner: OwnerArgument, id: IdArgument) -> None:
+    """Delete a memory with its history."""
+    with options.client() as client:
+        if not client.memory(owner).forget(id):
+            raise unknown(owner, id)
+    options.tell({"forgotten": id}, f"forgot {id}")
+
+
+@app.command()
+def erase(options: ClusterOptions, owner: OwnerArgument) -> None:
+    """Delete all memories of an owner. Their bytes leave the files of all nodes within minutes, and so does
+    the history of all other keys. If this is interrupted, repeat it.
+    """
+    with options.client() as client:
+        count = client.memory(owner).erase()
+    options.tell({"erased": count}, f"erased {count:,} {'memory' if count == 1 else 'memories'}")
+
+
+def embed_function(path: str | None) -> Callable[..., Any] | None:
+    """Return the function that --embed names. If its module prints as it loads, that goes to stderr."""
+    with redirect_stdout(sys.stderr):
+        return None if path is None else imported(path, "models:embed")
+
+
+@contextmanager
+def _opened(
+    options: ClusterOptions, owner: str, embed: str | None, keep: float | None = None
+) -> Iterator[Memory]:
+    """Open an owner's memories. If `embed` prints anything, that goes to stderr."""
+    with options.client() as client, redirect_stdout(sys.stderr):
+        yield client.memory(owner, embed=embed_function(embed), keep=keep)
+
+
+def _one(memory: Memory, id: str) -> Remembered:
+    found = memory.get(id)
+    if found is None:
+        raise unknown(memory.owner, id)
+    return found
+
+
+def _print(options: ClusterOptions, found: list[Remembered]) -> None:
+    table = new_table("id", "updated (UTC)", "kind", "times", "text", right=["times"])
+    for each in found:
+        if options.json:
+            print_json(each.to_dict())
+        else:
+            when = f"{each.updated_at:%Y-%m-%d %H:%M:%S}"
+            table.add_row(each.id, when, _cell(each.kind), f"{each.times:,}", _cell(str(each)))
+    if table.rows:
+        print_table(table)
+
+
+def _cell(text: str) -> Text:
+    return Text(printable(text.encode()))  # a str would be parsed as markup

@@ -1,0 +1,262 @@
+"""queue: look at jobs, step in, and run workers."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import json as jsonlib
+import logging
+from collections.abc import Callable
+from datetime import datetime
+from itertools import islice
+from typing import Annotated, Any, Literal
+
+import msgspec
+import typer
+from rich.text import Text
+
+from raftstate._connect import connect_async
+from raftstate.cli._shared.common import group, new_table, print_json, print_table, print_text, printable
+from raftstate.cli._shared.functions import imported
+from raftstate.cli._shared.remote import ClusterOptions
+from raftstate.cli.models.queue_metrics import metrics
+from raftstate.errors import InvalidArgumentError, OutOfRangeError
+from raftstate.models import Job, Queue
+from raftstate.models.queue.queue import GRACE_S, TTL_S
+
+app = group("queue", "Look at jobs, retry or cancel them, and run workers.")
+
+QueueArgument = Annotated[str, typer.Argument(help="The queue's name.", show_default=False)]
+_Status = Literal["scheduled", "waiting", "running", "done", "dead", "cancelled"]
+_COUNTS = ("waiting", "delayed", "running", "done", "dead", "cancelled", "schedules", "workers")
+_FIELDS = ("id", "status", "data", "tries", "priority", "group", "cron", "error")
+_TIMES = ("created_at", "due_at", "started_at", "ended_at")
+_SHOWN_MAX = 60
+
+
+@app.command("list")
+def list_queues(options: ClusterOptions) -> None:
+    """List the queues with their figures. With --json, one object per line."""
+    table = new_table("queue", *_COUNTS, "oldest", "mean time", right=[*_COUNTS, "oldest", "mean time"])
+    with options.client() as client:
+        for name in client.queues():
+            stats = client.queue(name).stats()
+            if options.json:
+                print_json({"name": name, **msgspec.structs.asdict(stats)})
+                continue
+            counts = (f"{getattr(stats, each):,}" for each in _COUNTS)
+            mean = "" if stats.mean_s is None else f"{stats.mean_s:,.3f} s"
+            table.add_row(_text(name), *counts, f"{stats.oldest_s:,.0f} s", mean)
+    if table.rows:
+        print_table(table)
+
+
+@app.command()
+def show(
+    options: ClusterOptions,
+    name: QueueArgument,
+    id: Annotated[str | None, typer.Argument(show_default="all jobs")] = None,
+    status: Annotated[_Status | None, typer.Option(show_default="all")] = None,
+    limit: Annotated[int, typer.Option(min=1)] = 50,
+) -> None:
+    """List the jobs of a queue, or show one with its result and its log. With --json, one object per job.
+
+    Args:
+        id: The job's id.
+        status: List only jobs with this status.
+        limit: Maximum number of jobs.
+    """
+    with options.client() as client:
+        queue = client.queue(name)
+        if id is not None:
+            _show_job(options, _job(queue, id))
+            return
+        jobs = list(islice(queue.jobs(status=status), limit + 1))
+        if not jobs:
+            _require_in_use(queue)
+    table = new_table("job", "status", "tries", "added (UTC)", "data", "error", right=["tries"])
+    for job in jobs[:limit]:
+        if options.json:
+            print_json(_fields(job))
+            continue
+        texts = (_text(each, _SHOWN_MAX) for each in (_json(job.data), job.error or ""))
+        table.add_row(_text(job.id), job.status, str(job.tries), _time(job.created_at), *texts)
+    if table.rows:
+        print_table(table)
+    if len(jobs) > limit:
+        typer.echo(f"raftstate: there are more than these {limit:,}; see --limit and --status", err=True)
+
+
+def _show_job(options: ClusterOptions, job: Job) -> None:
+    result = job.result(timeout=options.timeout) if job.status == "done" else None
+    fields, lines = _fields(job) | _plain({"result": result, "progress": job.last_progress()}), job.logs()
+    if options.json:
+        print_json({**fields, "traceback": job.traceback, "log": _plain(lines)})
+        return
+    for name, value in fields.items():
+        if value is not None:
+            print_text(f"{name:<11} {printable(value.encode()) if isinstance(value, str) else _json(value)}")
+    for line in lines:
+        print_text(
+            f"{_time(line.at)}  try {line.attempt}  {printable(f'{line.level}  {line.message}'.encode())}"
+        )
+    for text in (job.traceback or "").splitlines():
+        print_text(printable(text.encode()))
+
+
+@app.command()
+def retry(
+    options: ClusterOptions,
+    name: QueueArgument,
+    ids: Annotated[list[str] | None, typer.Argument(show_default=False)] = None,
+    dead: bool = False,
+) -> None:
+    """Let jobs that have ended run again.
+
+    Args:
+        ids: The ids of the jobs.
+        dead: Retry all dead jobs.
+    """
+    if dead == bool(ids):
+        raise typer.BadParameter("give the ids of jobs, or --dead")
+    with options.client() as client:
+        queue = client.queue(name)
+        jobs = list(queue.jobs(status="dead")) if dead else [_job(queue, id) for id in ids or ()]
+        if not jobs:
+            _require_in_use(queue)
+        _change(options, jobs, Job.retry, "retried")
+
+
+@app.command()
+def cancel(
+    options: ClusterOptions,
+    name: QueueArgument,
+    ids: Annotated[list[str], typer.Argument(show_default=False)],
+) -> None:
+    """End jobs that wait or run, or schedules.
+
+    Args:
+        ids: The ids of the jobs.
+    """
+    with options.client() as client:
+        _change(options, [_job(client.queue(name), id) for id in ids], Job.cancel, "cancelled")
+
+
+def _change(options: ClusterOptions, jobs: list[Job], change: Callable[[Job], bool], done: str) -> None:
+    changed = {job: change(job) for job in jobs}
+    ids = [job.id for job in jobs if changed[job]]
+    options.tell({done: ids}, f"{done} {len(ids):,} job{'s' * (len(ids) != 1)}")
+    for job in jobs:
+        if not changed[job]:
+            typer.echo(f"raftstate: job {job.id!r} was not {done}: it is {job.status}", err=True)
+    if len(ids) < len(jobs):
+        raise typer.Exit(1)
+
+
+@app.command()
+def work(
+    options: ClusterOptions,
+    function: Annotated[str, typer.Argument(metavar="MODULE:FUNCTION", show_default=False)],
+    queue: Annotated[str | None, typer.Option(show_default="the function's name")] = None,
+    concurrency: Annotated[int, typer.Option(min=1)] = 1,
+    retries: Annotated[int | None, typer.Option(min=0, show_default="4")] = None,
+    wait: Annotated[float | None, typer.Option(min=0, show_default="1")] = None,
+    job_timeout: Annotated[float | None, typer.Option(min=0, show_default="no limit")] = None,
+    keep: Annotated[float | None, typer.Option(min=0, show_default="a day")] = None,
+    keep_dead: Annotated[float | None, typer.Option(min=0, show_default="30 days")] = None,
+    ttl: Annotated[float, typer.Option(min=1)] = TTL_S,
+    grace: Annotated[float, typer.Option(min=0)] = GRACE_S,
+    until_empty: bool = False,
+) -> None:
+    """Run a function for each job of a queue, until Ctrl-C or SIGTERM.
+
+    Args:
+        function: A plain function or a coroutine function that takes a job. The module may be in this folder.
+        queue: The queue's name.
+        concurrency: How many jobs run at once: on threads, or as tasks of asyncio.
+        retries: How often a job runs again after it has failed.
+        wait: Seconds before the first retry. The wait doubles each time.
+        job_timeout: Seconds after which a try counts as failed.
+        keep: Seconds for which a job that is done stays.
+        keep_dead: Seconds for which a dead job stays.
+        ttl: If this process dies, its jobs begin again elsewhere after so many seconds.
+        grace: Seconds that jobs may still run after Ctrl-C or SIGTERM.
+        until_empty: End when no job waits or runs.
+    """
+    do, name = _job_function(function), queue or function.rpartition(":")[2]
+    given = {"retries": retries, "wait": wait, "timeout": job_timeout, "keep": keep, "keep_dead": keep_dead}
+    rules: dict[str, Any] = {each: value for each, value in given.items() if value is not None}
+    how: dict[str, Any] = {"ttl": ttl, "grace": grace, "until_empty": until_empty}
+    logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")  # unless the module has
+    whence = "" if queue else " (the function's name; --queue names another)"
+    typer.echo(f"raftstate: working on queue {name!r}{whence}; interrupt to stop", err=True)
+
+    async def as_tasks() -> None:
+        async with connect_async(options.url, timeout=options.timeout) as store:
+            await store.queue(name, **rules).work(do, tasks=concurrency, **how)
+
+    if inspect.iscoroutinefunction(do):
+        asyncio.run(as_tasks())
+        return
+    with options.client() as client:
+        client.queue(name, **rules).work(do, threads=concurrency, **how)
+
+
+app.command()(metrics)
+
+
+def _job_function(path: str) -> Callable[..., Any]:
+    found, name = imported(path, "shop:send_mail"), path.partition(":")[2]
+    if not _takes_a_job(found):  # a worker would fail with every job, until the whole queue is dead
+        raise InvalidArgumentError(
+            f"{path} must take one argument, as in `def {name}(job)`; what was added is `job.data`"
+        )
+    return found
+
+
+def _takes_a_job(function: Callable[..., Any]) -> bool:
+    try:
+        inspect.signature(function, follow_wrapped=False).bind(None)  # a decorator may add arguments
+    except TypeError:
+        return False
+    except ValueError:
+        return True  # a compiled function may not tell
+    return True
+
+
+def _require_in_use(queue: Queue) -> None:
+    # Not by `queues()`: a role may have the right to this queue alone.
+    if not list(islice(queue.jobs(), 1)) and not queue.stats().workers:
+        raise OutOfRangeError(f"there is no queue {queue.name!r}; `raftstate queue list` shows the names")
+
+
+def _job(queue: Queue, id: str) -> Job:
+    job = queue.job(id)
+    if job is None:
+        raise OutOfRangeError(
+            f"queue {queue.name!r} has no job {id!r}; `raftstate queue show` lists the jobs"
+        )
+    return job
+
+
+def _fields(job: Job) -> dict[str, Any]:
+    fields: dict[str, Any] = _plain({name: getattr(job, name) for name in (*_FIELDS, *_TIMES)})
+    return fields
+
+
+def _plain(value: object) -> Any:
+    return msgspec.to_builtins(value, enc_hook=str, str_keys=True)
+
+
+def _json(value: object) -> str:
+    return jsonlib.dumps(_plain(value), ensure_ascii=False)
+
+
+def _text(text: str, length_max: int | None = None) -> Text:
+    """Return a cell of a table. A str would be parsed as markup."""
+    is_long = length_max is not None and len(text) > length_max
+    return Text(printable(text[:length_max].encode()) + "..." * is_long)
+
+
+def _time(time: datetime) -> str:
+    return f"{time:%Y-%m-%d %H:%M:%S}"

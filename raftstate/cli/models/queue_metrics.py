@@ -1,0 +1,48 @@
+"""queue metrics: the figures of all queues, for Prometheus."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import typer
+from prometheus_client.metrics_core import GaugeMetricFamily
+from prometheus_client.registry import Collector
+
+from raftstate.cli._shared.exporter import ListenOption, export
+from raftstate.cli._shared.remote import ClusterOptions
+from raftstate.client import Client
+
+STATUSES = ("waiting", "delayed", "running", "done", "dead", "cancelled")
+JOBS = "raftstate_queue_jobs"
+FIGURES = {
+    "raftstate_queue_workers": ("workers", "Workers that are alive."),
+    "raftstate_queue_oldest_seconds": ("oldest_s", "For how long a job that could run has waited at most."),
+    "raftstate_queue_mean_seconds": ("mean_s", "Mean time of the last 100 jobs that are done."),
+}
+
+
+class _Queues(Collector):
+    def __init__(self, client: Client) -> None:
+        self._client = client
+
+    def collect(self) -> Iterator[GaugeMetricFamily]:
+        queues = {name: self._client.queue(name).stats() for name in self._client.queues()}
+        jobs = GaugeMetricFamily(JOBS, "Jobs that wait, run or are still kept.", labels=("queue", "status"))
+        for name, stats in queues.items():
+            for status in STATUSES:
+                jobs.add_metric((name, status), getattr(stats, status))
+        yield jobs
+        for metric, (field, meaning) in FIGURES.items():
+            family = GaugeMetricFamily(metric, meaning, labels=("queue",))
+            for name, stats in queues.items():
+                if (value := getattr(stats, field)) is not None:
+                    family.add_metric((name,), value)
+            yield family
+
+
+def metrics(options: ClusterOptions, listen: ListenOption = None) -> None:
+    """Print the figures of all queues for Prometheus, or serve them."""
+    if options.json:
+        raise typer.BadParameter("`raftstate queue list --json` has these figures as JSON")
+    with options.client() as client:
+        export(_Queues(client), listen)

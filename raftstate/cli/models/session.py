@@ -1,0 +1,75 @@
+"""session: list and end web sessions."""
+
+from __future__ import annotations
+
+from typing import Annotated, cast
+
+import typer
+from rich.text import Text
+
+from raftstate._util.sync_wrapper import SyncIterator
+from raftstate.cli._shared.common import group, new_table, print_json, print_table, printable
+from raftstate.cli._shared.remote import ClusterOptions
+from raftstate.errors import InvalidArgumentError, OutOfRangeError
+from raftstate.models.base.store import Store
+from raftstate.models.web_session.rows import HANDLE_LENGTH, SessionRows, has_letters
+from raftstate.models.web_session.web_session import time_of
+
+app = group("session", "List and end web sessions.")
+
+OwnerOption = Annotated[str | None, typer.Option(show_default=False)]
+
+
+@app.command("list")
+def list_sessions(options: ClusterOptions, owner: OwnerOption = None) -> None:
+    """List web sessions by their handles, which are of no use as cookies. With --json, one object per line.
+
+    Args:
+        owner: Show only this owner's sessions.
+    """
+    table = new_table("session", "owner", "created (UTC)", "used", "expires")
+    with options.client() as client:
+        rows = SessionRows(cast(Store, client._async), None)
+        for record in SyncIterator(rows.living(owner), client._run):
+            times = {
+                "created_at": time_of(record.created_ms),
+                "used_at": time_of(record.used_ms),
+                "expires_at": time_of(record.until_ms),
+            }
+            if options.json:
+                told = {name: time.isoformat() for name, time in times.items()}
+                print_json({"handle": record.id, "owner": record.owner, **told})
+            else:
+                whose = Text(printable((record.owner or "").encode()))  # a str would be parsed as markup
+                table.add_row(record.id, whose, *(f"{time:%Y-%m-%d %H:%M:%S}" for time in times.values()))
+    if table.rows:
+        print_table(table)
+
+
+@app.command()
+def end(
+    options: ClusterOptions,
+    handle: Annotated[str | None, typer.Argument(show_default=False)] = None,
+    owner: OwnerOption = None,
+) -> None:
+    """End a web session, or all of an owner. No request that is under way can bring them back.
+
+    Args:
+        handle: The session, as `raftstate session list` shows it.
+        owner: Log this owner out everywhere.
+    """
+    if (handle is None) == (owner is None):
+        raise InvalidArgumentError("give either the handle of a session, or --owner", field="handle")
+    if handle is not None and not has_letters(handle, HANDLE_LENGTH):
+        raise InvalidArgumentError(
+            f"a handle has {HANDLE_LENGTH} letters and digits: the first of the session's cookie, and what"
+            " `raftstate session list` shows",
+            field="handle",
+        )
+    with options.client() as client:
+        rows = SessionRows(cast(Store, client._async), None)
+        handles = [handle] if handle else [each.id for each in SyncIterator(rows.living(owner), client._run)]
+        ended = [each for each in handles if client._run(rows.end(each))]
+    if handle and not ended:
+        raise OutOfRangeError(f"there is no session {handle}; `raftstate session list` shows all")
+    options.tell({"ended": ended}, f"ended {len(ended):,} session{'' if len(ended) == 1 else 's'}")

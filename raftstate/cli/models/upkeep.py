@@ -1,0 +1,16 @@
+"""upkeep: delete what has outlived its `keep`."""
+
+from __future__ import annotations
+
+from raftstate.cli._shared.common import new_table
+from raftstate.cli._shared.remote import ClusterOptions
+
+
+def upkeep(options: ClusterOptions) -> None:
+    """Delete everything that has outlived its `keep`, and print how much that was. Run it from a timer."""
+    with options.client() as client:
+        deleted = client.upkeep()
+    table = new_table("kind", "deleted", right=["deleted"])
+    for kind, count in deleted.items():
+        table.add_row(kind, f"{count:,}")
+    options.tell(deleted, table)

@@ -1,0 +1,362 @@
+"""workflow: inspects and manages workflows."""
+
+from __future__ import annotations
+
+import json as jsonlib
+from datetime import timedelta
+from typing import Annotated, Any
+
+import msgspec
+import typer
+from rich.text import Text
+
+from raftstate.cli._shared.common import group, new_table, print_json, print_table, print_text, printable
+from raftstate.cli._shared.periods import SinceOption, UntilOption, period_of
+from raftstate.cli._shared.remote import ClusterOptions
+from raftstate.client import Client
+from raftstate.errors import (
+    FailedPreconditionError,
+    InvalidArgumentError,
+    OutOfRangeError,
+    PermissionDeniedError,
+)
+from raftstate.integrations.langgraph.rows import CHECKPOINT, span
+from raftstate.models import Step, Workflow
+from raftstate.models.base.log.rows import OPEN
+
+app = group("workflow", "Inspect workflows, restore checkpoints, and delete old data.")
+
+NameArgument = Annotated[str, typer.Argument(help="The workflow's name.", show_default=False)]
+IdOption = Annotated[str | None, typer.Option("--id", help="The checkpoint's id.", show_default="the newest")]
+TagOption = Annotated[str | None, typer.Option(help="The checkpoint's tag.", show_default=False)]
+MetadataOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="KEY=VALUE",
+        help="Only with this in the metadata. VALUE is JSON, or else text. May be repeated.",
+        show_default=False,
+    ),
+]
+_TIME = "%Y-%m-%d %H:%M:%S"
+
+
+@app.command("list")
+def list_workflows(
+    options: ClusterOptions,
+    status: Annotated[str | None, typer.Option(metavar="running|idle", show_default=False)] = None,
+    tag: Annotated[str | None, typer.Option(show_default=False)] = None,
+    metadata: MetadataOption = None,
+    since: SinceOption = None,
+    until: UntilOption = None,
+) -> None:
+    """Print the names of workflows.
+
+    --metadata looks at the newest checkpoint; --since and --until at the last checkpoint, step or event.
+
+    Args:
+        status: Only those that a worker has claimed, or only the others.
+        tag: Only those that have a checkpoint with this tag.
+    """
+    filters: dict[str, Any] = {"status": status, "tag": tag, **_filters(metadata, since, until)}
+    with options.client() as client:
+        for name in client.workflows(**filters):
+            options.tell(name, printable(name.encode()))
+
+
+@app.command()
+def show(
+    options: ClusterOptions,
+    name: NameArgument,
+    limit: Annotated[int, typer.Option(min=1)] = 20,
+    tag: TagOption = None,
+    metadata: MetadataOption = None,
+    since: SinceOption = None,
+    until: UntilOption = None,
+) -> None:
+    """Show who has claimed a workflow, its finished steps, and its newest checkpoints.
+
+    The filters choose among the checkpoints.
+
+    Args:
+        limit: Maximum number of checkpoints.
+    """
+    filters = _filters(metadata, since, until)
+    with options.client() as client:
+        workflow = _open(client, name)
+        owner, steps, checkpoints = (
+            workflow.owner(),
+            workflow.steps(),
+            workflow.list(limit, tag=tag, **filters),
+        )
+    if options.json:
+        print_json(
+            {
+                "name": name,
+                "owner": owner,
+                "steps": [msgspec.to_builtins(step) for step in steps],
+                "checkpoints": [msgspec.to_builtins(each, enc_hook=str) for each in checkpoints],
+            }
+        )
+        return
+    print_text(f"claimed by {owner}" if owner else "claimed by nobody")
+    table = new_table("step", "done", "took", "result", right=["took"])
+    for step in steps:
+        took = "" if step.seconds is None else f"{step.seconds:,.3f} s"
+        table.add_row(_text(step.name), f"{step.done_at:{_TIME}}", took, _result(step))
+    print_table(table)
+    table = new_table("checkpoint", "saved", "state", "stored", "tag")
+    for each in checkpoints:
+        sizes = (f"{each.size:,} bytes", f"{each.stored_bytes:,} bytes")
+        table.add_row(each.id, f"{each.created_at:{_TIME}}", *sizes, _text(each.tag or ""))
+    print_table(table)
+
+
+@app.command()
+def events(
+    options: ClusterOptions,
+    name: NameArgument,
+    limit: Annotated[int, typer.Option(min=1)] = 100,
+    type: Annotated[str | None, typer.Option(show_default=False)] = None,
+    correlation_id: Annotated[str | None, typer.Option(show_default=False)] = None,
+    since: SinceOption = None,
+    until: UntilOption = None,
+) -> None:
+    """Show the last events of a workflow. With --json, one object per line.
+
+    Args:
+        limit: Maximum number of events.
+        type: Only events of this type.
+        correlation_id: Only events with this correlation id.
+    """
+    period = period_of(since, until)
+    with options.client() as client:
+        found = _open(client, name).events.list(
+            before=OPEN,
+            limit=limit,
+            type=type,
+            correlation_id=correlation_id,
+            since=period.since,
+            until=period.until,
+        )
+    table = new_table("event", "time", "type", "correlation", "data", right=["event"])
+    for event in found:
+        if options.json:
+            print_json(_plain(event))
+            continue
+        texts = event.type, event.correlation_id or "", jsonlib.dumps(_plain(event.data), ensure_ascii=False)
+        table.add_row(str(event.position), f"{event.at:{_TIME}}", *map(_text, texts))
+    if table.rows:
+        print_table(table)
+
+
+@app.command()
+def timeline(
+    options: ClusterOptions,
+    name: NameArgument,
+    limit: Annotated[int, typer.Option(min=1)] = 100,
+) -> None:
+    """Show the steps and checkpoints of a workflow, or of a thread of LangGraph, in order of time.
+
+    Args:
+        limit: Maximum number of checkpoints.
+    """
+    with options.client() as client:
+        workflow = client.workflow(name)
+        if not _exists(workflow):
+            _print_thread(client, name, limit, options.json)
+            return
+        steps, checkpoints = workflow.steps(), workflow.list(limit)
+    rows = [(step.revision, step.done_at, "step", step.name, _result(step)) for step in steps]
+    rows += [(each.revision, each.created_at, "checkpoint", each.id, each.tag or "") for each in checkpoints]
+    table = new_table("time", "what", "name", "")
+    for revision, time, what, which, more in sorted(rows):
+        if options.json:
+            print_json({"revision": revision, "at": time.isoformat(), "what": what, "name": which})
+        else:
+            table.add_row(f"{time:{_TIME}}", what, _text(which), _text(more))
+    if not options.json:
+        print_table(table)
+
+
+def _print_thread(client: Client, name: str, limit: int, json: bool) -> None:
+    """Print the steps of a LangGraph thread. Raises `OutOfRangeError` if there is none with this name."""
+    start, end = span(name, CHECKPOINT)
+    try:
+        found = client.range(start, end, limit=1, keys_only=True, skip_count=True)
+    except PermissionDeniedError:  # the user asked for a workflow, and may read those
+        raise _unknown(name) from None
+    if not found.kvs:
+        raise _unknown(name)
+    try:
+        from raftstate.integrations.langgraph.timeline import steps_of
+    except ModuleNotFoundError as error:
+        raise FailedPreconditionError(
+            f"{name!r} is a thread of LangGraph, which is not installed here: pip install langgraph"
+        ) from error
+    table = new_table("time", "step", "then ran", "checkpoint")
+    for step in steps_of(client, name, limit):
+        if json:
+            row = {"at": step.at.isoformat(), "what": "checkpoint", "name": step.id}
+            print_json({**row, "step": step.number, "nodes": step.nodes})
+        else:
+            nodes = _text(", ".join(step.nodes))
+            table.add_row(f"{step.at:{_TIME}}", str(step.number), nodes, step.id)
+    if not json:
+        print_table(table)
+
+
+@app.command()
+def diff(
+    options: ClusterOptions,
+    name: NameArgument,
+    old: Annotated[str, typer.Argument(show_default=False)],
+    new: Annotated[str | None, typer.Argument(show_default="the newest")] = None,
+) -> None:
+    """Show the differences between the states of two checkpoints.
+
+    Args:
+        old: The id or tag of a checkpoint.
+        new: The id or tag of another checkpoint.
+    """
+    with options.client() as client:
+        found = client.workflow(name).diff(old, new)
+    for each in found:
+        options.tell(_plain(each), str(each))
+
+
+@app.command()
+def restore(
+    options: ClusterOptions,
+    name: NameArgument,
+    id: IdOption = None,
+    tag: TagOption = None,
+    save: bool = False,
+) -> None:
+    """Print the state of a checkpoint as JSON.
+
+    Args:
+        save: Save it again as the newest checkpoint, so that the next worker continues from it.
+    """
+    with options.client() as client:
+        workflow = _open(client, name)
+        restored = workflow.restore(id, tag=tag)
+        if restored is None:
+            raise OutOfRangeError(f"workflow {name!r} has no checkpoint")
+        if save:
+            workflow.checkpoint(restored.state, restored.checkpoint.metadata)
+    state = _plain(restored.state)
+    options.tell(state, jsonlib.dumps(state, indent=2, ensure_ascii=False))
+
+
+@app.command()
+def fork(
+    options: ClusterOptions,
+    name: NameArgument,
+    new_name: Annotated[str, typer.Argument(show_default=False)],
+    id: IdOption = None,
+    tag: TagOption = None,
+) -> None:
+    """Create another workflow that continues from a checkpoint of this one.
+
+    It has the results of all steps done before the checkpoint.
+
+    Args:
+        new_name: Name of the new workflow.
+    """
+    with options.client() as client:
+        [checkpoint] = client.workflow(name).fork(new_name, id, tag=tag).list(1)
+    if options.json:
+        print_json({"name": new_name, "checkpoint": checkpoint.id})
+
+
+@app.command()
+def verify(options: ClusterOptions, name: NameArgument) -> None:
+    """Read every checkpoint and show those that can't be restored. If there are any, the exit code is 1."""
+    with options.client() as client:
+        damaged = _open(client, name).verify()
+    for each in damaged:
+        options.tell(_plain(each), printable(each.reason.encode()))
+    if damaged:
+        raise typer.Exit(1)
+
+
+@app.command()
+def prune(
+    options: ClusterOptions,
+    name: NameArgument,
+    keep: Annotated[int | None, typer.Option(min=1, show_default="1 with --older-than-days")] = None,
+    older_than_days: Annotated[float | None, typer.Option(min=0, show_default=False)] = None,
+    with_tagged: bool = False,
+) -> None:
+    """Delete old checkpoints. Workers can keep saving meanwhile.
+
+    Args:
+        keep: Always keep this many of the newest checkpoints.
+        older_than_days: Delete only checkpoints older than this.
+        with_tagged: Also delete checkpoints with a tag.
+    """
+    with options.client() as client:
+        workflow = _open(client, name)
+        if keep is None and older_than_days is None:
+            raise InvalidArgumentError("say what to keep: --keep 10, or --older-than-days 30")
+        older_than = None if older_than_days is None else timedelta(days=older_than_days)
+        deleted = workflow.prune(keep, older_than=older_than, keep_tagged=not with_tagged)
+    options.tell({"deleted": deleted}, f"{deleted} checkpoints deleted")
+
+
+@app.command()
+def delete(options: ClusterOptions, name: NameArgument) -> None:
+    """Delete a workflow with its checkpoints, events and step results.
+
+    A worker that has claimed it can't write any more. If this is interrupted, repeat it.
+    """
+    with options.client() as client:
+        is_there = _exists(client.workflow(name))
+        client.workflow(name).delete()  # in any case: an interrupted delete may have left something
+        if not is_there:
+            raise _unknown(name)
+    if options.json:
+        print_json({"deleted": name})
+
+
+def _filters(metadata: list[str] | None, since: str | None, until: str | None) -> dict[str, Any]:
+    """Return the arguments that these options stand for. Raises InvalidArgumentError."""
+    wanted = {}
+    for pair in metadata or ():
+        key, equals, text = pair.partition("=")
+        if not equals:
+            raise InvalidArgumentError(f"--metadata takes KEY=VALUE, got {pair!r:.80}", field="metadata")
+        try:
+            wanted[key] = jsonlib.loads(text)
+        except ValueError:
+            wanted[key] = text
+    return {"metadata": wanted, **period_of(since, until)._asdict()}
+
+
+def _open(client: Client, name: str) -> Workflow:
+    """Return a workflow. Raises OutOfRangeError if it does not exist."""
+    workflow = client.workflow(name)
+    if not _exists(workflow):
+        raise _unknown(name)
+    return workflow
+
+
+def _exists(workflow: Workflow) -> bool:
+    return bool(workflow.list(1) or workflow.owner() or workflow.steps() or workflow.events.list(limit=1))
+
+
+def _unknown(name: str) -> OutOfRangeError:
+    return OutOfRangeError(f"there is no workflow {name!r}; `raftstate workflow list` shows the names")
+
+
+def _text(name: str) -> Text:
+    """Return a name for a table cell, because a str would be parsed as markup."""
+    return Text(printable(name.encode()))
+
+
+def _result(step: Step) -> str:
+    return step.error or f"{step.size:,} bytes"
+
+
+def _plain(value: object) -> Any:
+    return msgspec.to_builtins(value, enc_hook=str, str_keys=True)

@@ -1,0 +1,116 @@
+"""dev: a local cluster in the foreground."""
+
+from __future__ import annotations
+
+import time
+from contextlib import nullcontext
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Annotated
+
+import typer
+from rich.console import Console
+from rich.table import Table
+
+from raftstate.cli._shared.common import JsonOption, console, interrupted_once, print_json, program
+from raftstate.config.folder import CLIENT_PORT_DEFAULT
+from raftstate.protocol.limits import TIMEOUT_S_MAX
+from raftstate.supervisor import NODES_DEFAULT, START_TIMEOUT_S, Death, LocalCluster
+
+_POLL_S = 0.1
+
+
+def dev(
+    nodes: Annotated[int | None, typer.Option(show_default=str(NODES_DEFAULT))] = None,
+    data: Annotated[Path | None, typer.Option(show_default="removed at the end")] = None,
+    port: Annotated[int | None, typer.Option(show_default=str(CLIENT_PORT_DEFAULT))] = None,
+    timeout: Annotated[float, typer.Option(min=0.1, max=TIMEOUT_S_MAX)] = START_TIMEOUT_S,
+    json: JsonOption = False,
+) -> None:
+    """Run a local cluster in the foreground until SIGINT or SIGTERM. A node that dies is not restarted.
+
+    Args:
+        nodes: 1 to 7.
+        data: Directory for the nodes' data. Use the same one again to resume.
+        port: Port of the first node; 0: any free ports.
+        timeout: Seconds to wait for the cluster to start.
+    """
+    place = TemporaryDirectory(prefix="raftstate-dev-") if data is None else nullcontext(str(data))
+    try:
+        with interrupted_once(), place as folder:
+            cluster = LocalCluster(
+                Path(folder),
+                nodes=nodes,
+                port=port,
+                tell=lambda what: typer.echo(f"raftstate: {what}", err=True),
+            )
+            try:
+                cluster.start(timeout_s=timeout)
+                leader = cluster.wait_for_leader(timeout_s=timeout)
+                if json:
+                    print_json(_announcement(cluster, leader))
+                else:
+                    _introduce(console(), cluster, leader, kept=data is not None)
+                _report_deaths(cluster, json=json)
+            finally:
+                cluster.stop()
+    except KeyboardInterrupt:
+        if not json:
+            typer.echo("stopped")
+        return
+    typer.echo("raftstate: all nodes have ended", err=True)
+    raise typer.Exit(1)
+
+
+def _announcement(cluster: LocalCluster, leader: str) -> dict[str, object]:
+    nodes = [
+        {"name": node.name, "pid": node.pid, "endpoint": node.endpoint, "data": str(node.data)}
+        for node in cluster.nodes
+    ]
+    return {"endpoints": cluster.endpoints, "leader": leader, "nodes": nodes}
+
+
+def _introduce(output: Console, cluster: LocalCluster, leader: str, *, kept: bool) -> None:
+    table = Table(box=None, header_style="bold")
+    for heading in ("node", "role", "pid", "endpoint", "data"):
+        table.add_column(heading, no_wrap=heading != "data", overflow="fold")
+    for node in cluster.nodes:
+        role = "[bold green]leader" if node.name == leader else "follower" if node.pid else "[red]ended"
+        table.add_row(node.name, role, str(node.pid or "-"), node.endpoint, str(node.data))
+    output.print(table)
+    url = cluster.url
+    at_default = cluster.endpoints == [f"127.0.0.1:{CLIENT_PORT_DEFAULT + i}" for i in range(NODES_DEFAULT)]
+    argument, option = ("", "") if at_default else (f'"{url}"', f" --url {url}")
+    if cluster.wants_token:
+        output.print("\n[bold]This cluster has users: first name the file with your token")
+        output.print("  export RAFTSTATE_TOKEN_FILE=FILE", markup=False)
+    output.print("\n[bold]From Python")
+    output.print("  import raftstate", markup=False)
+    output.print(f"  with raftstate.connect({argument}) as store:", markup=False)
+    output.print('      store.put("jobs/42", b"queued")', markup=False)
+    output.print('      print(store.get("jobs/42").value)', markup=False)
+    output.print("\n[bold]From a shell")
+    output.print(f"  {program()} put{option} jobs/42 queued && {program()} get{option} jobs/42", markup=False)
+    if len(cluster.nodes) > 2:  # fewer are no majority without the leader
+        output.print("\n[bold]Kill the leader, and write again")
+        output.print(f"  kill -9 {cluster.node(leader).pid}", markup=False)
+    what = "The same --data resumes it." if kept else "Its data is removed then; --data DIR keeps it."
+    output.print(f"\nCtrl-C stops the cluster. {what}")
+
+
+def _report_deaths(cluster: LocalCluster, *, json: bool) -> None:
+    """Report each node that ends. Return when none is left."""
+    while True:
+        for death in cluster.deaths():
+            _report(cluster, death, json=json)
+        if all(node.pid is None for node in cluster.nodes):
+            return
+        time.sleep(_POLL_S)
+
+
+def _report(cluster: LocalCluster, death: Death, *, json: bool) -> None:
+    if json:
+        print_json({"event": "died", "name": death.name, "pid": death.pid, "cause": death.cause})
+        return
+    log = cluster.node(death.name).log
+    typer.echo(f"{death.name} (pid {death.pid}) ended: {death.cause}. It is not restarted; its log is {log}")

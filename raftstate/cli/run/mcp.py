@@ -1,0 +1,104 @@
+"""mcp: serve a memory by the Model Context Protocol."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import socket
+from contextlib import suppress
+from functools import partial
+from importlib.util import find_spec
+from typing import Annotated
+
+import typer
+
+from raftstate._connect import connect_async
+from raftstate._util.address import is_loopback, join_address
+from raftstate._util.port_check import listen_error
+from raftstate.cli._shared.common import interrupted_once
+from raftstate.cli._shared.remote import ClusterOptions
+from raftstate.cli.models.memory import EmbedOption, KeepOption, embed_function
+from raftstate.client.connection.token import FILE_VARIABLE, TOKEN_VARIABLE
+from raftstate.errors import ConfigError, InvalidArgumentError
+
+_HOST, _PORT = "127.0.0.1", 8765
+
+
+def mcp(
+    options: ClusterOptions,
+    owner: Annotated[
+        str | None, typer.Option(show_default="the name of the token's user; without users: default")
+    ] = None,
+    http: bool = False,
+    host: Annotated[str | None, typer.Option(show_default=_HOST)] = None,
+    port: Annotated[int | None, typer.Option(min=0, max=65_535, show_default=str(_PORT))] = None,
+    embed: EmbedOption = None,
+    keep: KeepOption = None,
+) -> None:
+    """Serve a journal and a memory by the Model Context Protocol, on stdin and stdout or over HTTP.
+
+    The tools are remember, recall, recent, read, decide, outcome and forget. This needs the extra `fastmcp`.
+
+    Over HTTP, a cluster with users wants each caller's own token as a bearer token, and that user's rights
+    decide. A store without users is served on loopback only.
+
+    Args:
+        owner: Whose memories to serve.
+        http: Serve over HTTP, and print the URL.
+        host: The address to listen on, with --http.
+        port: The port to listen on, with --http; 0: a free one.
+    """
+    if not http and (host is not None or port is not None or options.json):
+        raise InvalidArgumentError("--host, --port and --json go with --http; add that", field="http")
+    if find_spec("fastmcp") is None:
+        raise ConfigError(
+            "raftstate mcp needs the extra `fastmcp`: run `pip install '.[fastmcp]'` in a clone of"
+            " raftstate's repository, or `pip install 'raftstate[fastmcp] @ git+URL'` with its URL"
+        )
+    from raftstate.integrations.mcp.server import Service
+
+    if http:  # callers must never get the rights of whoever has started the server
+        os.environ.pop(TOKEN_VARIABLE, None)
+        os.environ.pop(FILE_VARIABLE, None)
+    connect = partial(connect_async, options.url, timeout=options.timeout)
+
+    async def serve() -> None:
+        async with connect() as client:
+            service = Service(client, connect, owner, embed_function(embed), keep)
+            if not http:
+                return await service.serve_stdio()
+            name, wants_tokens = host or _HOST, await service.wants_tokens()
+            _check_reach(name, wants_tokens)
+            with _listener(name, _PORT if port is None else port) as listener:
+                url = f"http://{join_address(name, listener.getsockname()[1])}/mcp"
+                needs = "; callers need a token of the cluster" if wants_tokens else ""
+                options.tell({"url": url, "tokens": wants_tokens}, f"serving {url}{needs}")
+                return await service.serve_http(listener, wants_tokens, is_local=is_loopback(name))
+
+    if http:
+        with suppress(KeyboardInterrupt), interrupted_once():
+            asyncio.run(serve())
+    else:
+        # A tidy end would wait for the thread that reads stdin. All that was answered is on disk anyway.
+        signal.signal(signal.SIGINT, signal.SIG_DFL)
+        asyncio.run(serve())
+
+
+def _check_reach(host: str, wants_tokens: bool) -> None:
+    if is_loopback(host):
+        return
+    if not wants_tokens:
+        raise ConfigError(
+            f"this store has no users, so everybody who reaches {host} could read and change the memories."
+            " Leave out --host, or use a cluster with users (`raftstate user add --help`)",
+            field="host",
+        )
+    typer.echo("raftstate: tokens and memories travel unencrypted; put a proxy with TLS in front", err=True)
+
+
+def _listener(host: str, port: int) -> socket.socket:
+    try:
+        return socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
+    except OSError as error:
+        raise listen_error(join_address(host, port), error, "--host or --port") from error

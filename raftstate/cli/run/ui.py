@@ -1,0 +1,52 @@
+"""ui: pages for a browser."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from raftstate.cli._shared.common import interrupted_once
+from raftstate.cli._shared.remote import ClusterOptions
+from raftstate.errors import FailedPreconditionError
+
+_PACKAGES = ("jinja2", "starlette", "uvicorn")
+_Folder = Annotated[Path | None, typer.Option(metavar="DIR", show_default=False)]
+
+
+def ui(
+    options: ClusterOptions,
+    port: Annotated[int, typer.Option(min=0, max=65_535)] = 8080,
+    host: str = "127.0.0.1",
+    login: bool = False,
+    https: _Folder = None,
+    insecure: bool = False,
+    app: _Folder = None,
+) -> None:
+    """Serve pages that show the cluster and its work, and the same as JSON, until SIGINT or SIGTERM.
+
+    On loopback, every program of this machine gets the rights of this command's token. Elsewhere, everybody
+    logs in with a token of their own.
+
+    Args:
+        port: The port to listen on; 0: any free one.
+        host: The address to listen on. Unless it is loopback, the cluster must have users.
+        login: Let everybody log in on loopback, too, and answer to any name. Use it behind a proxy.
+        https: A folder with tls.crt and tls.key, as `raftstate certs issue` makes it.
+        insecure: Serve other machines without --https.
+        app: A folder with pages of your own. They are served below /app/, and may use the JSON.
+    """
+    if missing := [name for name in _PACKAGES if find_spec(name) is None]:
+        raise FailedPreconditionError(
+            f"the pages need raftstate's extra `ui`, which is not installed: pip install {' '.join(missing)}"
+        )
+    from raftstate.ui.server import Settings, serve
+
+    def announce(address: str) -> None:
+        options.tell({"url": address}, f"open {address} in a browser; interrupt to stop")
+
+    with suppress(KeyboardInterrupt), interrupted_once():
+        serve(Settings(options.url, options.timeout, host, port, login, https, insecure, app), announce)

@@ -1,0 +1,1 @@
+"""The calls of the clients, by topic. `AsyncClient` inherits them all."""

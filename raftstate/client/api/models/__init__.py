@@ -1,0 +1,1 @@
+"""The calls that open models: for asyncio, and for threads."""

@@ -1,0 +1,100 @@
+"""The calls for agents: for asyncio, and for threads."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterator, Mapping
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any, TypeVar, cast
+
+from raftstate._util.sync_wrapper import Run, SyncFace, SyncIterator, blocking, opening
+
+if TYPE_CHECKING:
+    from raftstate.models import Agent, AgentStats, AsyncAgent
+    from raftstate.models.base.store import Store
+
+
+class AgentCalls:
+    """A client's access to agents, whose model is imported on first use."""
+
+    def agent(
+        self,
+        name: str,
+        *,
+        states: Mapping[str, Mapping[str, str]] | None = None,
+        type: Any = None,
+        owner: str | None = None,
+        keep: float | timedelta | None = None,
+    ) -> AsyncAgent:
+        """Return an agent: a state that follows a table, with data and a history. Nothing is sent yet.
+
+        The first event stores the agent with its table, so that other programs need only its name.
+
+        Args:
+            name: the agent's name, not empty.
+            states: for each state, its events and the states to which they lead. A new agent is in the first
+                state. This program follows this table, and its next write stores it. None: the stored one.
+            type: checks the data whenever it is written: a dataclass, an attrs class, a msgspec Struct, a
+                Pydantic model, or a JSON Schema as a dict. None: the schema that is stored, if any.
+            owner: the agent's owner, which its first write stores. Later calls with another owner raise
+                `InvalidArgumentError`. None: accept any owner; a new agent gets none.
+            keep: how long the agent lives after the last event that it accepted, in seconds or as a
+                timedelta. The next one stores this for all programs. `math.inf`: for ever. None: as it is
+                stored, or else for ever.
+
+        Returns:
+            See `raftstate.models.AsyncAgent`.
+
+        Raises:
+            InvalidArgumentError: an argument is malformed, or an event leads to a state that the table lacks.
+        """
+        from raftstate.models import AsyncAgent
+
+        return AsyncAgent(cast("Store", self), name, states=states, type=type, owner=owner, keep=keep)
+
+    def agents(
+        self,
+        *,
+        state: str | None = None,
+        idle: float | timedelta | None = None,
+        owner: str | None = None,
+        timeout: float | None = None,
+    ) -> AsyncIterator[AsyncAgent]:
+        """Return agents as an async iterator, those first that have been idle longest. This reads only what
+        it returns. `listed` of each has its state and data.
+
+        Args:
+            state: only those in this state.
+            idle: only those that have accepted no event for so long, in seconds or as a timedelta.
+            owner: only this owner's.
+            timeout: seconds for each request to the store.
+        """
+        from raftstate.models.agent.agent import agents
+
+        return agents(cast("Store", self), state, idle, owner, timeout)
+
+    async def agent_stats(self, *, owner: str | None = None, timeout: float | None = None) -> AgentStats:
+        """Return the figures of all agents, or of one owner's. This reads each of them."""
+        from raftstate.models.agent.stats import agent_stats
+
+        return await agent_stats(cast("Store", self), owner, timeout)
+
+
+def _agent(inner: AsyncAgent, run: Run) -> Agent:
+    from raftstate.models import Agent
+
+    return Agent(inner, run)
+
+
+def _agents(inner: AsyncIterator[AsyncAgent], run: Run) -> Iterator[Agent]:
+    return (_agent(each, run) for each in SyncIterator(inner, run))
+
+
+A_co = TypeVar("A_co", bound=AgentCalls, covariant=True)
+
+
+class SyncAgentCalls(SyncFace[A_co]):
+    """The same for threads."""
+
+    agent = opening(AgentCalls.agent, _agent)
+    agents = opening(AgentCalls.agents, _agents)
+    agent_stats = blocking(AgentCalls.agent_stats)

@@ -1,0 +1,154 @@
+"""The calls for files: for asyncio, and for threads."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from datetime import timedelta
+from typing import IO, TYPE_CHECKING, Any, Literal, TypeVar, cast, overload
+
+from raftstate._util.sync_wrapper import Run, SyncFace, SyncIterator, blocking, opening
+
+if TYPE_CHECKING:
+    from raftstate.models import AsyncFileReader, AsyncFileWriter, AsyncFollower, FileInfo, Follower
+    from raftstate.models.base.store import Store
+
+Reading = Literal["r", "rb", "rt"]
+Writing = Literal["w", "wb", "wt", "a", "ab", "at", "x", "xb", "xt"]
+
+
+class FileCalls:
+    """A client's access to files, whose model is imported on first use."""
+
+    @overload
+    def file(
+        self,
+        name: str,
+        mode: Reading = "r",
+        *,
+        encoding: str | None = None,
+        errors: str | None = None,
+        newline: str | None = None,
+        timeout: float | None = None,
+    ) -> AsyncFileReader: ...
+    @overload
+    def file(
+        self,
+        name: str,
+        mode: Writing,
+        *,
+        keep: float | timedelta | None = None,
+        owner: str | None = None,
+        encoding: str | None = None,
+        errors: str | None = None,
+        newline: str | None = None,
+        timeout: float | None = None,
+    ) -> AsyncFileWriter: ...
+    def file(
+        self,
+        name: str,
+        mode: str = "r",
+        *,
+        keep: float | timedelta | None = None,
+        owner: str | None = None,
+        encoding: str | None = None,
+        errors: str | None = None,
+        newline: str | None = None,
+        timeout: float | None = None,
+    ) -> AsyncFileReader | AsyncFileWriter:
+        """Return a file of any size, to use in `async with`. Nothing is sent yet.
+
+        Args:
+            name: the file's name, not empty.
+            mode: "r" reads, "w" replaces, "a" appends, and "x" writes a file that must not exist. With "b"
+                after it, the file takes or returns bytes, else text.
+            keep: the file is deleted this long after its last write, as seconds or a timedelta. None: never;
+                but an append leaves the file's own `keep`.
+            owner: encrypt the file under this owner's key, so that `forget` takes it along. This needs a
+                client with keys. A write to a file of somebody else, or of nobody, raises
+                `InvalidArgumentError`. None: as it is stored; a new one is nobody's.
+            encoding: of the text; None: UTF-8.
+            errors: as for Python's `open`.
+            newline: how text is read, as for Python's `open`: None, "" or a line feed. Line ends are always
+                written as they are.
+            timeout: seconds for each request to the store; None: the client's.
+
+        Returns:
+            See `raftstate.models.AsyncFileReader` and `raftstate.models.AsyncFileWriter`.
+
+        Raises:
+            InvalidArgumentError: an argument is malformed.
+        """
+        from raftstate.models.files.objects import open_file
+
+        return open_file(cast("Store", self), name, mode, keep, encoding, errors, newline, timeout, owner)
+
+    def files(self, prefix: str = "", *, timeout: float | None = None) -> AsyncIterator[FileInfo]:
+        """Return the files whose names begin with `prefix`, in the order of their names, as an async
+        iterator.
+        """
+        from raftstate.models.files.files import Files
+
+        return Files(cast("Store", self), timeout).listed(prefix)
+
+    def follow_file(self, name: str, *, after: str | int | None = None) -> AsyncFollower:
+        """Return a file's bytes, and then those that are appended, as `tail -F` does. It need not exist yet.
+
+        The kinds of updates: "data" with bytes, and "deleted", also before the bytes that replace the file.
+
+        Args:
+            name: the file's name.
+            after: the id of the last update that you have, or a number of bytes; None: from the beginning.
+        """
+        from raftstate.models.files.follow import follow
+
+        return follow(cast("Store", self), name, after)
+
+    async def delete_file(self, name: str, *, timeout: float | None = None) -> bool:
+        """Delete a file. Return whether there was one. Readers that have it open can read on."""
+        from raftstate.models.files.files import Files
+
+        return await Files(cast("Store", self), timeout).delete(name)
+
+
+def _follower(inner: AsyncFollower, run: Run) -> Follower:
+    from raftstate.models import Follower
+
+    return Follower(inner, run)
+
+
+F_co = TypeVar("F_co", bound=FileCalls, covariant=True)
+
+
+class SyncFileCalls(SyncFace[F_co]):
+    """The same for threads."""
+
+    def file(
+        self,
+        name: str,
+        mode: str = "r",
+        *,
+        keep: float | timedelta | None = None,
+        owner: str | None = None,
+        encoding: str | None = None,
+        errors: str | None = None,
+        newline: str | None = None,
+        timeout: float | None = None,
+    ) -> IO[Any]:
+        """Open a file of any size, as Python's `open` does. See `AsyncClient.file` for the arguments.
+
+        Raises:
+            FileNotFoundError: with "r", there is no such file.
+            FileExistsError: with "x", there is one.
+            InvalidArgumentError: an argument is malformed.
+        """
+        from raftstate.models.files.objects import open_file
+        from raftstate.models.files.sync import sync_file
+
+        store = cast("Store", self._async)
+        return sync_file(
+            open_file(store, name, mode, keep, encoding, errors, newline, timeout, owner), self._run
+        )
+
+    files = opening(FileCalls.files, SyncIterator["FileInfo"])
+    follow_file = opening(FileCalls.follow_file, _follower)
+    delete_file = blocking(FileCalls.delete_file)

@@ -1,0 +1,69 @@
+"""The calls for memory: for asyncio, and for threads."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any, TypeVar, cast
+
+from raftstate._util.sync_wrapper import Run, SyncFace, SyncIterator, opening
+
+if TYPE_CHECKING:
+    from raftstate.models import AsyncMemory, Memory
+    from raftstate.models.base.store import Store
+
+
+class MemoryCalls:
+    """A client's access to memory, whose model is imported on first use."""
+
+    def memory(
+        self,
+        owner: str,
+        *,
+        embed: Callable[[list[str]], Any] | None = None,
+        keep: float | timedelta | None = None,
+        timeout: float | None = None,
+    ) -> AsyncMemory:
+        """Return what is remembered about an owner. Nothing is sent yet, and there need not be anything.
+
+        Args:
+            owner: a user, an agent or a team; not empty.
+            embed: takes a list of texts, and returns a list of numbers for each. A `Client` calls it on the
+                calling thread. For asyncio it may be a coroutine function. None: search by words.
+            keep: how long a memory that you add lives after its last use, in seconds or as a timedelta.
+                `math.inf`: for ever. None: for ever, but a fact that is known already keeps its own.
+            timeout: seconds for each request to the store; None: the client's.
+
+        Returns:
+            See `raftstate.models.AsyncMemory`.
+
+        Raises:
+            InvalidArgumentError: an argument is malformed.
+        """
+        from raftstate.models import AsyncMemory
+
+        return AsyncMemory(cast("Store", self), owner, embed=embed, keep=keep, timeout=timeout)
+
+    def memories(self, *, timeout: float | None = None) -> AsyncIterator[str]:
+        """Return the owners that have memories, as an async iterator. An owner whose memories have all
+        expired is listed until the next `upkeep`.
+        """
+        from raftstate.models.memory.rows import owners
+
+        return owners(cast("Store", self), timeout)
+
+
+def _memory(inner: AsyncMemory, run: Run) -> Memory:
+    from raftstate.models import Memory
+
+    return Memory(inner, run)
+
+
+M_co = TypeVar("M_co", bound=MemoryCalls, covariant=True)
+
+
+class SyncMemoryCalls(SyncFace[M_co]):
+    """The same for threads."""
+
+    memory = opening(MemoryCalls.memory, _memory)
+    memories = opening(MemoryCalls.memories, SyncIterator[str])

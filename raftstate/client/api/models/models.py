@@ -1,0 +1,311 @@
+"""The calls that open state models: for asyncio, and for threads."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterator, Mapping
+from datetime import datetime, timedelta
+from types import EllipsisType
+from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast
+
+from raftstate._util.sync_wrapper import Run, SyncIterator, blocking, opening
+from raftstate.client.api.models.agents import AgentCalls, SyncAgentCalls
+from raftstate.client.api.models.files import FileCalls, SyncFileCalls
+from raftstate.client.api.models.memory import MemoryCalls, SyncMemoryCalls
+
+if TYPE_CHECKING:
+    from raftstate.models import (
+        AsyncConversation,
+        AsyncQueue,
+        AsyncWorkflow,
+        Conversation,
+        ConversationSummary,
+        Queue,
+        Workflow,
+    )
+    from raftstate.models.base.store import Store
+    from raftstate.models.codec.migrations import Migrations
+    from raftstate.models.web_session.web_session import AsyncWebSession, WebSession
+    from raftstate.models.workflow.reports import Listener
+
+
+class ModelCalls(AgentCalls, FileCalls, MemoryCalls):
+    """A client's access to the state models, which are imported on first use."""
+
+    def workflows(
+        self,
+        *,
+        status: Literal["running", "idle"] | None = None,
+        tag: str | None = None,
+        metadata: Mapping[Any, Any] | None = None,
+        since: datetime | None = None,
+        until: datetime | None = None,
+    ) -> AsyncIterator[str]:
+        """Return the names of workflows, as an async iterator. Filters cost a few reads for each workflow.
+
+        Args:
+            status: only those that a worker has claimed ("running"), or only the others ("idle").
+            tag: only those that have a checkpoint with this tag.
+            metadata: only those whose newest checkpoint has these keys and values in its metadata.
+            since: only those whose last checkpoint, step or event is from this moment on.
+            until: only those whose last checkpoint, step or event is from before this moment.
+        """
+        from raftstate.models.base.filters import Period
+        from raftstate.models.workflow.lists import workflows
+
+        return workflows(cast("Store", self), status, tag, metadata, Period(since, until))
+
+    def workflow(
+        self,
+        name: str,
+        *,
+        migrations: Migrations | None = None,
+        on_checkpoint: Listener | None = None,
+        keep: float | timedelta | None = None,
+        owner: str | None = None,
+    ) -> AsyncWorkflow:
+        """Return a workflow, which is a named chain of checkpoints. Nothing is sent yet, and the workflow
+        need not exist.
+
+        Args:
+            name: the workflow's name, not empty.
+            migrations: functions that bring old states up to date. Each takes a state as plain data and
+                returns it in your program's next version. Add new ones at the end, and never remove old ones.
+                When a state is read, it goes through all functions added since it was saved. None: states are
+                returned as saved, and nothing is saved after a state that has been through migrations.
+            on_checkpoint: called with a `raftstate.models.Report` whenever saving or restoring a checkpoint
+                has succeeded or failed. An `AsyncClient` calls it on its event loop. A `Client` calls it soon
+                afterwards on a separate thread, where it can't use the client. If it raises, the error is
+                logged, and the workflow continues.
+            keep: how long the workflow lives after its last write, in seconds or as a timedelta. It never
+                expires while it is claimed. The next write stores this for all programs. `math.inf`: for
+                ever. None: as it is stored, or else for ever.
+            owner: encrypt the workflow under this owner's key, so that `forget` takes it along. This needs a
+                client with keys. A write to a workflow of somebody else, or of nobody, raises
+                `InvalidArgumentError`. None: as it is stored; a new one is nobody's.
+
+        Returns:
+            See `raftstate.models.AsyncWorkflow`.
+
+        Raises:
+            InvalidArgumentError: the name is empty or not a str.
+        """
+        from raftstate.models import AsyncWorkflow
+        from raftstate.models.base.ttl import keep_ms_of
+        from raftstate.models.workflow.expiry import WorkflowLife, owned_workflow
+
+        store = owned_workflow(cast("Store", self), name, owner)
+        life = WorkflowLife(store, name, keep_ms_of(keep))
+        return AsyncWorkflow(store, name, migrations=migrations, on_checkpoint=on_checkpoint, life=life)
+
+    def session(
+        self,
+        id: str | None = None,
+        *,
+        keep: float | timedelta = timedelta(days=14),
+        migrations: Migrations | None = None,
+        timeout: float | None = None,
+    ) -> AsyncWebSession:
+        """Return a visitor's web session: a dict that `async with` reads and saves. Nothing is sent yet.
+
+        Args:
+            id: the text of the visitor's cookie. If it is None or unknown, or its session has ended, the
+                session is a new one with another id.
+            keep: how long the session lives without being used; a number is in seconds.
+            migrations: functions that bring old sessions up to date, as for `workflow`. Each takes a dict and
+                returns one.
+            timeout: in seconds, for each request to the store; None: the client's.
+
+        Returns:
+            See `raftstate.models.AsyncWebSession`.
+
+        Raises:
+            InvalidArgumentError: an argument has the wrong type, or `keep` is not above 0.
+        """
+        from raftstate.models.web_session.web_session import session
+
+        return session(cast("Store", self), id, keep, migrations, timeout)
+
+    def sessions(
+        self,
+        *,
+        owner: str | EllipsisType = ...,
+        migrations: Migrations | None = None,
+        timeout: float | None = None,
+    ) -> AsyncIterator[AsyncWebSession]:
+        """Return web sessions with their values, as an async iterator. Their ids are unknown.
+
+        Args:
+            owner: only this owner's sessions; left out: all. None is refused, so that `owner=session.owner`
+                of a visitor who has not logged in can't end everybody's sessions.
+            migrations: as for `session`; None: the values are as they were saved.
+            timeout: in seconds, for each request to the store; None: the client's.
+        """
+        from raftstate.models.web_session.web_session import sessions
+
+        return sessions(cast("Store", self), owner, migrations, timeout)
+
+    def conversations(self, *, owner: str | None = None, pending: bool = False) -> AsyncIterator[str]:
+        """Return the names of conversations, as an async iterator.
+
+        Args:
+            owner: only this owner's conversations; None: all.
+            pending: only conversations with unanswered messages.
+        """
+        from raftstate.models import conversations
+
+        return conversations(cast("Store", self), owner, pending)
+
+    async def recent_conversations(
+        self,
+        owner: str,
+        limit: int = 20,
+        *,
+        since: datetime | None = None,
+        until: datetime | None = None,
+        timeout: float | None = None,
+    ) -> list[ConversationSummary]:
+        """Return an owner's conversations with title, time and last message, the newest first. This reads
+        only what it returns.
+
+        Conversations that an older release has written take their place with the next `upkeep`.
+
+        Args:
+            owner: whose conversations.
+            limit: how many, at most.
+            since: only those whose `updated_at` is from this moment on.
+            until: only those from before this moment. For the next page, pass the last `updated_at`.
+            timeout: seconds for each request to the store.
+        """
+        from raftstate.models.base.filters import Period
+        from raftstate.models.conversation.lists import recent
+
+        return await recent(cast("Store", self), owner, limit, Period(since, until), timeout)
+
+    def conversation(
+        self,
+        name: str,
+        *,
+        owner: str | None = None,
+        title: str | None = None,
+        metadata: Mapping[Any, Any] | None = None,
+        keep: float | timedelta | None = None,
+        migrations: Migrations | None = None,
+    ) -> AsyncConversation:
+        """Return a conversation: an ordered list of messages, each stored once. Nothing is sent yet.
+
+        Args:
+            name: the conversation's name, not empty.
+            owner: the conversation's owner, which the first message stores. Later calls with another owner
+                raise `InvalidArgumentError`. This guards against mistakes, but not against programs that name
+                no owner. A client with keys encrypts it under the owner's key. None: accept any owner; a new
+                conversation gets none.
+            title: the title of a new conversation, which the first message stores. `set_title` changes it.
+            metadata: the same for its metadata: a dict of up to 4 KiB. `update_metadata` changes it.
+            migrations: functions that bring the contents of old messages up to date, as for `workflow`.
+            keep: how long the conversation lives after its last message, edit or new title, in seconds or as
+                a timedelta. The next of these stores it for all programs. `math.inf`: for ever. None: as it
+                is stored, or else for ever.
+
+        Returns:
+            See `raftstate.models.AsyncConversation`.
+
+        Raises:
+            InvalidArgumentError: the name is empty or not a str.
+        """
+        from raftstate.models import AsyncConversation
+
+        return AsyncConversation(
+            cast("Store", self), name, owner, title=title, metadata=metadata, keep=keep, migrations=migrations
+        )
+
+    def queues(self) -> AsyncIterator[str]:
+        """Return the names of all queues that have jobs or workers, as an async iterator."""
+        from raftstate.models.queue.queue import queues
+
+        return queues(cast("Store", self))
+
+    def queue(
+        self,
+        name: str,
+        *,
+        retries: int = 4,
+        wait: float | timedelta = 1.0,
+        timeout: float | timedelta | None = None,
+        keep: float | timedelta = 86_400,
+        keep_dead: float | timedelta = 30 * 86_400,
+    ) -> AsyncQueue:
+        """Return a queue of jobs. Nothing is sent yet, and the queue need not exist.
+
+        The arguments after the name are not stored. Each worker follows its own. Times are seconds, or a
+        `timedelta`.
+
+        Args:
+            name: the queue's name, 1 to 70 bytes.
+            retries: how often a job runs again after it has failed, or its worker has died.
+            wait: seconds before the first retry. The wait doubles each time, up to an hour.
+            timeout: seconds after which a try counts as failed; None: no limit.
+            keep: seconds for which a job that is done or cancelled stays, with its id and its result.
+            keep_dead: the same for a dead job.
+
+        Returns:
+            See `raftstate.models.AsyncQueue`.
+
+        Raises:
+            InvalidArgumentError: an argument is out of its limits.
+        """
+        from raftstate.models import AsyncQueue
+
+        return AsyncQueue(
+            cast("Store", self),
+            name,
+            retries=retries,
+            wait=wait,
+            timeout=timeout,
+            keep=keep,
+            keep_dead=keep_dead,
+        )
+
+
+def _workflow(inner: AsyncWorkflow, run: Run) -> Workflow:
+    from raftstate.models import Workflow  # on first use, as in `ModelCalls`
+
+    return Workflow(inner, run)
+
+
+def _conversation(inner: AsyncConversation, run: Run) -> Conversation:
+    from raftstate.models import Conversation
+
+    return Conversation(inner, run)
+
+
+def _session(inner: AsyncWebSession, run: Run) -> WebSession:
+    from raftstate.models import WebSession
+
+    return WebSession(inner, run)
+
+
+def _sessions(inner: AsyncIterator[AsyncWebSession], run: Run) -> Iterator[WebSession]:
+    return (_session(each, run) for each in SyncIterator(inner, run))
+
+
+def _queue(inner: AsyncQueue, run: Run) -> Queue:
+    from raftstate.models import Queue
+
+    return Queue(inner, run)
+
+
+M_co = TypeVar("M_co", bound=ModelCalls, covariant=True)
+
+
+class SyncModelCalls(SyncAgentCalls[M_co], SyncFileCalls[M_co], SyncMemoryCalls[M_co]):
+    """The same for threads."""
+
+    workflows = opening(ModelCalls.workflows, SyncIterator[str])
+    workflow = opening(ModelCalls.workflow, _workflow)
+    session = opening(ModelCalls.session, _session)
+    sessions = opening(ModelCalls.sessions, _sessions)
+    conversations = opening(ModelCalls.conversations, SyncIterator[str])
+    recent_conversations = blocking(ModelCalls.recent_conversations)
+    conversation = opening(ModelCalls.conversation, _conversation)
+    queues = opening(ModelCalls.queues, SyncIterator[str])
+    queue = opening(ModelCalls.queue, _queue)

@@ -1,0 +1,224 @@
+"""The calls of `AsyncClient` that concern single nodes: their status, their files, and which one leads."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from typing import Literal
+
+from raftstate.client.api.base import STATUS_S_MAX, BaseClient
+from raftstate.client.connection.discovery import check_one_cluster
+from raftstate.client.connection.errors import RpcFailure
+from raftstate.client.connection.leader import LeaderTracker, stranger
+from raftstate.client.connection.methods import DEFRAGMENT, TRANSFER_LEADER
+from raftstate.client.connection.url import EMBEDDED, endpoints_of, require_nodes
+from raftstate.errors import InvalidArgumentError, NoLeaderError
+from raftstate.pb.v1 import cluster_pb2
+from raftstate.protocol import limits
+from raftstate.protocol.results import node_status
+from raftstate.protocol.types import EraseResult, MemberErase, NodeStatus
+
+
+class NodeCalls(BaseClient):
+    """The part of a client that looks at nodes and looks after them."""
+
+    def read_from(self, endpoint: str) -> None:
+        """Use this node for watches, and for reads that need no leader, as long as it answers.
+
+        By default, the client chooses a node at random. A program that reads a lot can spare the leader with
+        this.
+
+        Args:
+            endpoint: host:port of a node, as `status` shows it.
+
+        Raises:
+            InvalidArgumentError: this client does not know that node.
+            ClosedError, FailedPreconditionError: the client is closed, or belongs to another loop or process.
+        """
+        if not self._connected().tracker.settle(endpoint):
+            raise InvalidArgumentError(
+                f"this client knows no node at {endpoint!r}; `status` shows the nodes",
+                field="endpoint",
+            )
+
+    async def status(self, endpoint: str | None = None, *, timeout: float | None = None) -> list[NodeStatus]:
+        """Return the status of each node: first the nodes in the URL, then the others that they know.
+
+        Args:
+            endpoint: ask only this node (host:port); None: ask all.
+            timeout: in seconds; None: the client's. Each node gets at most 2 s.
+
+        Returns:
+            One item for each node. If a node did not answer, only `error` of its item is set.
+
+        Raises:
+            ConfigError: `endpoint` is not host:port.
+            InvalidArgumentError: an embedded store can't be asked about another endpoint.
+            NoLeaderError: no node answered.
+            WrongClusterError: the nodes in the URL belong to several clusters, or none belongs to this
+                client's.
+            ClosedError, FailedPreconditionError: the client is closed, or belongs to another loop or process.
+        """
+        timeout_s = self._timeout_s(timeout)
+        asked = self.endpoints if endpoint is None else endpoints_of(endpoint)
+        if (
+            asked[0].startswith(EMBEDDED) or self.endpoints[0].startswith(EMBEDDED)
+        ) and asked != self.endpoints:
+            raise InvalidArgumentError(
+                f"this client can't ask {endpoint!r}: an embedded store has only one node; leave out"
+                " endpoint",
+                field="endpoint",
+            )
+        tracker = self._connected().tracker
+        require_nodes(self.endpoints, "tell their status; use etcdctl")
+        found = await _ask_all(tracker, asked, timeout_s)
+        tracker.raise_for(asked)
+        clusters = {node.endpoint: node.cluster_id for node in found if not node.error}
+        check_one_cluster(clusters)
+        if endpoint is None:
+            answered = {node.node_id for node in found}
+            others = {
+                member.client_address
+                for node in found
+                for member in node.members
+                if member.client_address and member.id not in answered
+            }
+            named = await _ask_all(tracker, sorted(others.difference(asked)), timeout_s)
+            found += [_unless_stranger(node, next(iter(clusters.values()))) for node in named]
+        if all(node.error for node in found):
+            tracker.raise_refusal()
+            raise _nobody_answered(found, min(timeout_s, STATUS_S_MAX))
+        return found
+
+    async def transfer_leader(self, target: int | str | None = None, *, timeout: float | None = None) -> int:
+        """Hand leadership to another voter.
+
+        Args:
+            target: the voter's id or name; None: the most up-to-date one.
+            timeout: in seconds; None: the client's.
+
+        Returns:
+            The id of the new leader.
+
+        Raises:
+            InvalidArgumentError: no voter has that id or name.
+            NoLeaderError: no leader was found in time.
+            FailedPreconditionError: the target is down, or did not catch up in time.
+            IndefiniteError: the leader was asked, but its answer was lost. `status` shows who leads.
+            ClosedError: the client is closed.
+        """
+        timeout_s = self._timeout_s(timeout)
+        deadline = self._connected().loop.time() + timeout_s
+        address, status = await self._confirmed_leader(deadline, timeout_s)
+        request = cluster_pb2.TransferLeaderRequest()
+        if target is not None:
+            request.target_id = _member_id(status, target)
+        return (await self._ask_once(address, TRANSFER_LEADER, request, deadline)).leader_id
+
+    async def defragment(self, target: int | str, *, timeout: float | None = None) -> int:
+        """Rewrite the files of a member's state without their unused space.
+
+        The member keeps serving. This call returns when the rewrite has begun; `status` shows its progress.
+
+        Args:
+            target: the member's id or name.
+            timeout: in seconds; None: the client's.
+
+        Returns:
+            The size of the member's state before the rewrite, in bytes.
+
+        Raises:
+            InvalidArgumentError: no member has that id or name.
+            FailedPreconditionError: the member is already rewriting its files.
+            ResourceExhaustedError: the member's disk has no room for a second copy.
+            NoLeaderError: the member, or every node, did not answer.
+            RaftstateError: otherwise as `status`.
+        """
+        links = self._connected()
+        deadline = links.loop.time() + self._timeout_s(timeout)
+        nodes = await self.status(timeout=timeout)
+        found = next((node for node in nodes if not node.error and target in (node.node_id, node.name)), None)
+        if found is None:
+            members = {member.id: member.name for node in nodes for member in node.members}
+            if target in members or target in members.values():
+                raise NoLeaderError(f"member {target!r} did not answer, so it was not defragmented")
+            known = ", ".join(f"{name} ({id})" for id, name in members.items())
+            raise InvalidArgumentError(f"no member is {target!r}; members are {known}", field="target")
+        # This client may not have chosen its cluster yet. The status says that the node belongs to it.
+        request, left_s = cluster_pb2.DefragmentRequest(), max(0.001, deadline - links.loop.time())
+        try:
+            return (await links.transport.unary(found.endpoint, DEFRAGMENT, request, left_s)).state_bytes
+        except RpcFailure as failure:
+            raise failure.as_error(write=True) from failure
+
+    async def erase_progress(
+        self, erased: EraseResult | int, *, timeout: float | None = None
+    ) -> list[MemberErase]:
+        """Return each member's progress with this erase and all earlier ones.
+
+        Args:
+            erased: the result of `erase`, or its `index`.
+            timeout: in seconds; None: the client's. Each member gets at most 2 s.
+
+        Raises:
+            InvalidArgumentError: `erased` is not such an index.
+            RaftstateError: otherwise as `status`.
+        """
+        index = erased.index if isinstance(erased, EraseResult) else erased
+        index = limits.check_count(index, "erased", 1, limits.REVISION_MAX)
+        answered = {node.node_id: node for node in await self.status(timeout=timeout) if not node.error}
+        newest = max(answered.values(), key=lambda node: node.applied_index)
+        return [
+            MemberErase(
+                member.id, member.name, member.client_address, _erase_state(answered.get(member.id), index)
+            )
+            for member in newest.members
+        ]
+
+
+def _erase_state(node: NodeStatus | None, index: int) -> Literal["done", "pending", "unreachable"]:
+    if node is None:
+        return "unreachable"
+    # The index may belong to an entry after the erase. Then all erases before it must be done.
+    done = node.erased_index >= min(index, node.last_erase_index)
+    return "done" if done and node.applied_index >= index else "pending"
+
+
+async def _ask_all(tracker: LeaderTracker, endpoints: Iterable[str], timeout_s: float) -> list[NodeStatus]:
+    """Ask several nodes for their status at once."""
+
+    async def ask(endpoint: str) -> NodeStatus:
+        try:
+            return node_status(endpoint, await tracker.ask(endpoint, min(timeout_s, STATUS_S_MAX)))
+        except RpcFailure as failure:
+            return NodeStatus(endpoint=endpoint, error=failure.text)
+
+    return list(await asyncio.gather(*map(ask, endpoints)))
+
+
+def _unless_stranger(node: NodeStatus, cluster_id: int) -> NodeStatus:
+    """Return a node's status if it belongs to this cluster, otherwise an error for its address."""
+    if node.error or node.cluster_id == cluster_id:
+        return node
+    return NodeStatus(endpoint=node.endpoint, error=stranger(node.cluster_id, cluster_id))
+
+
+def _nobody_answered(nodes: list[NodeStatus], waited_s: float) -> NoLeaderError:
+    who = "the node" if len(nodes) == 1 else "no node"
+    did = "did not answer" if len(nodes) == 1 else "answered"
+    tried = ", ".join(f"{node.endpoint} ({node.error})" for node in nodes)
+    return NoLeaderError(
+        f"{who} {did} within {waited_s:g} s; tried {tried}. Check what runs there, and that these are client"
+        " ports"
+    )
+
+
+def _member_id(status: cluster_pb2.StatusResponse, target: int | str) -> int:
+    """Return the id of a member given by id or name. Raises `InvalidArgumentError`."""
+    if isinstance(target, int):
+        return limits.check_count(target, "target", 1, limits.COUNT_MAX)
+    for member in status.members:
+        if member.name == target:
+            return int(member.id)
+    names = ", ".join(member.name for member in status.members)
+    raise InvalidArgumentError(f"no member is named {target!r}; members are {names}", field="target")

@@ -1,0 +1,174 @@
+"""The calls of `AsyncClient` that manage users and roles."""
+
+from __future__ import annotations
+
+import hashlib
+import secrets
+from collections.abc import Iterable
+
+from raftstate.client.api.base import BaseClient
+from raftstate.client.connection.methods import USER_CHANGE, USER_LIST
+from raftstate.errors import InvalidArgumentError
+from raftstate.pb.v1 import users_pb2
+from raftstate.protocol import limits
+from raftstate.protocol.escapes import unescaped
+from raftstate.protocol.types import RightStatus, UserList, UserStatus
+
+TOKEN_PREFIX = "raftstate_"
+TOKEN_BYTES = 32
+
+
+class UserCalls(BaseClient):
+    """The part of a client that manages users and roles. The caller needs the right "users"."""
+
+    async def users(self, *, timeout: float | None = None) -> UserList:
+        """Return all users and roles, including every change acknowledged before the call.
+
+        Args:
+            timeout: in seconds; None: the client's.
+
+        Raises:
+            PermissionDeniedError: the caller lacks the right "users".
+            RaftstateError: otherwise as `get`.
+        """
+        address, deadline = await self._home(timeout)
+        reply = await self._ask_once(address, USER_LIST, users_pb2.UserListRequest(), deadline, write=False)
+        return UserList(
+            tuple(UserStatus(user.name, tuple(user.roles), user.tokens) for user in reply.users),
+            {
+                role.name: tuple(RightStatus(right.action, right.prefix) for right in role.rights)
+                for role in reply.roles
+            },
+            reply.open,
+        )
+
+    async def add_user(self, name: str, roles: Iterable[str] = (), *, timeout: float | None = None) -> str:
+        """Add a user, and return the token that proves who it is. The cluster can't show the token again.
+
+        As soon as there is a user with the role `admin`, all calls need a token. So add that user last, when
+        all programs have their tokens.
+
+        Args:
+            name: a new name in the cluster: 1 to 63 letters, digits, dots, dashes, underscores and @.
+            roles: names of existing roles; `admin` has every right.
+            timeout: in seconds; None: the client's.
+
+        Raises:
+            InvalidArgumentError: an argument is out of its limits.
+            FailedPreconditionError: the user exists, a role does not exist, or nobody could manage users any
+                more. Nothing was changed.
+            PermissionDeniedError: the caller lacks the right "users".
+            IndefiniteError: the request was sent, and its outcome is unknown.
+            RaftstateError: otherwise as `put`.
+        """
+        token = new_token()
+        add = users_pb2.UserAdd(name=_name(name), roles=_names(roles), token_hash=token_hash(token))
+        await self._change_users(users_pb2.UserChangeRequest(add=add), timeout)
+        return token
+
+    async def remove_user(self, name: str, *, last: bool = False, timeout: float | None = None) -> None:
+        """Remove a user. All nodes refuse its tokens within a second.
+
+        Args:
+            name: the user's name.
+            last: remove even the last administrator. Then everybody may do everything.
+            timeout: in seconds; None: the client's.
+
+        Raises:
+            RaftstateError: as `add_user`.
+        """
+        remove = users_pb2.UserRemove(name=_name(name), last=limits.check_flag(last, "last"))
+        await self._change_users(users_pb2.UserChangeRequest(remove=remove), timeout)
+
+    async def rotate_token(self, name: str, *, keep: bool = False, timeout: float | None = None) -> str:
+        """Give a user a new token, and return it.
+
+        Args:
+            name: the user's name.
+            keep: keep the old token valid until the next rotation, so that programs can switch one by one.
+            timeout: in seconds; None: the client's.
+
+        Raises:
+            RaftstateError: as `add_user`.
+        """
+        token = new_token()
+        rotate = users_pb2.UserRotate(
+            name=_name(name), token_hash=token_hash(token), keep=limits.check_flag(keep, "keep")
+        )
+        await self._change_users(users_pb2.UserChangeRequest(rotate=rotate), timeout)
+        return token
+
+    async def set_user_roles(self, name: str, roles: Iterable[str], *, timeout: float | None = None) -> None:
+        """Replace the roles of a user. Raises the errors of `add_user`."""
+        given = users_pb2.UserRoles(name=_name(name), roles=_names(roles))
+        await self._change_users(users_pb2.UserChangeRequest(set_roles=given), timeout)
+
+    async def set_role(self, name: str, rights: Iterable[str], *, timeout: float | None = None) -> None:
+        """Create a role, or replace its rights.
+
+            await store.set_role("jobs-writer", ["rw jobs/", "r config/"])
+
+        Args:
+            name: the role's name.
+            rights: "r PREFIX", "w PREFIX" or "rw PREFIX" to read or write keys with this prefix ("rw": all
+                keys); "members", "erase", "compact", "defragment", "transfer-leader", "backup", "status" or
+                "users" to manage the cluster. In a prefix, `\\xNN` is any byte, and `\\\\` a backslash.
+            timeout: in seconds; None: the client's.
+
+        Raises:
+            RaftstateError: as `add_user`.
+        """
+        if isinstance(rights, str):
+            raise InvalidArgumentError("rights must be a list of str, got one str", field="rights")
+        role = users_pb2.RoleRights(name=_name(name), rights=map(parse_right, rights))
+        await self._change_users(users_pb2.UserChangeRequest(set_role=role), timeout)
+
+    async def remove_role(self, name: str, *, timeout: float | None = None) -> None:
+        """Remove a role that no user has. Raises the errors of `add_user`."""
+        request = users_pb2.UserChangeRequest(remove_role=users_pb2.RoleRemove(name=_name(name)))
+        await self._change_users(request, timeout)
+
+    async def _change_users(self, request: users_pb2.UserChangeRequest, timeout: float | None) -> None:
+        address, deadline = await self._home(timeout)
+        request.cluster_id = self._connected().tracker.cluster_id
+        await self._ask_once(address, USER_CHANGE, request, deadline)
+
+    async def _home(self, timeout: float | None) -> tuple[str, float]:
+        """Return the address of the node to ask, and the deadline. It is the client's home node, not the
+        leader: the client's token may be that node's own secret, which no other node accepts.
+        """
+        links, timeout_s = self._connected(), self._timeout_s(timeout)
+        deadline = links.loop.time() + timeout_s
+        return await links.tracker.find_home(deadline, timeout_s), deadline
+
+
+def new_token() -> str:
+    """Return a new token: 256 random bits."""
+    return TOKEN_PREFIX + secrets.token_urlsafe(TOKEN_BYTES)
+
+
+def token_hash(token: str) -> bytes:
+    """Return what the cluster stores instead of a token."""
+    return hashlib.sha256(token.encode()).digest()
+
+
+def parse_right(text: str) -> users_pb2.Right:
+    """Return the right for a string as `set_role` takes it. The cluster checks its action."""
+    action, space, prefix = limits.check_str(text, "rights").partition(" ")
+    if space and not prefix:
+        # A shell makes this of "rw $PREFIX" if the variable is not set.
+        raise InvalidArgumentError(
+            f"{text!r} has a space but no prefix after it; write {action!r} if all keys are meant",
+            field="rights",
+        )
+    return users_pb2.Right(action=action, prefix=unescaped(prefix, "rights"))
+
+
+def _name(name: str) -> str:
+    return limits.check_str(name, "name")
+
+
+def _names(roles: Iterable[str]) -> list[str]:
+    if isinstance(roles, str):
+        raise InvalidArgumentError("roles must be a list of str, got one str", field="roles")
+    return [limits.check_str(role, "roles") for role in roles]

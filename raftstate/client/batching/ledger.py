@@ -1,0 +1,457 @@
+"""Keeps track of one client's writes: which are waiting, which were sent, and what is known about them. It
+has no I/O and no clock.
+
+A write gets a serial when it is first sent, and no serial is used twice. From then on the write is *open*
+until it is answered or given up:
+
+    queued --next_batch--> in flight --answer--> settled
+      ^                       |
+      +---- refused, for now -+   (every copy sent so far was refused: not applied, sent again)
+      +---- stream broken ----+   (a copy is *lost*: its fate is unknown, sent again under the same serial)
+      +---- crowded out ------+   (a node had no room for the copy after a lost one: sent again in a while)
+
+If a write ends while a copy of it is lost or in flight, it ends with `IndefiniteError`, unless there is an
+answer: the server runs a serial only once, and gives every copy the first answer. A new session ends the
+writes with a lost copy, because there they would run again.
+
+The floor of a batch is the lowest open serial. Higher serials that nobody waits for any more are sent as
+given up, so that late copies of them don't run.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+from enum import Enum, auto
+from typing import Any
+
+from raftstate.client.connection.errors import (
+    as_error,
+    as_indefinite,
+    detail_of,
+    is_crowded_out,
+    passes,
+    refuses,
+)
+from raftstate.errors import DeadlineError, IndefiniteError, NoLeaderError, RaftstateError
+from raftstate.pb.v1 import common_pb2, pipeline_pb2
+from raftstate.protocol.limits import BATCH_BYTES_MAX, BATCH_COMMANDS_MAX, SESSION_WINDOW
+from raftstate.protocol.operations import Operation
+
+BATCHES_EAGER = 2
+"""While fewer batches are in flight, waiting writes are sent at once, so a single write is not delayed."""
+
+BATCHES_MAX = SESSION_WINDOW // BATCH_COMMANDS_MAX
+"""From BATCHES_EAGER up to this number, only full batches are sent. That keeps long connections busy, and
+gives short ones large batches.
+"""
+
+BATCH_S = 1.0
+"""How long three nodes that share two cores may take for a batch, of 512 commands or a value of 8 MiB."""
+
+RESEND_S_MIN = 0.05
+"""Don't resend a refused write with less time left than this.
+
+If a copy were still in flight at the deadline, the certain "not applied" would become "unknown".
+"""
+
+_HEADER_BYTES = 128
+_SERIAL_BYTES = 10
+_TIMEOUT_MS_MAX = (1 << 32) - 1
+_ANSWER_PART = 0.9
+"""The fraction of the remaining time that a node may use, so that its answer arrives before the deadline."""
+
+
+class Advice(Enum):
+    """The pipeline's next action if a node has refused writes."""
+
+    MOVE = auto()  # this node can't handle writes now, so find the leader
+    RENEW = auto()  # the session is gone, so open another
+
+
+class Batch:
+    """Commands that are sent together. `open`: the number of unanswered ones."""
+
+    __slots__ = ("message", "open")
+
+    def __init__(self, message: pipeline_pb2.CommandBatch) -> None:
+        self.message = message
+        self.open = 0
+
+
+class Write:
+    """A write in progress.
+
+    `deadline`: on the loop's clock. `timeout_s`: the caller's timeout. `is_patient`: that begins anew
+    whenever the cluster finishes another write. `future`: receives the operation's result.
+    """
+
+    __slots__ = (
+        "batch",
+        "deadline",
+        "future",
+        "is_patient",
+        "lost",
+        "operation",
+        "refusal",
+        "serial",
+        "timeout_s",
+    )
+
+    def __init__(
+        self,
+        future: asyncio.Future[Any],
+        operation: Operation[Any],
+        deadline: float,
+        timeout_s: float,
+        *,
+        is_patient: bool = False,
+    ) -> None:
+        self.future = future
+        self.operation = operation
+        self.deadline = deadline
+        self.timeout_s = timeout_s
+        self.is_patient = is_patient
+        self.serial = 0
+        self.batch: Batch | None = None
+        self.lost = False
+        self.refusal: common_pb2.Error | None = None
+
+    def resolve(self, result: object) -> None:
+        """Pass the result to the caller, unless it is gone."""
+        if not self.future.done():
+            self.future.set_result(result)
+
+    def fail(self, error: RaftstateError) -> None:
+        """Pass an error to the caller, unless it is gone."""
+        if not self.future.done():
+            self.future.set_exception(error)
+
+    def end(self, definite: RaftstateError) -> None:
+        """Fail without an answer. If no copy can still be applied, raise `definite`; otherwise an indefinite
+        error with the same reason.
+        """
+        if self.lost or self.batch is not None:
+            message = f"the write was sent, and its outcome is unknown: {definite.message}"
+            self.fail(IndefiniteError(message, detail=definite.detail))
+        else:
+            self.fail(definite)
+
+
+class Ledger:
+    """The writes of one client. Only one thread may use it."""
+
+    def __init__(self) -> None:
+        self.queue: deque[Write] = deque()
+        self.batches_in_flight = 0
+        self.answers = 0
+        self._open: dict[int, Write] = {}
+        self._given_up: set[int] = set()
+        self._again: list[Write] = []
+        self.crowded_out: list[Write] = []
+        """Writes to resend once a node may have room; see `send_crowded_out`."""
+        self._serial = 0
+        self._settled_at = float("-inf")
+        """When the cluster last finished a write."""
+
+    @property
+    def has_work(self) -> bool:
+        """Whether writes are waiting to be sent or resent."""
+        return bool(self.queue or self._again)
+
+    def add(self, write: Write) -> None:
+        """Queue a write."""
+        self.queue.append(write)
+
+    def add_first(self, write: Write) -> None:
+        """Queue an urgent write, such as the renewal of a lease, before others.
+
+        Writes that already have a serial still come first, because they may be needed to move a full window.
+        """
+        sent = 0
+        for other in self.queue:
+            if not other.serial:
+                break
+            sent += 1
+        self.queue.insert(sent, write)
+
+    @property
+    def floor(self) -> int:
+        """The lowest serial that is still needed, or the next one.
+
+        Open writes are ordered by serial.
+        """
+        return next(iter(self._open), self._serial + 1)
+
+    # ---- sending
+
+    def next_batch(self, session: common_pb2.SessionId, cluster_id: int, now: float) -> Batch | None:
+        """Take the next batch from the queue; None: there is nothing to send, or it is better to wait for
+        answers.
+        """
+        self._queue_again()
+        if not self.queue or self.batches_in_flight >= BATCHES_MAX:
+            return None
+        if self.batches_in_flight >= BATCHES_EAGER and not self._fills_a_batch():
+            return None
+        floor = self.floor
+        self._given_up = {serial for serial in self._given_up if serial > floor}
+        message = pipeline_pb2.CommandBatch(
+            cluster_id=cluster_id, session=session, floor=floor, given_up=self._given_up
+        )
+        batch = Batch(message)
+        deadline = self._fill(batch, floor + SESSION_WINDOW, now)
+        if not batch.open:
+            return None
+        left_ms = int((deadline - now) * 1_000 * _ANSWER_PART)
+        message.timeout_ms = min(_TIMEOUT_MS_MAX, max(1, left_ms))
+        self.batches_in_flight += 1
+        return batch
+
+    def _queue_again(self) -> None:
+        """Put writes that were already sent before new ones, because the lowest serial blocks the window."""
+        if self._again:
+            self._again.sort(key=lambda write: write.serial, reverse=True)
+            self.queue.extendleft(self._again)
+            self._again.clear()
+
+    def _fill(self, batch: Batch, ceiling: int, now: float) -> float:
+        """Move writes from the queue into a batch, and return their latest deadline.
+
+        Serials stay below `ceiling`.
+        """
+        queue, opened, add = self.queue, self._open, batch.message.commands.add
+        free_bytes = BATCH_BYTES_MAX - _HEADER_BYTES - _SERIAL_BYTES * len(self._given_up)
+        deadline = 0.0
+        count = 0
+        while queue and count < BATCH_COMMANDS_MAX:
+            write = queue[0]
+            due = self._due(write)
+            if write.refusal is not None and not write.lost and due - now < RESEND_S_MIN:
+                write.end(_always_refused(write, write.refusal))
+                self.give_up(write)
+            if write.future.done():
+                queue.popleft()
+                continue
+            operation = write.operation
+            size_bytes = operation.size_bytes
+            if count and size_bytes > free_bytes:
+                break
+            serial = write.serial
+            if not serial:
+                serial = self._serial + 1
+                if serial >= ceiling:
+                    break
+                self._serial = write.serial = serial
+                opened[serial] = write
+            queue.popleft()
+            command = add()
+            command.serial = serial
+            operation.fill(command)
+            write.batch = batch
+            free_bytes -= size_bytes
+            count += 1
+            if due > deadline:
+                deadline = due
+        batch.open = count
+        return deadline
+
+    def _fills_a_batch(self) -> bool:
+        if len(self.queue) >= BATCH_COMMANDS_MAX:
+            return True
+        total_bytes = 0
+        for write in self.queue:
+            total_bytes += write.operation.size_bytes
+            if total_bytes >= BATCH_BYTES_MAX:
+                return True
+        return False
+
+    # ---- answers
+
+    def accept(self, reply: pipeline_pb2.BatchReply, now: float) -> tuple[Advice, common_pb2.Error] | None:
+        """Process the answers in a message. If the pipeline should react, return its advice and the error
+        behind it.
+        """
+        self.answers += 1
+        open_before = len(self._open)
+        take = self._open.pop
+        for serial, revision in zip(reply.serials, reply.revisions, strict=False):
+            write = take(serial, None)
+            if write is None:
+                continue
+            batch = write.batch
+            if batch is not None:
+                batch.open -= 1
+                if not batch.open:
+                    self.batches_in_flight -= 1
+            future = write.future
+            if not future.done():
+                try:
+                    future.set_result(write.operation.done(revision))
+                except IndefiniteError as error:
+                    future.set_exception(error)
+        advice = None
+        for answer in reply.answers:
+            advice = self._settle(answer) or advice
+        if len(self._open) < open_before:
+            self._settled_at = now
+        return advice
+
+    def _settle(self, answer: pipeline_pb2.Answer) -> tuple[Advice, common_pb2.Error] | None:
+        write = self._open.get(answer.serial)
+        if write is None:
+            return None
+        self._land(write)
+        if answer.HasField("error"):
+            return self._refused(write, answer.error)
+        del self._open[write.serial]
+        try:
+            write.resolve(write.operation.result(answer))
+        except IndefiniteError as error:
+            write.fail(error)
+        return None
+
+    def _refused(self, write: Write, error: common_pb2.Error) -> tuple[Advice, common_pb2.Error] | None:
+        """Process the refusal of one copy: resend it if it may still succeed, otherwise end the write."""
+        if refuses(error):
+            write.refusal = error
+        else:
+            write.lost = True
+        code = error.code
+        # The stream may have begun with a token that was replaced since. The next one takes the new token. If
+        # that is refused, too, the search for the leader ends all writes.
+        if passes(error) or error.code == common_pb2.ERROR_CODE_UNAUTHENTICATED:
+            self._again.append(write)
+            return Advice.MOVE, error
+        if code == common_pb2.ERROR_CODE_WINDOW:
+            # Stored answers fill the session until the floor has passed them. It will have moved by the next
+            # batch.
+            self._again.append(write)
+            return None
+        if code == common_pb2.ERROR_CODE_SESSION_EXPIRED:
+            self._again.append(write)
+            return Advice.RENEW, error
+        if write.lost and is_crowded_out(error):
+            # Only the session knows the outcome of the lost copy.
+            self.crowded_out.append(write)
+            return None
+        del self._open[write.serial]
+        # STALE: the server has forgotten the answer to a serial that is still needed. The write may well have
+        # run.
+        unknown = write.lost or code == common_pb2.ERROR_CODE_STALE
+        # A needed key is only missed when a serial runs, so that answer holds for lost copies, too.
+        is_final = code == common_pb2.ERROR_CODE_NEEDED_KEY_MISSING
+        write.fail(as_indefinite(error) if unknown and not is_final else as_error(error))
+        return None
+
+    def send_crowded_out(self) -> None:
+        """Queue the writes again that a node had no room for."""
+        self._again.extend(self.crowded_out)
+        self.crowded_out.clear()
+
+    # ---- what ends without an answer
+
+    def stream_broken(self) -> None:
+        """Queue everything again that was in flight on a broken stream, and record that the outcome of those
+        copies is unknown.
+        """
+        unanswered = [write for write in self._open.values() if write.batch is not None]
+        for write in unanswered:
+            write.batch = None
+            write.lost = True
+        self._again.extend(unanswered)
+        self.batches_in_flight = 0
+
+    def session_lost(self, reason: RaftstateError) -> None:
+        """Prepare for a new session, with nothing in flight. Writes that may have run under the old one must
+        not run again.
+        """
+        self._queue_again()
+        for write in self._open.values():
+            write.serial = 0
+            if write.lost:
+                write.end(reason)
+        self._open.clear()
+        self._given_up.clear()
+
+    def give_up(self, write: Write) -> None:
+        """Forget a write whose caller is gone. After the next batch, late copies of it don't run."""
+        if write.serial and self._open.pop(write.serial, None) is not None:
+            self._given_up.add(write.serial)
+            self._land(write)
+        if not write.future.cancelled() and write.future.done():
+            # The caller left just when this arrived, and nobody else will look at it.
+            write.future.exception()
+
+    def expire(self, now: float, unsent: Callable[[float], RaftstateError]) -> None:
+        """End the writes whose deadline has passed.
+
+        `unsent(timeout_s)`: returns the error for writes that were never sent.
+        """
+        self._queue_again()
+        ahead = len(self._open)  # before this gives them up
+        for write in self._waiting():
+            if self._due(write) <= now and not write.future.done():
+                write.end(self._late(write, ahead, unsent))
+                self.give_up(write)
+        self.queue = deque(write for write in self.queue if not write.future.done())
+
+    def next_deadline(self) -> float | None:
+        """Return the earliest deadline; None: there are no writes."""
+        return min((self._due(write) for write in self._waiting() if not write.future.done()), default=None)
+
+    def _due(self, write: Write) -> float:
+        """Return when a write times out, unless the cluster finishes others before."""
+        if not write.is_patient:
+            return write.deadline
+        others_s = BATCH_S * max(0, self.batches_in_flight - 1)
+        return max(write.deadline, self._settled_at + write.timeout_s) + others_s
+
+    def end_all(self, reason: RaftstateError) -> None:
+        """End every write with the same reason."""
+        for write in self._waiting():
+            write.end(type(reason)(reason.message, field=reason.field, detail=reason.detail))
+            self.give_up(write)
+        self.queue.clear()
+        self._again.clear()
+        self.crowded_out.clear()
+
+    def _waiting(self) -> list[Write]:
+        """All unfinished writes: open ones, and queued ones that were never sent."""
+        return [*self._open.values(), *(write for write in self.queue if not write.serial)]
+
+    def _late(self, write: Write, ahead: int, unsent: Callable[[float], RaftstateError]) -> RaftstateError:
+        """Return the reason for a timeout, assuming that the write was never sent or always refused.
+
+        `ahead`: how many writes were sent before it.
+        """
+        if write.batch is not None or write.lost:
+            message = f"no answer came within {write.timeout_s:g} s"
+            if write.refusal is not None:
+                message += f"; another copy was refused with: {write.refusal.message}"
+            return DeadlineError(message)
+        if write.refusal is not None:
+            return _always_refused(write, write.refusal)
+        if self.batches_in_flight or self._settled_at > write.deadline - write.timeout_s:
+            return DeadlineError(
+                f"the write waited {write.timeout_s:g} s behind {ahead:,} others and was not sent; write less"
+                " at once, or give it more time (timeout=)"
+            )
+        return unsent(write.timeout_s)
+
+    def _land(self, write: Write) -> None:
+        """Record that a write's copy is no longer in flight."""
+        batch, write.batch = write.batch, None
+        if batch is not None:
+            batch.open -= 1
+            if not batch.open:
+                self.batches_in_flight -= 1
+
+
+def _always_refused(write: Write, error: common_pb2.Error) -> NoLeaderError:
+    return NoLeaderError(
+        f"every attempt within {write.timeout_s:g} s was refused, the last one with: {error.message}",
+        field=error.field,
+        detail=detail_of(error),
+    )

@@ -1,0 +1,384 @@
+"""Sends writes. It keeps a stream to the leader, sends batches on it, and recovers when either is lost.
+
+
+One task (`_run`) finds the leader, opens a session and a stream, and starts over when the stream is finished.
+On a stream, a sender takes batches from the ledger, and a receiver enters the answers. A stream ends when
+
+- it breaks;
+- its node refuses writes because there is no leader, or the term changes. Then nothing more is sent, and the
+  batches in flight are answered first;
+- answers stop while another node leads;
+- there has been nothing to write for some seconds.
+
+The ledger decides which writes may be resent, and what their callers are told.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import Iterable
+from typing import Any
+
+from raftstate.client.batching.ledger import Advice, Ledger, Write
+from raftstate.client.connection.errors import RpcFailure, as_error, error_of_ended, passes
+from raftstate.client.connection.leader import LATE_S, LeaderTracker, backoff_s
+from raftstate.client.connection.methods import CLOSE, REGISTER, WRITE
+from raftstate.client.connection.transport import Stream, Transport
+from raftstate.errors import ClosedError, DeadlineError, RaftstateError, SessionExpiredError
+from raftstate.pb.v1 import common_pb2, pipeline_pb2, session_pb2
+from raftstate.protocol.operations import Operation
+
+STALL_S = 0.25
+"""If a stream owes answers but gives none for this long, it is checked. This is less than an election takes,
+so that writes only wait for the new leader, not for this client to notice the change.
+"""
+LOOK_S = 0.1
+"""How soon to check again while no node claims to lead, because an election may end at any moment."""
+PATIENCE_MAX = 4.0
+"""A node that claims to lead but owes answers is busy. Its time is doubled at each check, up to this multiple
+of `STALL_S`. Otherwise hundreds of clients that keep asking all nodes would distract it.
+"""
+PATIENCE_KEPT = 0.9
+"""The factor for reducing that time whenever answers are in time."""
+IDLE_S = 5.0
+"""A stream is closed after this long without writes. While it is open, gRPC sends keepalive pings, and
+servers with gRPC's default limits disconnect clients that send nothing else.
+"""
+BUSY_S = 3.0
+"""While the other nodes still hear the leader, the stream's node gets this long to report that it is useful.
+It may be busy, and resending its writes elsewhere would give it even more work.
+"""
+CROWDED_S = 1.0
+"""How long to wait before resending a copy that a node had no room for, because large ones fill the
+connection.
+"""
+
+REGISTER_S = 2.0
+"""If a node does not open a session within this time, another node is tried."""
+CLOSE_SESSION_S = 0.5
+"""How long `close` waits for the session to be closed. The session would also expire by itself."""
+
+CATCH_UP_S = 1.0
+"""How much longer writes have if the event loop was blocked when they were due."""
+SWEEP_S_MIN = 0.01
+"""The resolution of deadlines, because one timer serves all writes."""
+
+_WriteStream = Stream[pipeline_pb2.CommandBatch, pipeline_pb2.BatchReply]
+
+
+class Pipeline:
+    """The writes of one client on one event loop."""
+
+    def __init__(self, transport: Transport, tracker: LeaderTracker) -> None:
+        self._transport = transport
+        self._tracker = tracker
+        self._loop = asyncio.get_running_loop()
+        self._ledger = Ledger()
+        self._session: common_pb2.SessionId | None = None
+        self._work = asyncio.Event()
+        self._draining = False
+        self._term = 0
+        """The term in which the stream's node was last known to lead or to forward writes."""
+        self._patience = 1.0
+        """How long the stream's node may give no answer, as a multiple of `STALL_S`."""
+        self._asked_leader: asyncio.Task[bool] | None = None
+        """A question to the node of a stream without answers: can it still handle writes?"""
+        self._task: asyncio.Task[None] | None = None
+        self._sweep: asyncio.TimerHandle | None = None
+        self._sweep_at = float("inf")
+        self._catches_up = False
+        """Whether the event loop was blocked when writes were due, and no answer has come since."""
+        self._no_sweep_until = 0.0
+        """No write times out before this, so that the loop can catch up."""
+        self._crowded: asyncio.TimerHandle | None = None
+        self._closed = False
+
+    def submit(
+        self, operation: Operation[Any], timeout_s: float, *, patient: bool = False, first: bool = False
+    ) -> Write:
+        """Accept a write. Its future receives the outcome.
+
+        Args:
+            operation: the write.
+            timeout_s: the caller's timeout.
+            patient: extend the timeout while the cluster finishes other writes of this client.
+            first: send it before writes that are already waiting.
+
+        Raises `ClosedError`.
+        """
+        if self._closed:
+            raise ClosedError("the client is closed")
+        loop = self._loop
+        deadline = loop.time() + timeout_s
+        write = Write(loop.create_future(), operation, deadline, timeout_s, is_patient=patient)
+        if first:
+            self._ledger.add_first(write)
+        else:
+            self._ledger.add(write)
+        if write.deadline < self._sweep_at:
+            self._sweep_before(write.deadline)
+        self._work.set()
+        if self._task is None:
+            self._task = asyncio.create_task(self._run(), name="raftstate-pipeline")
+            self._task.add_done_callback(self._ended)
+        return write
+
+    def give_up(self, write: Write) -> None:
+        """Forget a write, because its caller no longer waits."""
+        self._ledger.give_up(write)
+        if self._ledger.has_work:
+            self._work.set()
+
+    async def close(self) -> None:
+        """End the remaining writes, with `ClosedError` or, if they were sent, as indefinite. Then close the
+        session.
+        """
+        if self._closed:
+            return
+        self._closed = True
+        if self._sweep is not None:
+            self._sweep.cancel()
+        if self._crowded is not None:
+            self._crowded.cancel()
+        self._ledger.end_all(ClosedError("the client was closed"))
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.wait([self._task])
+        if self._session is not None and self._tracker.leader is not None:
+            await self._close_session(self._session, self._tracker.leader)
+
+    # ---- from stream to stream
+
+    async def _run(self) -> None:
+        attempt = 0
+        while True:
+            while not self._ledger.has_work:
+                self._work.clear()
+                await self._work.wait()
+            answers = self._ledger.answers
+            try:
+                await self._write_on_one_stream()
+            except RpcFailure as failure:
+                self._tracker.note_failure(failure.address, failure.text)
+                self._tracker.forget(failure.address)
+            except RaftstateError as error:
+                self._ledger.end_all(error)
+            attempt = 0 if self._ledger.answers != answers else attempt + 1
+            await asyncio.sleep(backoff_s(attempt))
+
+    def _ended(self, task: asyncio.Task[None]) -> None:
+        """Report the end of the task at once, so that callers need not wait for their deadlines."""
+        self._task = None
+        if not self._closed:
+            self._ledger.end_all(error_of_ended(task, "pipeline"))
+            self._work.clear()
+
+    async def _write_on_one_stream(self) -> None:
+        """Find the leader and write to it until the stream ends. Raises `RpcFailure`, `WrongClusterError`."""
+        address = self._tracker.leader or await self._tracker.locate()
+        if address is None:
+            return
+        if self._session is None:
+            self._session = await self._register(address)
+        self._draining = False
+        self._term = self._tracker.term
+        stream = self._transport.stream(address, WRITE)
+        tasks = (
+            asyncio.create_task(self._send(stream, self._session)),
+            asyncio.create_task(self._receive(stream, address)),
+        )
+        try:
+            await self._until_done(tasks, address)
+        finally:
+            for task in tasks:
+                task.cancel()
+            self._ask_no_more()
+            stream.cancel()
+            self._ledger.stream_broken()
+            if self._ledger.has_work:
+                self._sweep_before(self._loop.time())  # they have less time now
+            outcomes = await asyncio.gather(*tasks, return_exceptions=True)
+        self._end_of_stream(outcomes, address)
+
+    async def _until_done(self, tasks: tuple[asyncio.Task[None], ...], address: str) -> None:
+        """Wait until a task of the stream ends, the stream is idle, or it is stalled while another node
+        leads.
+        """
+        ledger, loop = self._ledger, self._loop
+        busy_at = loop.time()
+        self._patience, pause_s = 1.0, STALL_S
+        while True:
+            answers = ledger.answers
+            done, _ = await asyncio.wait(tasks, timeout=pause_s, return_when=asyncio.FIRST_COMPLETED)
+            if done:
+                return
+            is_stalled = ledger.batches_in_flight and ledger.answers == answers
+            look_s = await self._look_into(address) if is_stalled and not self._draining else None
+            if is_stalled and ledger.answers == answers:  # and no answer came during the check
+                if look_s is None:
+                    self._tracker.note_failure(address, f"gave no answer for {pause_s:g} s")
+                    return
+                pause_s = look_s
+            else:
+                self._ask_no_more()
+                self._patience = max(1.0, self._patience * PATIENCE_KEPT)
+                pause_s = STALL_S * self._patience
+            if ledger.batches_in_flight or ledger.has_work or ledger.answers != answers:
+                busy_at = loop.time()
+            elif loop.time() - busy_at >= IDLE_S:
+                self._draining = True  # it is finished, which is no reason to look for another leader
+                return
+
+    async def _look_into(self, address: str) -> float | None:
+        """If a node gives no answers, look for a better one. Return the seconds until the next check; None:
+        there is a better one.
+        """
+        tracker = self._tracker
+        found = await tracker.locate()
+        if found == address:
+            self._term = tracker.term
+            return self._patiently()
+        if found is None:
+            return min(LOOK_S, STALL_S)
+        if tracker.term != self._term:
+            return None
+        # Without a new term, there is no other leader, and the other nodes only offer to forward. So this
+        # node gets time to report that it leads or forwards, too. Nobody waits for that answer, because
+        # another leader may be elected meanwhile.
+        tracker.leader = address
+        if self._asked_leader is None:
+            self._asked_leader = asyncio.create_task(tracker.still_serves(address, BUSY_S))
+        if not self._asked_leader.done():
+            return min(LOOK_S, STALL_S)
+        still_serves = self._asked_leader.result()
+        self._asked_leader = None
+        return self._patiently() if still_serves else None
+
+    def _patiently(self) -> float:
+        """Return how long a busy leader may take from now on."""
+        self._patience = min(PATIENCE_MAX, 2 * self._patience)
+        return STALL_S * self._patience
+
+    def _ask_no_more(self) -> None:
+        """Cancel the open question, because its answer could be mistaken for a later one's."""
+        if self._asked_leader is not None:
+            self._asked_leader.cancel()
+            self._asked_leader = None
+
+    def _end_of_stream(self, outcomes: Iterable[BaseException | None], address: str) -> None:
+        """React to the end of a stream's tasks: raise final errors, and forget a node that is gone."""
+        for outcome in outcomes:
+            if isinstance(outcome, RpcFailure):
+                self._tracker.note_failure(address, outcome.text)
+            elif outcome is not None and not isinstance(outcome, asyncio.CancelledError):
+                raise outcome
+        if not self._draining:
+            self._tracker.forget(address)
+
+    async def _send(self, stream: _WriteStream, session: common_pb2.SessionId) -> None:
+        ledger, tracker, work, loop = self._ledger, self._tracker, self._work, self._loop
+        while True:
+            batch = None if self._draining else ledger.next_batch(session, tracker.cluster_id, loop.time())
+            if batch is None:
+                work.clear()
+                await work.wait()
+            else:
+                await stream.write(batch.message)
+
+    async def _receive(self, stream: _WriteStream, address: str) -> None:
+        ledger, tracker = self._ledger, self._tracker
+        while True:
+            reply = await stream.read()
+            if reply is None:
+                return
+            tracker.observe(address, reply.header)
+            if tracker.leader != address:
+                self._draining = True
+            advice = ledger.accept(reply, self._loop.time())
+            self._catches_up = False
+            if advice is not None:
+                self._follow(advice, address)
+            if ledger.crowded_out and self._crowded is None:
+                self._crowded = self._loop.call_later(CROWDED_S, self._send_crowded_out)
+            if self._draining and not ledger.batches_in_flight:
+                return
+            if ledger.has_work:
+                self._work.set()
+
+    def _send_crowded_out(self) -> None:
+        self._crowded = None
+        self._ledger.send_crowded_out()
+        self._work.set()
+
+    def _follow(self, advice: tuple[Advice, common_pb2.Error], address: str) -> None:
+        what, error = advice
+        self._draining = True
+        if what is Advice.RENEW:
+            self._session = None
+        else:
+            self._tracker.note_failure(address, error.message)
+            self._tracker.forget(address)
+
+    # ---- the session
+
+    async def _register(self, address: str) -> common_pb2.SessionId:
+        """Open a session.
+
+        A random nonce makes it this process's own session: a stranger's session may have the same index, but
+        not the same nonce.
+        """
+        request = session_pb2.RegisterRequest(nonce=secrets.randbits(64), cluster_id=self._tracker.cluster_id)
+        seen_index = self._tracker.applied_index
+        try:
+            reply = await self._transport.unary(address, REGISTER, request, REGISTER_S)
+        except RpcFailure as failure:
+            error = failure.error
+            # If the node belongs to another cluster by now, treat it like one that is gone.
+            if error is not None and not passes(error) and error.code != common_pb2.ERROR_CODE_WRONG_CLUSTER:
+                raise as_error(error) from failure
+            raise
+        # Batches need no such check, because a node that has started over does not know their session.
+        self._tracker.observe(address, reply.header, seen_index=seen_index)
+        self._ledger.session_lost(SessionExpiredError("its session has ended"))
+        return reply.session
+
+    async def _close_session(self, session: common_pb2.SessionId, address: str) -> None:
+        request = session_pb2.CloseRequest(session=session, cluster_id=self._tracker.cluster_id)
+        try:
+            await self._transport.unary(address, CLOSE, request, CLOSE_SESSION_S)
+        except (RpcFailure, RaftstateError):
+            return  # it expires by itself, and nobody is left to be told
+
+    # ---- deadlines
+
+    def _sweep_before(self, deadline: float) -> None:
+        if self._sweep is not None:
+            self._sweep.cancel()
+        self._sweep_at = max(deadline, self._loop.time() + SWEEP_S_MIN)
+        self._sweep = self._loop.call_at(self._sweep_at, self._expire)
+
+    def _expire(self) -> None:
+        now, due = self._loop.time(), self._sweep_at
+        self._sweep, self._sweep_at = None, float("inf")
+        is_late = now > due + LATE_S and self._ledger.next_deadline() is not None
+        if is_late and not self._catches_up:
+            self._catches_up, self._no_sweep_until = True, now + CATCH_UP_S
+        if now < self._no_sweep_until:
+            self._sweep_before(self._no_sweep_until)
+            return
+        self._catches_up = False
+        self._ledger.expire(now, self._unsent)
+        earliest = self._ledger.next_deadline()
+        if earliest is not None:
+            self._sweep_before(earliest)
+        self._work.set()
+
+    def _unsent(self, waited_s: float) -> RaftstateError:
+        """Return the error for a write that was never sent."""
+        leader = self._tracker.leader
+        if leader is None:
+            return self._tracker.no_leader(waited_s, "the write was not sent")
+        return DeadlineError(
+            f"the write was not sent within {waited_s:g} s: {leader} leads, but has not answered those before"
+        )

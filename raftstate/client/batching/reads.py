@@ -1,0 +1,240 @@
+"""Reads: unary calls that are retried on other nodes until the deadline, because a read changes nothing.
+
+If thousands of reads are issued at once, only some are sent, and the others wait for their turn. If all were
+sent, a node would need longer for the last ones than an attempt may take. They would be retried, and be late
+again. The time of a read that waits for its turn begins anew with each answer to another read.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Protocol, TypeVar
+
+import grpc
+
+from raftstate.client.connection.errors import RpcFailure, passes
+from raftstate.client.connection.leader import LATE_S, LeaderTracker, backoff_s
+from raftstate.client.connection.transport import Method, Transport
+from raftstate.errors import DeadlineError, NoLeaderError
+from raftstate.pb.v1 import common_pb2
+from raftstate.protocol.types import IfStale
+
+READS_MAX = 256
+"""The maximum number of a client's concurrent reads: two full batches (`shared_reads.READS_MAX`)."""
+READS_PER_S = 1_000
+"""Even a busy client begins and finishes more than this. While it begins thousands at once, its event loop is
+blocked, and none is answered.
+"""
+
+_SILENT_S_MIN = 1.0
+_SILENT_PARTS = 5
+"""A silent node gets a fifth of the timeout, at least 1 s. Then another node is asked, with twice the time.
+So even a slow node can answer in the end.
+"""
+
+
+_DAMAGE_ATTEMPTS = 8
+"""How many nodes are asked, some repeatedly, if each reports that its copy is damaged. A leader hands over
+within a second.
+"""
+
+
+class _Answered(Protocol):
+    @property
+    def header(self) -> common_pb2.ResponseHeader: ...
+
+
+ReadRequest = TypeVar("ReadRequest")
+ReadReply = TypeVar("ReadReply", bound=_Answered)
+
+
+class Reads:
+    """All reads of a client.
+
+    Args:
+        transport: the transport to the nodes.
+        tracker: knows which node to ask.
+    """
+
+    def __init__(self, transport: Transport, tracker: LeaderTracker) -> None:
+        self._transport = transport
+        self._tracker = tracker
+        self._loop = asyncio.get_running_loop()
+        self._turns = asyncio.Semaphore(READS_MAX)
+        self._open = 0
+        """Unanswered reads, including those that wait for their turn."""
+        self._answered_at = float("-inf")
+        """When a read was last answered."""
+
+    async def read(
+        self,
+        method: Method[ReadRequest, ReadReply],
+        request: ReadRequest,
+        timeout_s: float,
+        *,
+        patient: bool = False,
+        if_stale: IfStale = "forward",
+    ) -> ReadReply:
+        """Return the reply to a read.
+
+        A linearizable read goes to the leader. Other reads go to one node, and stay there while it answers.
+
+        Args:
+            method: the method to call.
+            request: the request.
+            timeout_s: the caller's timeout.
+            patient: extend the timeout while it waits for its turn and others are answered.
+            if_stale: what to do if a node can't prove that a bounded read is fresh enough.
+
+        Raises `NoLeaderError` or `DeadlineError` after the timeout, and a node's definite errors at once.
+        """
+        loop = self._loop
+        deadline = loop.time() + timeout_s + (self._open / READS_PER_S if patient else 0)
+        patience_s = timeout_s if patient else 0.0
+        self._open += 1
+        try:
+            if self._turns.locked():
+                await self._turn(timeout_s, deadline, patience_s)
+                deadline = max(deadline, self._answered_at + patience_s)
+            else:
+                await self._turns.acquire()  # no waiting reads, so this takes no time
+            try:
+                reply = await self._ask(method, request, timeout_s, deadline, if_stale)
+            except (DeadlineError, NoLeaderError):
+                if not patient or loop.time() < deadline + LATE_S:
+                    raise
+                # The loop was blocked when the answer came.
+                reply = await self._ask(method, request, timeout_s, loop.time() + timeout_s, if_stale)
+            finally:
+                self._turns.release()
+            self._answered_at = loop.time()
+        finally:
+            self._open -= 1
+        return reply
+
+    async def _turn(self, timeout_s: float, deadline: float, patience_s: float) -> None:
+        """Wait for a turn, until the deadline and for `patience_s` after each answer to another read. Raises
+        `DeadlineError`.
+        """
+        loop = self._loop
+        limit = asyncio.timeout(None)
+        timer: asyncio.TimerHandle
+        catches_up = False
+
+        def look() -> None:
+            nonlocal timer, catches_up
+            now = loop.time()
+            due = max(deadline, self._answered_at + patience_s)
+            catches_up = now > timer.when() + LATE_S and not catches_up
+            if catches_up:
+                due = max(due, now + patience_s)
+            if now < due:
+                timer = loop.call_at(due, look)
+            else:
+                limit.reschedule(due)
+
+        timer = loop.call_at(deadline, look)
+        try:
+            async with limit:
+                await self._turns.acquire()
+        except TimeoutError:
+            raise DeadlineError(
+                f"the read was not sent within {timeout_s:g} s: this client has {self._open:,} reads under"
+                " way. Issue fewer together, or give them more time (timeout=)"
+            ) from None
+        finally:
+            timer.cancel()
+
+    async def _ask(
+        self,
+        method: Method[ReadRequest, ReadReply],
+        request: ReadRequest,
+        timeout_s: float,
+        deadline: float,
+        if_stale: IfStale,
+    ) -> ReadReply:
+        loop, transport, tracker = self._loop, self._transport, self._tracker
+        asked = getattr(request, "consistency", common_pb2.CONSISTENCY_LINEARIZABLE)  # members have no other
+        linearizable = asked == common_pb2.CONSISTENCY_LINEARIZABLE
+        silent_s = max(_SILENT_S_MIN, timeout_s / _SILENT_PARTS)
+        attempt = 0
+        last: RpcFailure | None = None
+        while True:
+            if linearizable:
+                address = tracker.leader or await _find(tracker.find, deadline, timeout_s, tracker, last)
+            else:
+                address = tracker.home or await _find(tracker.find_home, deadline, timeout_s, tracker, last)
+            left_s = deadline - loop.time()
+            seen_index = tracker.applied_index if linearizable else 0
+            try:
+                reply = await transport.unary(address, method, request, left_s, min(left_s, silent_s))
+                tracker.observe(address, reply.header, seen_index=seen_index)
+            except RpcFailure as failure:
+                if not _worth_another(failure) and not (_is_damage(failure) and attempt < _DAMAGE_ATTEMPTS):
+                    raise failure.as_error(write=False) from failure
+                too_old = _why_too_old(failure)
+                if too_old and if_stale == "fail":
+                    raise DeadlineError(f"{address}: {too_old}", field="max_lag_ms") from failure
+                last = failure
+                tracker.note_failure(address, failure.text)
+                if not too_old or if_stale == "forward":
+                    tracker.forget(address)
+                pause_s = backoff_s(attempt)
+                if loop.time() + pause_s >= deadline:
+                    raise _late(tracker, failure, timeout_s) from failure
+            else:
+                return reply
+            await asyncio.sleep(pause_s)
+            attempt += 1
+            silent_s *= 2
+
+
+async def _find(
+    find: Callable[[float, float], Awaitable[str]],
+    deadline: float,
+    timeout_s: float,
+    tracker: LeaderTracker,
+    last: RpcFailure | None,
+) -> str:
+    """Find a node to ask. If the time runs out after an attempt, the error is about that attempt."""
+    try:
+        return await find(deadline, timeout_s)
+    except NoLeaderError as error:
+        if last is None:
+            raise
+        raise _late(tracker, last, timeout_s) from error
+
+
+def _worth_another(failure: RpcFailure) -> bool:
+    if failure.error is not None:
+        return passes(failure.error)
+    return failure.status in (
+        grpc.StatusCode.UNAVAILABLE,
+        grpc.StatusCode.DEADLINE_EXCEEDED,
+        grpc.StatusCode.CANCELLED,
+    )
+
+
+def _is_damage(failure: RpcFailure) -> bool:
+    """Whether the node's own copy is damaged. Other nodes have their own copies."""
+    return failure.error is not None and failure.error.code == common_pb2.ERROR_CODE_DATA_LOSS
+
+
+def _why_too_old(failure: RpcFailure) -> str:
+    """Return a node's explanation if its data was not fresh enough for a bounded read; empty: another
+    problem.
+    """
+    error = failure.error
+    return error.message if error is not None and error.field == "max_staleness_ms" else ""
+
+
+def _late(tracker: LeaderTracker, failure: RpcFailure, timeout_s: float) -> Exception:
+    """Return the error for a read that timed out, based on its last attempt."""
+    if _is_damage(failure):
+        return failure.as_error(write=False)
+    if failure.status is grpc.StatusCode.UNAVAILABLE and not _why_too_old(failure):
+        return tracker.no_leader(timeout_s, "nothing was read")
+    return DeadlineError(
+        f"the read was not answered within {timeout_s:g} s; {failure.address} was asked last: {failure.text}"
+    )

@@ -1,0 +1,299 @@
+"""Combines concurrent gets and ranges into batches, over one stream to each node.
+
+`SharedReads` is a transport. Each read still makes its own call, which is answered, refused or timed out
+separately. Nodes of older releases lack this stream and get unary calls.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import deque
+from typing import Any
+
+import grpc
+import msgspec
+
+from raftstate.client.connection.errors import RpcFailure
+from raftstate.client.connection.methods import GET, RANGE, READ
+from raftstate.client.connection.transport import Method, Request, Response, Stream, Transport
+from raftstate.pb.v1 import common_pb2, kv_pb2
+
+READS_MAX = 128
+"""The maximum number of reads in a batch."""
+BATCHES_EAGER = 2
+"""While fewer batches are in progress, waiting reads are sent at once. Otherwise they gather and form full
+batches.
+"""
+BATCHES_MAX = 8
+"""The number of batches that a node accepts on one stream."""
+IDLE_S = 5.0
+"""A stream is closed after this long without reads, like that of writes (`pipeline.IDLE_S`)."""
+OLD_S = 60.0
+"""How long a node is assumed to run an older release."""
+ANSWER_PART = 0.9
+"""The fraction of the remaining time that the node may use."""
+
+_OPERATIONS = {GET.name: "get", RANGE.name: "range"}
+
+_ReadStream = Stream[kv_pb2.ReadBatch, kv_pb2.ReadReply]
+
+
+class SharedReads:
+    """Implements `transport.Transport` on top of another one."""
+
+    def __init__(self, transport: Transport) -> None:
+        self._transport = transport
+        self._lines: dict[str, _Line] = {}
+        self._old_until: dict[str, float] = {}
+
+    async def unary(
+        self,
+        address: str,
+        method: Method[Request, Response],
+        request: Request,
+        timeout_s: float,
+        silent_s: float | None = None,
+    ) -> Response:
+        """See `transport.Transport.unary`."""
+        operation = _OPERATIONS.get(method.name)
+        if operation is None or (self._old_until and not self._is_new(address)):
+            return await self._transport.unary(address, method, request, timeout_s, silent_s)
+        line = self._lines.get(address)
+        if line is None:
+            line = self._lines[address] = _Line(self._transport, address, self._lines)
+        read = line.ask(operation, request, timeout_s, silent_s or timeout_s)
+        try:
+            response: Response = await read.answer
+        except RpcFailure as failure:
+            if failure.error is None and failure.status is grpc.StatusCode.UNIMPLEMENTED:
+                self._old_until[address] = asyncio.get_running_loop().time() + OLD_S
+            elif failure.error is None or failure.error.code != common_pb2.ERROR_CODE_UNAUTHENTICATED:
+                raise
+            # Else the stream may have begun with a token that was replaced since.
+        else:
+            return response
+        finally:
+            line.land(read)
+        return await self._transport.unary(address, method, request, timeout_s, silent_s)
+
+    def _is_new(self, address: str) -> bool:
+        """Return whether a node may have this stream."""
+        until = self._old_until.get(address)
+        if until is None:
+            return True
+        if asyncio.get_running_loop().time() < until:
+            return False
+        del self._old_until[address]
+        return True
+
+    def stream(self, address: str, method: Method[Request, Response]) -> Stream[Request, Response]:
+        """See `transport.Transport.stream`."""
+        return self._transport.stream(address, method)
+
+    async def close(self) -> None:
+        """See `transport.Transport.close`."""
+        lines = list(self._lines.values())
+        for line in lines:
+            line.task.cancel()
+        if lines:
+            await asyncio.wait([line.task for line in lines])
+        await self._transport.close()
+
+
+class _Batch:
+    """Reads that are sent together. `open`: the number of unanswered ones."""
+
+    __slots__ = ("open",)
+
+    def __init__(self) -> None:
+        self.open = 0
+
+
+class _Read(msgspec.Struct, eq=False):
+    """A read in progress. Times are of the loop's clock."""
+
+    operation: str
+    request: object
+    answer: asyncio.Future[Any]
+    timeout_s: float
+    deadline: float
+    silent_s: float
+    """For how long the node may be completely silent."""
+    asked_at_s: float
+    serial: int = 0
+    batch: _Batch | None = None
+    """The batch that it was sent with, until it is finished."""
+
+
+class _Line:
+    """The reads at one node, and their stream, until it breaks or is idle.
+
+    Args:
+        transport: opens the stream.
+        address: the node's address.
+        lines: all lines by address. This line removes itself when it accepts no more reads.
+    """
+
+    def __init__(self, transport: Transport, address: str, lines: dict[str, _Line]) -> None:
+        self._transport = transport
+        self._address = address
+        self._lines = lines
+        self._loop = asyncio.get_running_loop()
+        self._waiting: deque[_Read] = deque()
+        self._sent: dict[int, _Read] = {}
+        self._serial = 0
+        self._batches = 0
+        """The number of batches in progress."""
+        self._heard_at_s = 0.0
+        """When the node last answered."""
+        self._timer: asyncio.TimerHandle | None = None
+        """One timer serves all reads, because making and cancelling one for each is slow."""
+        self._timer_at_s = math.inf
+        self._work = asyncio.Event()
+        self.task = asyncio.create_task(self._carry(), name="raftstate-reads")
+        self.task.add_done_callback(self._ended)
+
+    def ask(self, operation: str, request: object, timeout_s: float, silent_s: float) -> _Read:
+        """Begin a read. Its answer raises the errors of `transport.Transport.unary`. Call `land` when you no
+        longer wait for it.
+        """
+        now_s = self._loop.time()
+        answer = self._loop.create_future()
+        read = _Read(operation, request, answer, timeout_s, now_s + timeout_s, silent_s, now_s)
+        self._waiting.append(read)
+        self._work.set()
+        self._expire_by(now_s + min(silent_s, timeout_s))
+        return read
+
+    def _expire_by(self, at_s: float) -> None:
+        if at_s < self._timer_at_s:
+            if self._timer is not None:
+                self._timer.cancel()
+            self._timer, self._timer_at_s = self._loop.call_at(at_s, self._expire), at_s
+
+    def _expire(self) -> None:
+        """Give up reads when their time has passed or the node is completely silent. A node that answers
+        other reads is just busy, and asking again would give it more work.
+        """
+        now_s = max(self._loop.time(), self._timer_at_s)  # a timer may be early by the clock's resolution
+        self._timer, self._timer_at_s = None, math.inf
+        for read in [*self._sent.values(), *self._waiting]:
+            due_s = min(read.deadline, max(read.asked_at_s, self._heard_at_s) + read.silent_s)
+            if now_s < due_s:
+                self._expire_by(due_s)
+                continue
+            waited_s = round(read.timeout_s if now_s >= read.deadline else read.silent_s, 3)
+            status = grpc.StatusCode.DEADLINE_EXCEEDED
+            self._fail(read, RpcFailure(self._address, status, f"no answer within {waited_s:g} s", None))
+
+    def _fail(self, read: _Read, error: BaseException) -> None:
+        if not read.answer.done():
+            read.answer.set_exception(error)
+
+    def land(self, read: _Read) -> None:
+        """Record that a read is finished."""
+        batch, read.batch = read.batch, None
+        if batch is not None:
+            del self._sent[read.serial]
+            batch.open -= 1
+            if not batch.open:
+                self._batches -= 1
+                self._work.set()
+
+    # ---- the stream
+
+    def _ended(self, task: asyncio.Task[Exception | None]) -> None:
+        """Report the end of the task to all waiting reads, even if it was cancelled before it began. A retry
+        then finds a closed transport, or gets a new line.
+        """
+        self._leave()
+        if self._timer is not None:
+            self._timer.cancel()
+        error = None if task.cancelled() else task.exception() or task.result()
+        if error is None:
+            error = RpcFailure(self._address, grpc.StatusCode.CANCELLED, "the stream ended", None)
+        for read in [*self._waiting, *self._sent.values()]:
+            self._fail(read, error)
+
+    def _leave(self) -> None:
+        if self._lines.get(self._address) is self:
+            del self._lines[self._address]
+
+    async def _carry(self) -> Exception | None:
+        """Send and receive until the stream ends. Return the reason, if known."""
+        stream = self._transport.stream(self._address, READ)
+        tasks = (asyncio.create_task(self._send(stream)), asyncio.create_task(self._receive(stream)))
+        try:
+            serial = -1
+            while serial != self._serial or self._sent or self._waiting:
+                serial = self._serial
+                done, _ = await asyncio.wait(tasks, timeout=IDLE_S, return_when=asyncio.FIRST_COMPLETED)
+                if done:
+                    break
+            self._leave()  # without an await before it: new reads need a line that is not about to end
+        finally:
+            for task in tasks:
+                task.cancel()
+            stream.cancel()
+            outcomes = await asyncio.gather(*tasks, return_exceptions=True)
+        # If the stream has ended, `read` knows why.
+        return next((each for each in reversed(outcomes) if isinstance(each, Exception)), None)
+
+    async def _send(self, stream: _ReadStream) -> None:
+        while True:
+            batch = self._next_batch()
+            if batch is None:
+                self._work.clear()
+                await self._work.wait()
+            else:
+                await stream.write(batch)
+
+    def _next_batch(self) -> kv_pb2.ReadBatch | None:
+        """Take the next batch; None: there is nothing to send, or it is better to wait for answers."""
+        waiting = self._waiting
+        if not waiting or self._batches >= (BATCHES_EAGER if len(waiting) < READS_MAX else BATCHES_MAX):
+            return None
+        message, batch, deadline, silent_s = kv_pb2.ReadBatch(), _Batch(), 0.0, 0.0
+        while waiting and batch.open < READS_MAX:
+            read = waiting.popleft()
+            if read.answer.done():
+                continue
+            self._serial += 1
+            read.serial, read.batch = self._serial, batch
+            self._sent[read.serial] = read
+            batch.open += 1
+            if read.deadline > deadline:
+                deadline = read.deadline
+            if read.silent_s > silent_s:
+                silent_s = read.silent_s
+            command = message.reads.add()
+            command.serial = read.serial
+            getattr(command, read.operation).CopyFrom(read.request)
+        if not batch.open:
+            return None
+        self._batches += 1
+        message.timeout_ms = max(1, int((deadline - self._loop.time()) * 1_000 * ANSWER_PART))
+        message.confirm_ms = max(1, int(silent_s * 1_000 * ANSWER_PART))
+        return message
+
+    async def _receive(self, stream: _ReadStream) -> None:
+        while (reply := await stream.read()) is not None:
+            self._heard_at_s = self._loop.time()
+            for answer in reply.answers:
+                read = self._sent.get(answer.serial)
+                if read is None:
+                    continue
+                self.land(read)
+                result = answer.WhichOneof("result")
+                if result == "error":
+                    self._fail(read, _refusal(self._address, answer.error))
+                elif not read.answer.done():
+                    read.answer.set_result(getattr(answer, read.operation))
+
+
+def _refusal(address: str, error: common_pb2.Error) -> RpcFailure:
+    """Return the failure of a unary call for this error."""
+    is_leaderless = error.code == common_pb2.ERROR_CODE_NO_LEADER
+    status = grpc.StatusCode.UNAVAILABLE if is_leaderless else grpc.StatusCode.UNKNOWN
+    return RpcFailure(address, status, error.message, error)

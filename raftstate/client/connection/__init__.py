@@ -1,0 +1,1 @@
+"""Reaches the nodes: URLs, transports, tokens, and the search for the leader."""

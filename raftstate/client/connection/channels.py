@@ -1,0 +1,208 @@
+"""The gRPC transport: one channel per address, and uniform errors for failed calls."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import time
+from typing import Any, Generic
+
+import grpc
+import grpc.aio
+
+from raftstate._util.tls import Certificates, Loaded
+from raftstate.client.connection.errors import RpcFailure, TlsFailure, may_be_tls
+from raftstate.client.connection.tls_diagnosis import fault_at
+from raftstate.client.connection.token import NO_TOKEN, Token
+from raftstate.client.connection.transport import Method, Request, Response, Stream
+from raftstate.client.runtime import fork
+from raftstate.errors import ClosedError
+from raftstate.protocol.limits import MESSAGE_BYTES_MAX
+
+KEEPALIVE_INTERVAL_MS = 10_000
+"""A connection with open calls is checked after this much silence. After a cut, TCP alone would wait about as
+long as the cut lasted.
+"""
+KEEPALIVE_TIMEOUT_MS = 5_000
+"""How long the answer to the check may take. On Linux, sent data must also be acknowledged within this
+time.
+"""
+
+_OPTIONS = (
+    ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
+    ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX + (1 << 20)),
+    # gRPC's defaults suit the open internet: it may wait up to 120 s before it reconnects, even if the node
+    # has been back for long.
+    ("grpc.initial_reconnect_backoff_ms", 100),
+    ("grpc.max_reconnect_backoff_ms", 1_000),
+    ("grpc.min_reconnect_backoff_ms", 1_000),
+    # A node's name may get a new address. By default, gRPC looks it up only every 30 s.
+    ("grpc.dns_min_time_between_resolutions_ms", 1_000),
+    ("grpc.keepalive_time_ms", KEEPALIVE_INTERVAL_MS),
+    ("grpc.keepalive_timeout_ms", KEEPALIVE_TIMEOUT_MS),
+    # This ends the wait for an answer; keepalive_timeout_ms only sets TCP's part.
+    ("grpc.http2.ping_timeout_ms", KEEPALIVE_TIMEOUT_MS),
+    # Don't go through a web proxy to reach a store in the next rack.
+    ("grpc.enable_http_proxy", 0),
+    # Clients don't share channels, so closing one does not affect another.
+    ("grpc.use_local_subchannel_pool", 1),
+)
+
+_CANCELLED = "the node cancelled the call"
+
+_CLOCK_REALTIME_COARSE = 5
+
+
+def _system_time_s() -> float:
+    """Return the system's time of day, even if a tool like time-machine changes Python's clock."""
+    if sys.platform == "win32":
+        return time.time()
+    return time.clock_gettime(_CLOCK_REALTIME_COARSE if sys.platform == "linux" else time.CLOCK_REALTIME)
+
+
+class _Timeout(float):
+    """A timeout in seconds that also works in tests that stop the clock.
+
+    gRPC adds a timeout to `time.time()`, and compares the sum with the system's clock.
+    """
+
+    def __radd__(self, now: float) -> float:
+        real = _system_time_s()
+        return (now if abs(now - real) < 1 else real) + float(self)
+
+
+class Channels:
+    """Implements `transport.Transport`. Channels are created on first use and kept.
+
+    `certificates`: for TLS; None: plain connections. `token`: sent with each call.
+    """
+
+    def __init__(self, certificates: Certificates | None = None, token: Token = NO_TOKEN) -> None:
+        self._certificates = certificates
+        self._token = token
+        self._channels: dict[str, grpc.aio.Channel] = {}
+        self._shown: Loaded | None = None
+        """The certificates that these channels use."""
+        self._former: list[grpc.aio.Channel] = []
+        """Channels with older certificates, kept until their calls have ended."""
+        self._closed = False
+
+    def __getitem__(self, address: str) -> grpc.aio.Channel:
+        if self._closed:
+            raise ClosedError("the client was closed")
+        if self._certificates is not None and self._certificates.now() is not self._shown:
+            self._shown = self._certificates.now()
+            self._former += self._channels.values()
+            self._channels.clear()
+        channel = self._channels.get(address)
+        if channel is None:
+            fork.about_to_open_channel()
+            channel = self._channels[address] = self._open(address)
+        return channel
+
+    def _open(self, address: str) -> grpc.aio.Channel:
+        if self._shown is None:
+            return grpc.aio.insecure_channel(address, options=_OPTIONS)
+        credentials = grpc.ssl_channel_credentials(self._shown.ca, self._shown.key, self._shown.certificate)
+        return grpc.aio.secure_channel(address, credentials, options=_OPTIONS)
+
+    async def unary(
+        self,
+        address: str,
+        method: Method[Request, Response],
+        request: Request,
+        timeout_s: float,
+        silent_s: float | None = None,
+    ) -> Response:
+        """See `transport.Transport.unary`."""
+        multicallable = self._multicallable("unary_unary", address, method)
+        # A unary call gives no sign of life before its response.
+        call: Any = multicallable(
+            request,
+            timeout=_Timeout(timeout_s if silent_s is None else silent_s),
+            metadata=self._metadata(),
+        )
+        try:
+            response: Response = await call
+            return response
+        except grpc.aio.AioRpcError as failure:
+            found = RpcFailure.of(address, failure)
+            if found.error is None and may_be_tls(failure, speaks_tls=self._certificates is not None):
+                fault = await fault_at(address, self._certificates)
+                if fault:
+                    raise TlsFailure(address, found.status, fault, None) from failure
+            raise found from failure
+        except asyncio.CancelledError:
+            # A stopping node cancels its calls, and gRPC reports this like the cancellation of a task.
+            task = asyncio.current_task()
+            if task is None or task.cancelling() or not call.cancelled():
+                raise
+        raise RpcFailure(address, grpc.StatusCode.CANCELLED, _CANCELLED, None)
+
+    def stream(self, address: str, method: Method[Request, Response]) -> Stream[Request, Response]:
+        """See `transport.Transport.stream`."""
+        return _GrpcStream(
+            address, self._multicallable("stream_stream", address, method)(metadata=self._metadata())
+        )
+
+    def _metadata(self) -> tuple[tuple[str, str], ...]:
+        token = self._token.read()
+        return (("authorization", f"Bearer {token}"),) if token else ()
+
+    def _multicallable(self, kind: str, address: str, method: Method[Request, Response]) -> Any:
+        """Return an object for calling a method. grpc does not cache these, but a client needs only a few."""
+        request: Any = method.request  # messages, all of them
+        response: Any = method.response
+        return getattr(self[address], kind)(
+            method.path,
+            request_serializer=request.SerializeToString,
+            response_deserializer=response.FromString,
+        )
+
+    async def close(self) -> None:
+        """Close every channel for good. Their open calls end."""
+        self._closed = True
+        for channel in (*self._former, *self._channels.values()):
+            await channel.close()
+
+
+class _GrpcStream(Generic[Request, Response]):
+    """Implements `transport.Stream`."""
+
+    def __init__(self, address: str, call: grpc.aio.StreamStreamCall[Request, Response]) -> None:
+        self._address = address
+        self._call: Any = call
+
+    async def write(self, message: Request) -> None:
+        try:
+            await self._call.write(message)
+        except grpc.aio.AioRpcError as failure:
+            raise RpcFailure.of(self._address, failure) from failure
+        except asyncio.InvalidStateError as error:
+            # The stream had already ended. `read` knows why.
+            raise RpcFailure(self._address, grpc.StatusCode.UNAVAILABLE, "the stream ended", None) from error
+        except asyncio.CancelledError:
+            self._raise_cancelled()
+            raise
+
+    async def read(self) -> Response | None:
+        try:
+            message = await self._call.read()
+        except grpc.aio.AioRpcError as failure:
+            raise RpcFailure.of(self._address, failure) from failure
+        except asyncio.CancelledError:
+            self._raise_cancelled()
+            raise
+        if message is grpc.aio.EOF:
+            return None
+        received: Response = message
+        return received
+
+    def cancel(self) -> None:
+        self._call.cancel()
+
+    def _raise_cancelled(self) -> None:
+        """Raise `RpcFailure` if the node has cancelled the call, rather than its caller."""
+        task = asyncio.current_task()
+        if task is not None and not task.cancelling() and self._call.cancelled():
+            raise RpcFailure(self._address, grpc.StatusCode.CANCELLED, _CANCELLED, None) from None

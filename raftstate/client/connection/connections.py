@@ -1,0 +1,88 @@
+"""A client's connections and background tasks on one event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Coroutine
+from typing import Any
+
+from raftstate._util.tls import Certificates
+from raftstate.client.batching.pipeline import Pipeline
+from raftstate.client.batching.reads import Reads
+from raftstate.client.batching.shared_reads import SharedReads
+from raftstate.client.connection.channels import Channels
+from raftstate.client.connection.leader import LeaderTracker
+from raftstate.client.connection.tcp_streams import TcpStreams
+from raftstate.client.connection.token import NO_TOKEN, Token
+from raftstate.client.connection.transport import Transport
+from raftstate.client.watch.stream import Watcher
+
+FINISH_S = 1.0
+"""How long `close` waits for work that passes a lock or leadership on, so that others need not wait for the
+lease to expire.
+"""
+
+HOLDERS_WATCHED_MAX = 10
+"""How many watches a client uses to notice that somebody has deleted the key of a lock that it holds. That is
+rare, and the end of the lock's lease is noticed without a watch.
+"""
+WAITING_WATCHES_MAX = 100
+"""How many watches a client uses to wait for locks."""
+
+
+class Links:
+    """The transport, the leader tracker, the pipeline of writes, the watches and the background tasks."""
+
+    def __init__(
+        self,
+        endpoints: tuple[str, ...],
+        loop: asyncio.AbstractEventLoop,
+        transport: Transport,
+        cluster_id: int = 0,
+    ) -> None:
+        self.loop = loop
+        self.transport = transport
+        self.tracker = LeaderTracker(endpoints, self.transport, cluster_id)
+        self.pipeline = Pipeline(self.transport, self.tracker)
+        self.reads = Reads(self.transport, self.tracker)
+        self.watcher = Watcher(self.transport, self.tracker)
+        self.watches_of_holders = asyncio.Semaphore(HOLDERS_WATCHED_MAX)
+        self.watches_of_waiting = asyncio.Semaphore(WAITING_WATCHES_MAX)
+        self._background: set[asyncio.Task[None]] = set()
+        self._finishing: set[asyncio.Task[None]] = set()
+
+    def spawn(
+        self, work: Coroutine[Any, Any, None], name: str, *, finishes: bool = False
+    ) -> asyncio.Task[None]:
+        """Run a coroutine in the background. Closing the client cancels it; with `finishes`, only after
+        `FINISH_S`.
+        """
+        task = self.loop.create_task(work, name=name)
+        tasks = self._finishing if finishes else self._background
+        tasks.add(task)
+        task.add_done_callback(tasks.discard)
+        return task
+
+    async def close(self) -> None:
+        """Close everything, in an order that allows closing the session. Errors or a cancellation in one part
+        don't keep the others from being closed.
+        """
+        async with contextlib.AsyncExitStack() as parts:
+            for part in (self.tracker, self.transport, self.pipeline, self.watcher):
+                parts.push_async_callback(part.close)
+            await self._end_background()
+
+    async def _end_background(self) -> None:
+        if self._finishing:
+            await asyncio.wait(list(self._finishing), timeout=FINISH_S)
+        background = [*self._background, *self._finishing]
+        for task in background:
+            task.cancel()
+        if background:
+            await asyncio.wait(background)
+
+
+def to_nodes(certificates: Certificates | None = None, token: Token = NO_TOKEN) -> Transport:
+    """Return a transport to the nodes of a cluster. With certificates, it uses TLS."""
+    return SharedReads(TcpStreams(Channels(certificates, token), certificates, token))

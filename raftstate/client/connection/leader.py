@@ -1,0 +1,466 @@
+"""Finds the leader of a client's cluster.
+
+The tracker asks all nodes for their status at once. A node counts as the leader if it claims to lead in a
+term that is not lower than any seen, so a deposed leader that has not noticed yet is not believed twice. If
+other nodes hear a leader that can't be reached from here, one of them will do, because every node forwards
+writes. A tracker belongs to one event loop.
+
+Nodes come and go, and one day all nodes named by the user may be gone. So the tracker learns the members'
+addresses from every status, and asks for one now and then while the client is in use. The user's own
+addresses stay in any case: the nodes may not know these names. A learned address may be unreachable from
+here, so it is only used if everything else is silent, or after it has answered.
+
+No node is used before the `Discovery` of the cluster, even if the user has given its id, because a member
+started without its disk has the same id. The id never changes afterwards, and nodes of other clusters count
+as nodes that don't answer. An error is only raised if all of the user's addresses belong to other clusters
+and no other node answers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import random
+from collections.abc import Callable, Iterable
+
+import grpc
+
+from raftstate.client.connection.discovery import MOMENT_S, Discovery
+from raftstate.client.connection.errors import RpcFailure, TlsFailure
+from raftstate.client.connection.methods import STATUS
+from raftstate.client.connection.transport import Transport
+from raftstate.client.connection.url import EMBEDDED, URL_DEFAULT
+from raftstate.errors import ConfigError, NoLeaderError, RaftstateError, WrongClusterError
+from raftstate.pb.v1 import cluster_pb2, common_pb2
+
+_ASK_S_MIN = 0.5
+_ASK_S_MAX = 4.0
+"""The maximum time for a node's status. It starts shorter and doubles while no node answers, because a
+distant cluster is not a dead one.
+"""
+
+_SILENT_MS_MAX = 200
+"""If a follower has not heard from the leader for over two heartbeats, it is no use for forwarding."""
+
+_FORGETFUL = "leads, but lacks what this client has seen: it was started without its disk, as a new cluster"
+
+REFRESH_S = 10.0
+"""How old the member list may get while replies arrive. That is one small request per interval, and replacing
+all nodes of a cluster takes longer.
+"""
+
+BACKOFF_S_MIN = 0.01
+"""Less than a heartbeat, because most refusals are over as soon as the nodes know the next leader."""
+BACKOFF_S_MAX = 0.2
+"""Half of the shortest election timeout: a new leader is found soon, without flooding the nodes before."""
+
+LATE_S = 0.1
+"""If a timer is this late, the event loop was blocked, for example because it has begun tens of thousands of
+calls. It could neither send nor receive, so it gets some time to catch up before calls time out.
+"""
+
+
+def backoff_s(attempt: int) -> float:
+    """Return the wait after an attempt, in seconds. It doubles from 10 to 200 ms, and half of it is
+    random.
+    """
+    full: float = min(BACKOFF_S_MAX, BACKOFF_S_MIN * 2 ** min(attempt, 10))
+    return full * (0.5 + random.random() / 2)
+
+
+class LeaderTracker:
+    """Knows the nodes and, if possible, the leader.
+
+    endpoints: the user's addresses. cluster_id: the cluster's id, if the user has given it; 0: unknown.
+    """
+
+    def __init__(self, endpoints: tuple[str, ...], transport: Transport, cluster_id: int = 0) -> None:
+        self._given = endpoints
+        self._strangers: dict[str, int] = {}
+        """Addresses whose last answer came from another cluster, with that cluster's id."""
+        self._untrusted: dict[str, str] = {}
+        """Addresses that could not be reached with TLS at the last attempt, with the reason."""
+        self._refused: dict[str, RpcFailure] = {}
+        """Addresses whose node refused the client's token at the last attempt."""
+        self._discovery = Discovery(endpoints, self._strangers.keys())
+        self._is_discovered = False
+        self._learned: tuple[str, ...] = ()
+        """The members' addresses besides the user's."""
+        self._learned_index = 0
+        self._reached: set[str] = set()
+        """Learned addresses that have answered."""
+        self._refresh_due = 0.0
+        self._refresh: asyncio.Task[None] | None = None
+        self.cluster_id = cluster_id
+        self.birth = 0
+        """Tells the cluster from others with the same id; 0: not known yet."""
+        self.applied_index = 0
+        """The highest applied index in any reply. A node that has applied as much returns nothing older than
+        this client has seen.
+        """
+        self.leader: str | None = None
+        self.term = 0
+        self._transport = transport
+        self._home = random.choice(endpoints)
+        self._tried: dict[str, str] = {}
+        self._round: asyncio.Task[str | None] | None = None
+        self._ask_s = _ASK_S_MIN
+
+    # ---- what is known
+
+    @property
+    def endpoints(self) -> tuple[str, ...]:
+        """The usable addresses: the user's, and those of members that have answered."""
+        return (*self._given, *(address for address in self._learned if address in self._reached))
+
+    @property
+    def home(self) -> str | None:
+        """The endpoint for reads that need no leader. It stays the same while it answers, so that reads don't
+        go back in time. None: call `locate` first, to find a node of this cluster.
+        """
+        return None if not self._is_discovered or self._home in self._strangers else self._home
+
+    def settle(self, address: str) -> bool:
+        """Make an endpoint `home`. Return False, with nothing done, if it is unknown."""
+        if address not in self.endpoints:
+            return False
+        self._home = address
+        return True
+
+    def observe(self, address: str, header: common_pb2.ResponseHeader, *, seen_index: int = 0) -> None:
+        """Learn from a reply. Raises `RpcFailure` if it comes from another cluster.
+
+        `seen_index`: for answers that only the leader can give: `applied_index` from before the question. An
+        answer from an older state is refused, because that leader may have lost its data.
+        """
+        is_other = self.birth != header.birth and 0 not in (self.birth, header.birth)
+        if header.cluster_id not in (0, self.cluster_id) or is_other:
+            self._strangers[address] = header.cluster_id
+            self.forget(address)
+            failure = RpcFailure(
+                address, grpc.StatusCode.UNAVAILABLE, stranger(header.cluster_id, self.cluster_id), None
+            )
+            self.note_failure(address, failure.text)
+            raise failure
+        self._strangers.pop(address, None)
+        if header.applied_index < seen_index:
+            self.note_failure(address, _FORGETFUL)
+            raise RpcFailure(address, grpc.StatusCode.UNAVAILABLE, _FORGETFUL, None)
+        if header.applied_index >= self.applied_index:
+            self.applied_index = header.applied_index
+            if self._is_discovered and not self.birth:  # a node that has begun anew is behind
+                self.birth = header.birth
+        self._refresh_soon()
+        if header.term > self.term:
+            self.term = header.term
+            self.leader = None
+
+    def forget(self, address: str) -> None:
+        """Record that a node did not behave like a leader or a reachable node, so that another one is tried
+        next time.
+        """
+        if self.leader == address:
+            self.leader = None
+        self._reached.discard(address)
+        if self._home == address:
+            others = self.endpoints
+            after = others.index(address) + 1 if address in others else 0
+            others = (*others[after:], *others[:after])
+            self._home = next((other for other in others if other not in self._strangers), others[0])
+
+    def learn_members(self, members: Iterable[cluster_pb2.Member], header: common_pb2.ResponseHeader) -> None:
+        """Learn the members' addresses from a reply, unless a later state has already told them."""
+        if header.applied_index < self._learned_index or self._given[0].startswith(EMBEDDED):
+            return
+        addresses = dict.fromkeys(member.client_address for member in members if member.client_address)
+        if addresses:
+            self._learned_index = header.applied_index
+            self._learned = tuple(address for address in addresses if address not in self._given)
+            self._reached.intersection_update(self._learned)
+
+    def note_failure(self, address: str, reason: str) -> None:
+        """Remember why a node could not be used, for error messages."""
+        self._tried[address] = reason
+
+    def no_leader(self, waited_s: float, what: str) -> NoLeaderError:
+        """Return the error for a request that found no leader. `what`: what did not happen, for example
+        "nothing was sent".
+        """
+        tried = ", ".join(
+            f"{address} ({self._tried.get(address, 'no answer yet')})"
+            for address in dict.fromkeys((*self._given, *self._tried))
+        )
+        message = f"no leader was found within {waited_s:g} s; {what}; tried {tried}"
+        if URL_DEFAULT.endswith(f"//{','.join(self._given)}") and not self._reached:
+            message += ". `raftstate dev` starts a cluster there; RAFTSTATE_URL can name another one"
+        return NoLeaderError(message)
+
+    # ---- finding it
+
+    async def locate(self) -> str | None:
+        """Ask all nodes once. Return the address for writes; None: no leader is known at the moment.
+
+        Concurrent callers share a round. Raises `WrongClusterError` if the user's addresses belong to several
+        clusters before this client has chosen one, or all to other clusters than this client's.
+        """
+        # A finished round may still be stored here. Waiting for it would not let any other task run, not even
+        # the one that removes it, and its result may be outdated.
+        if self._round is None or self._round.done():
+            self._round = asyncio.create_task(self._ask_all())
+            self._round.add_done_callback(self._round_done)
+        return await asyncio.shield(self._round)
+
+    async def find(self, deadline: float, timeout_s: float) -> str:
+        """Return the leader's address. Keep asking until `deadline` (of the loop's clock).
+
+        Then it raises `NoLeaderError`. Raises `WrongClusterError` like `locate`.
+        """
+        return await self._locate_until(lambda: self.leader, deadline, timeout_s)
+
+    async def find_home(self, deadline: float, timeout_s: float) -> str:
+        """Return `home`, and search for it like `find` if necessary."""
+        return await self._locate_until(lambda: self.home, deadline, timeout_s)
+
+    async def _locate_until(self, known: Callable[[], str | None], deadline: float, timeout_s: float) -> str:
+        loop = asyncio.get_running_loop()
+        attempt = 0
+        while (address := known()) is None:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout_at(deadline):
+                    if await self.locate() is None and known() is None:
+                        await asyncio.sleep(backoff_s(attempt))
+            attempt += 1
+            if known() is None and loop.time() >= deadline:
+                raise self.no_leader(timeout_s, "nothing was sent")
+        return address
+
+    async def ask(self, address: str, timeout_s: float) -> cluster_pb2.StatusResponse:
+        """Return the status of one node. Raises `RpcFailure`, also if the node belongs to another cluster, or
+        leads without having everything that this client was told before. A real leader has all of that,
+        unless it has lost its disk and started over.
+        """
+        seen_index = self.applied_index
+        try:
+            reply = await self._transport.unary(address, STATUS, cluster_pb2.StatusRequest(), timeout_s)
+        except RpcFailure as failure:
+            self._strangers.pop(address, None)
+            self._untrusted.pop(address, None)
+            if isinstance(failure, TlsFailure):
+                self._untrusted[address] = failure.text
+            if failure.error is not None and failure.error.code == common_pb2.ERROR_CODE_UNAUTHENTICATED:
+                self._refused[address] = failure
+            self.note_failure(address, failure.text)
+            raise
+        self._untrusted.pop(address, None)
+        self._refused.clear()
+        if self.cluster_id:
+            if reply.role == cluster_pb2.ROLE_LEADER and 0 < reply.last_log_index < seen_index:
+                self.note_failure(address, _FORGETFUL)
+                raise RpcFailure(address, grpc.StatusCode.FAILED_PRECONDITION, _FORGETFUL, None)
+            self._learn(address, reply)
+        return reply
+
+    async def still_serves(self, address: str, timeout_s: float) -> bool:
+        """Return whether a node that accepted writes reports within this time that it leads or hears a
+        leader.
+        """
+        try:
+            reply = await self.ask(address, timeout_s)
+        except RpcFailure:
+            return False
+        is_led = reply.role == cluster_pb2.ROLE_LEADER or _hears_leader(reply)
+        if not is_led or reply.header.term < self.term:
+            return False
+        self.leader = address
+        return True
+
+    def error_of_strangers(self, endpoints: Iterable[str]) -> WrongClusterError | None:
+        """Return the error to raise if all of these addresses are known to belong to other clusters."""
+        told = {address: self._strangers.get(address) for address in endpoints}
+        if None in told.values():
+            return None
+        found = ", ".join(
+            f"{address}: " + ("the same id" if id == self.cluster_id else f"cluster {id:016x}")
+            for address, id in told.items()
+        )
+        return WrongClusterError(
+            f"no node of this client's cluster, {self.cluster_id:016x}, answers, but nodes of others do"
+            f" ({found}); nothing was read or written there; check the addresses, and that no node was"
+            " started without its disk"
+        )
+
+    def raise_refusal(self) -> None:
+        """Raise `UnauthenticatedError` if a node has refused the client's token."""
+        refused, self._refused = self._refused, {}  # another token may be tried later
+        for failure in refused.values():
+            raise failure.as_error(write=False) from failure
+
+    def raise_for(self, endpoints: Iterable[str]) -> None:
+        """Raise an error that retrying can't solve, if all of these addresses have one: `WrongClusterError`,
+        or `ConfigError` for TLS."""
+        if (error := self.error_of_strangers(endpoints)) is not None:
+            raise error
+        faults = [self._untrusted.get(address) for address in endpoints]
+        if None not in faults:
+            raise ConfigError(f"{'; '.join(filter(None, faults))}. Nothing was sent", field="tls")
+
+    async def close(self) -> None:
+        """Wait for the current round. Closing the transport ends it."""
+        self._refresh_due = math.inf
+        if self._refresh is not None:
+            self._refresh.cancel()
+            await asyncio.wait([self._refresh])
+        if self._round is not None:
+            await asyncio.wait([self._round])
+
+    def _refresh_soon(self) -> None:
+        """Ask a node for the members, if that was not done for a while."""
+        loop = asyncio.get_running_loop()
+        if loop.time() < self._refresh_due:
+            return
+        first, self._refresh_due = self._refresh_due == 0, loop.time() + REFRESH_S
+        if not first and self._refresh is None:
+            self._refresh = loop.create_task(self._ask_for_members(), name="raftstate-members")
+            self._refresh.add_done_callback(self._refreshed)
+
+    async def _ask_for_members(self) -> None:
+        with contextlib.suppress(RpcFailure, RaftstateError):  # the next real request will report the problem
+            await self.ask(self.leader or self._home, _ASK_S_MAX)
+
+    def _refreshed(self, task: asyncio.Task[None]) -> None:
+        self._refresh = None
+
+    async def _discover(self) -> None:
+        """Find out which cluster this is, if that is already possible. Raises `WrongClusterError`."""
+        replies, believed = await self._discovery.ask(self._claim)
+        if not replies:
+            self.raise_refusal()
+            self.raise_for(self._given)
+        if not believed:
+            self._ask_s = min(_ASK_S_MAX, self._ask_s * 2)
+            for address in replies:
+                self.note_failure(
+                    address, "is the only node that answers, and may be a new cluster: waiting for the others"
+                )
+            return
+        self._is_discovered = True
+        newest_first = sorted(replies.items(), key=lambda each: -each[1].header.applied_index)
+        for address, reply in newest_first:
+            self.cluster_id = reply.header.cluster_id
+            self._learn(address, reply)
+        while self._home not in replies:
+            self.forget(self._home)
+        for address, reply in replies.items():
+            if reply.role == cluster_pb2.ROLE_LEADER and reply.header.term >= self.term:
+                self.leader = address
+
+    async def _ask_all(self) -> str | None:
+        """Run one round: ask every endpoint, and the leader that they name, until one confirms that it leads,
+        all have answered, or most know no leader.
+        """
+        if not self._is_discovered:
+            await self._discover()
+            if self.leader or not self._is_discovered:
+                return self.leader
+        asked = {*self._given, *self._learned}
+        asking = {asyncio.create_task(self._claim(address)): address for address in sorted(asked)}
+        named: list[tuple[int, str]] = []
+        voters: set[int] = set()
+        leaderless: set[int] = set()  # of the voters, because learners elect nobody
+        answered = False
+        try:
+            while asking:
+                # While a dead leader is still being asked, the other nodes may elect a new one, so ask again
+                # soon.
+                is_moot = not named and 2 * len(leaderless) > len(voters)
+                done, _ = await asyncio.wait(
+                    asking, timeout=MOMENT_S if is_moot else None, return_when=asyncio.FIRST_COMPLETED
+                )
+                if not done:
+                    break
+                for task in done:
+                    address = asking.pop(task)
+                    reply = task.result()
+                    if reply is None:
+                        continue
+                    answered = True
+                    if reply.role == cluster_pb2.ROLE_LEADER and reply.header.term >= self.term:
+                        self.leader = address
+                        return address
+                    leader = _leader_address(reply)
+                    if _hears_leader(reply):
+                        named.append((reply.header.term, address))
+                    else:
+                        voters = {member.id for member in reply.members if not member.learner}
+                        leaderless |= voters & {reply.header.node_id}
+                    # The leader named by the answer, and nodes that this client has not heard from before.
+                    for other in sorted({leader, *self._learned} - asked - {""}):
+                        asked.add(other)
+                        asking[asyncio.create_task(self._claim(other))] = other
+        finally:
+            for task in asking:
+                task.cancel()
+            self._ask_s = _ASK_S_MIN if answered else min(_ASK_S_MAX, self._ask_s * 2)
+        if not answered:
+            self.raise_refusal()
+            self.raise_for(self._given)
+        forwarders = [address for term, address in named if term >= self.term]
+        self.leader = forwarders[0] if forwarders else None
+        return self.leader
+
+    async def _claim(self, address: str) -> cluster_pb2.StatusResponse | None:
+        try:
+            reply = await self.ask(address, self._ask_s)
+        except RpcFailure:
+            return None
+        leader = (
+            "leads"
+            if reply.role == cluster_pb2.ROLE_LEADER
+            else f"follows {_leader_address(reply) or 'a leader without address'}"
+            if reply.leader_id
+            else "knows no leader"
+        )
+        told = f"{leader}, term {reply.header.term}"
+        if reply.header.term < self.term:
+            told += (
+                f"; this client has seen term {self.term}, so the node was cut off, or started without"
+                " its disk. If it lost its disk, connect again"
+            )
+        self._tried[address] = told
+        return reply
+
+    def _round_done(self, task: asyncio.Task[str | None]) -> None:
+        if self._round is task:
+            self._round = None
+        if not task.cancelled():
+            # Mark the error as seen, because every caller may have been cancelled meanwhile.
+            task.exception()
+
+    def _learn(self, address: str, reply: cluster_pb2.StatusResponse) -> None:
+        """Learn from a node's status. Raises `RpcFailure` like `observe`."""
+        self.observe(address, reply.header)
+        self._reached.add(address)
+        if self._home in self._strangers:
+            self._home = address
+        self.learn_members(reply.members, reply.header)
+
+
+def stranger(cluster_id: int, own_id: int) -> str:
+    """Return the error text for a node of another cluster."""
+    if cluster_id == own_id:
+        return "belongs to another cluster with the same id: it has lost its data and begun anew"
+    return f"belongs to cluster {cluster_id:016x}, not to {own_id:016x}"
+
+
+def _hears_leader(reply: cluster_pb2.StatusResponse) -> bool:
+    """Return whether a node can forward writes to the leader."""
+    return bool(_leader_address(reply)) and reply.leader_silent_ms <= _SILENT_MS_MAX
+
+
+def _leader_address(reply: cluster_pb2.StatusResponse) -> str:
+    """Return the client address of the leader that a node names, or an empty string."""
+    for member in reply.members:
+        if member.id == reply.leader_id:
+            return str(member.client_address)
+    return ""

@@ -1,0 +1,279 @@
+"""Streams over plain TCP, if a node offers them. A message then costs a fraction of what it costs with gRPC.
+
+`TcpStreams` wraps another transport. A node's status contains the port for these streams. If the port can't
+be reached (because of a firewall, a proxy, or a container with only one mapped port), a stream uses gRPC
+instead. Later streams use gRPC, too, until a test in the background finds the port open.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import ssl
+import weakref
+from typing import Any, Generic, NamedTuple
+
+import grpc
+
+from raftstate._util.address import split_address
+from raftstate._util.tls import Certificates
+from raftstate.client.connection.errors import RpcFailure
+from raftstate.client.connection.methods import STATUS
+from raftstate.client.connection.token import NO_TOKEN, Token
+from raftstate.client.connection.transport import Method, Request, Response, Stream, Transport
+from raftstate.client.runtime import fork
+from raftstate.pb.v1 import cluster_pb2, common_pb2
+from raftstate.protocol.framing import Frame, Frames, FrameTooLongError, Kind, opening
+from raftstate.protocol.limits import MESSAGE_BYTES_MAX
+
+OPEN_S = 0.5
+"""How long opening a stream may take before gRPC is used. Even a distant node needs less."""
+AVOID_S = 60.0
+"""How long an unreachable port is left alone before the next attempt."""
+
+_STATUS_OF_NUMBER = {status.value[0]: status for status in grpc.StatusCode}
+
+
+class _StreamPort(NamedTuple):
+    """A node's port for these streams, during one run of the node."""
+
+    number: int
+    token: int
+
+
+class TcpStreams:
+    """Implements `transport.Transport` on top of another one.
+
+    `certificates`: for TLS; None: plain connections. `token`: sent when a stream opens.
+    """
+
+    def __init__(
+        self, transport: Transport, certificates: Certificates | None = None, token: Token = NO_TOKEN
+    ) -> None:
+        self._transport = transport
+        self._certificates = certificates
+        self._token = token
+        self._ports: dict[str, _StreamPort] = {}
+        self._avoided: dict[_StreamPort, float] = {}
+        """Ports that could not be opened, and when to try them again."""
+        self._retrying: set[asyncio.Task[None]] = set()
+        self.is_firewalled = False
+        """Whether the last attempt got no response at all. Then other ports may be behind the same
+        firewall.
+        """
+        self._connections: weakref.WeakSet[Frames] = weakref.WeakSet()
+        fork.begin_anew_in_child(self)
+
+    async def unary(
+        self,
+        address: str,
+        method: Method[Request, Response],
+        request: Request,
+        timeout_s: float,
+        silent_s: float | None = None,
+    ) -> Response:
+        """See `transport.Transport.unary`."""
+        response = await self._transport.unary(address, method, request, timeout_s, silent_s)
+        if method.name == STATUS.name and isinstance(response, cluster_pb2.StatusResponse):
+            self._learn(address, response)
+        return response
+
+    def stream(self, address: str, method: Method[Request, Response]) -> Stream[Request, Response]:
+        """See `transport.Transport.stream`."""
+        port = self._ports.get(address)
+        if port is not None and port not in self._avoided and not self.is_firewalled:
+            return _TcpOrWrappedStream(self, port, address, method)
+        loop = asyncio.get_running_loop()
+        if port is not None and self._avoided.get(port, 0.0) <= loop.time():
+            self.avoid(port)
+            retrying = loop.create_task(self._retry(port, address, method.name), name="raftstate-port-retry")
+            self._retrying.add(retrying)
+            retrying.add_done_callback(self._retrying.discard)
+        return self._transport.stream(address, method)
+
+    async def _retry(self, port: _StreamPort, address: str, method: str) -> None:
+        """Try a port again in the background. A firewall may not respond at all, and writes must not wait for
+        that.
+        """
+        with contextlib.suppress(TimeoutError):
+            frames = await self.connect(address, port, method)
+            self.is_firewalled = False
+            if frames is not None:
+                frames.abort()
+                self._avoided.pop(port, None)
+
+    async def close(self) -> None:
+        """See `transport.Transport.close`."""
+        self._ports.clear()
+        for retrying in self._retrying:
+            retrying.cancel()
+        if self._retrying:
+            await asyncio.wait(self._retrying)
+        await self._transport.close()
+
+    def _learn(self, address: str, status: cluster_pb2.StatusResponse) -> None:
+        own = next((each for each in status.members if each.id == status.header.node_id), None)
+        # If the client uses another port than the node reports, something is in between on purpose.
+        is_direct = own is not None and own.client_address.rpartition(":")[2] == address.rpartition(":")[2]
+        if status.stream_port and is_direct:
+            self._ports[address] = _StreamPort(status.stream_port, status.stream_token)
+        else:
+            self._ports.pop(address, None)
+
+    async def connect(self, address: str, port: _StreamPort, method: str) -> Frames | None:
+        """Open a stream for a method at a node, like `_connect`."""
+        context = None if self._certificates is None else self._certificates.now().client
+        return await _connect(address, port, method, context, self._token.read())
+
+    def avoid(self, port: _StreamPort) -> None:
+        """Record that a port could not be opened."""
+        known = self._ports.values()
+        self._avoided = {each: until for each, until in self._avoided.items() if each in known}
+        self._avoided[port] = asyncio.get_running_loop().time() + AVOID_S
+
+    def opened(self, frames: Frames) -> None:
+        """Record a connection on which a stream was opened."""
+        self._connections.add(frames)
+
+    def _forget_parent(self) -> None:
+        for frames in self._connections:
+            # Without a free descriptor, the connection lives as long as this child. Everything else must be
+            # forgotten.
+            with contextlib.suppress(OSError):
+                frames.leave_to_parent()
+
+    def wrapped_stream(self, address: str, method: Method[Request, Response]) -> Stream[Request, Response]:
+        """Return a stream of the wrapped transport."""
+        return self._transport.stream(address, method)
+
+
+class _TcpOrWrappedStream(Generic[Request, Response]):
+    """A `transport.Stream` that chooses its path when first used."""
+
+    def __init__(
+        self, owner: TcpStreams, port: _StreamPort, address: str, method: Method[Request, Response]
+    ) -> None:
+        self._owner = owner
+        self._port = port
+        self._address = address
+        self._method = method
+        self._opening = asyncio.Lock()
+        self._stream: Stream[Request, Response] | None = None
+        self._is_cancelled = False
+
+    async def write(self, message: Request) -> None:
+        stream = self._stream or await self._opened()
+        await stream.write(message)
+
+    async def read(self) -> Response | None:
+        stream = self._stream or await self._opened()
+        return await stream.read()
+
+    def cancel(self) -> None:
+        self._is_cancelled = True
+        if self._stream is not None:
+            self._stream.cancel()
+
+    async def _opened(self) -> Stream[Request, Response]:
+        async with self._opening:
+            if self._stream is None:
+                frames = None
+                try:
+                    frames = await self._owner.connect(self._address, self._port, self._method.name)
+                except TimeoutError:
+                    self._owner.is_firewalled = True
+                if frames is None:
+                    self._owner.avoid(self._port)
+                    self._stream = self._owner.wrapped_stream(self._address, self._method)
+                else:
+                    self._owner.opened(frames)
+                    self._stream = _FramedStream[Request, Response](frames, self._address, self._method)
+                if self._is_cancelled:
+                    self._stream.cancel()
+            return self._stream
+
+
+async def _connect(
+    address: str, port: _StreamPort, method: str, context: ssl.SSLContext | None, token: str
+) -> Frames | None:
+    """Open a stream for a method at a node; None: the port can't be used from here, or no longer.
+
+    Raises `TimeoutError` if there is no response at all.
+    """
+    host, _ = split_address(address)
+    frames: Frames | None = None
+    is_open = False
+    try:
+        async with asyncio.timeout(OPEN_S):
+            _, frames = await asyncio.get_running_loop().create_connection(
+                lambda: Frames(MESSAGE_BYTES_MAX + (1 << 20)), host, port.number, ssl=context
+            )
+            frames.send(Kind.OPEN, opening(port.token, method, token))
+            answer = await frames.receive()
+        is_open = answer is not None and answer.kind == Kind.OPENED
+    except TimeoutError:  # before `OSError`, whose subclass it is
+        raise
+    except (OSError, FrameTooLongError):
+        return None
+    except RuntimeError:
+        # asyncio looks up names in a thread pool, and Python closes those after the main thread's last line.
+        return None
+    finally:
+        if frames is not None and not is_open:
+            frames.abort()
+    return frames if is_open else None
+
+
+class _FramedStream(Generic[Request, Response]):
+    """Implements `transport.Stream` on a connection that is already open for it."""
+
+    def __init__(self, frames: Frames, address: str, method: Method[Request, Response]) -> None:
+        self._frames = frames
+        self._address = address
+        self._method: Any = method
+        self._has_ended = False
+        self._failure: RpcFailure | None = None
+
+    async def write(self, message: Request) -> None:
+        sent: Any = message  # messages, all of them
+        body = sent.SerializeToString()
+        if len(body) > MESSAGE_BYTES_MAX:
+            text = f"a message of {len(body):,} bytes; the limit is {MESSAGE_BYTES_MAX:,}"
+            raise RpcFailure(self._address, grpc.StatusCode.RESOURCE_EXHAUSTED, text, None)
+        if self._has_ended or self._frames.closed.done():
+            # `read` reports the reason.
+            raise RpcFailure(self._address, grpc.StatusCode.UNAVAILABLE, "the stream ended", None)
+        self._frames.send(Kind.MESSAGE, body)
+        await self._frames.drain()
+
+    async def read(self) -> Response | None:
+        if not self._has_ended:
+            try:
+                frame = await self._frames.receive()
+            except FrameTooLongError as error:
+                self._end(RpcFailure(self._address, grpc.StatusCode.RESOURCE_EXHAUSTED, str(error), None))
+            else:
+                if frame is not None and frame.kind == Kind.MESSAGE:
+                    response: Response = self._method.response.FromString(frame.body)
+                    return response
+                self._end(_failure(self._address, frame))
+        if self._failure is not None:
+            raise self._failure
+        return None
+
+    def cancel(self) -> None:
+        self._frames.abort()
+
+    def _end(self, failure: RpcFailure | None) -> None:
+        self._has_ended, self._failure = True, failure
+        self._frames.abort()
+
+
+def _failure(address: str, frame: Frame | None) -> RpcFailure | None:
+    """Return the error in a stream's last frame; None: it ended normally."""
+    if frame is None:
+        return RpcFailure(address, grpc.StatusCode.UNAVAILABLE, "the connection broke", None)
+    if frame.kind == Kind.END:
+        return None
+    number, error = frame.body[0], common_pb2.Error.FromString(frame.body[1:])
+    return RpcFailure(address, _STATUS_OF_NUMBER[number], error.message, error)

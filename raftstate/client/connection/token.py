@@ -1,0 +1,73 @@
+"""The token that proves who a client is."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+from raftstate._util.textfile import decoded
+from raftstate.errors import ConfigError, InvalidArgumentError
+
+TOKEN_VARIABLE = "RAFTSTATE_TOKEN"
+FILE_VARIABLE = "RAFTSTATE_TOKEN_FILE"
+
+
+class Token:
+    """A token, or the file that holds it.
+
+    The file is read whenever a call or stream begins, so a program takes a new token without a restart.
+    """
+
+    def __init__(self, token: str = "", file: str = "") -> None:
+        self._token = token
+        self._file = file
+
+    def __repr__(self) -> str:
+        return f"Token(file={self._file!r})" if self._file else "Token(...)"
+
+    def read(self) -> str:
+        """Return the token; empty: there is none. Raises `ConfigError` when the file can't be read."""
+        if not self._file:
+            return self._token
+        try:
+            text = decoded(Path(self._file).read_bytes())
+        except (OSError, ValueError) as error:
+            raise ConfigError(f"can't read the token in {self._file}: {error}", field="token") from error
+        return _checked(text.strip(), f"the file {self._file}")
+
+
+NO_TOKEN = Token()
+
+
+def token_from(given: str | None) -> Token:
+    """Return the token that a client uses.
+
+    Args:
+        given: the program's own token; None: use RAFTSTATE_TOKEN, or else the file that RAFTSTATE_TOKEN_FILE
+            names.
+
+    Raises:
+        InvalidArgumentError: a token is malformed. The message does not repeat it.
+        ConfigError: the file can't be read.
+    """
+    if given is not None:
+        if not isinstance(given, str) or not given:
+            raise InvalidArgumentError(
+                "token must be a str, as `raftstate user add` prints it", field="token"
+            )
+        return Token(_checked(given, "token="))
+    told = os.environ.get(TOKEN_VARIABLE, "").strip()
+    if told:
+        return Token(_checked(told, TOKEN_VARIABLE))
+    token = Token(file=os.environ.get(FILE_VARIABLE, ""))
+    token.read()
+    return token
+
+
+def _checked(token: str, source: str) -> str:
+    """Return a token, after checking that it fits into a header. `source`: where it came from."""
+    if token and token.isascii() and token.isprintable() and " " not in token:
+        return token
+    raise InvalidArgumentError(
+        f"{source} has no valid token: a token is one word, as `raftstate user add` prints it", field="token"
+    )

@@ -1,0 +1,177 @@
+"""Parses URLs of clusters.
+
+Either `[raftstate://]host:port[,host:port...][?cluster=ID&tls=PATH]`, or `embedded:DIR[?listen=HOST:PORT]`,
+or `etcd://host:port[,host:port...][?cluster=ID&tls=PATH]`.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from typing import NamedTuple
+from urllib.parse import unquote
+
+from raftstate._util.address import split_address
+from raftstate.errors import ConfigError, InvalidArgumentError, UnimplementedError
+
+ENVIRONMENT_VARIABLE = "RAFTSTATE_URL"
+URL_DEFAULT = "raftstate://127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003"
+"""The nodes of `raftstate dev`."""
+
+EMBEDDED = "embedded:"
+"""The scheme for a node within the process."""
+ETCD = "etcd://"
+"""The scheme for an etcd. Each of its endpoints keeps it."""
+
+_SCHEME = "raftstate://"
+_FORM = (
+    "a URL is [raftstate://]host:port[,host:port...][?cluster=ID], for example"
+    " raftstate://127.0.0.1:7001,127.0.0.1:7002, or embedded:DIR, for example embedded:./state, or"
+    " etcd://host:port[,host:port...]"
+)
+
+_CLUSTER_ID_END = 1 << 63
+_ETCD_ID_END = 1 << 64
+_HEXADECIMAL = re.compile(r"0[xX][0-9a-fA-F]{1,16}|[0-9a-fA-F]{16}")
+"""The form of `raftstate status`, and that of nodes' messages."""
+_DECIMAL = re.compile(r"[0-9]{1,15}|[0-9]{17,19}")
+"""The form of node.toml. 16 digits count as hexadecimal."""
+_SECRET = re.compile(r"[?&](token|password|secret)=|raftstate_[A-Za-z0-9_-]{20}", re.IGNORECASE)
+_CLUSTER_FORM = "a cluster's id is 16 hexadecimal digits, as `raftstate status` shows it"
+
+
+class StoreUrl(NamedTuple):
+    """The contents of a URL: the nodes' host:port addresses and their cluster's id; 0: any cluster.
+
+    `tls`: the path of the certificates; empty: not in the URL.
+    """
+
+    endpoints: tuple[str, ...]
+    cluster_id: int
+    tls: str = ""
+
+
+def parse_url(url: str | None, cluster: str | int | None = None) -> StoreUrl:
+    """Parse a URL: return its endpoints in order, without duplicates, and the cluster's id.
+
+    An embedded node has one endpoint with an absolute path: `embedded:/path`. An etcd's endpoints begin with
+    `etcd://`.
+
+    Args:
+        url: None: the environment variable RAFTSTATE_URL, or else the three nodes of `raftstate dev`.
+        cluster: the cluster's id, if it is not in the URL.
+
+    Raises:
+        ConfigError: the URL is malformed; the message says how.
+        InvalidArgumentError: an argument has the wrong type, or `cluster` is not an id or contradicts the
+            URL.
+    """
+    source = "URL"
+    if url is not None and not isinstance(url, str):
+        raise InvalidArgumentError(f"the URL must be a str, got {type(url).__name__}; {_FORM}", field="url")
+    if url is None:
+        url = os.environ.get(ENVIRONMENT_VARIABLE) or URL_DEFAULT
+        source = f"URL (from the environment variable {ENVIRONMENT_VARIABLE})"
+    is_etcd = url[: len(ETCD)].lower() == ETCD
+    id_end = _ETCD_ID_END if is_etcd else _CLUSTER_ID_END
+    given_id = 0 if cluster is None else _cluster_id(cluster, id_end)
+    _refuse_secret(url, source)
+    if url.startswith(EMBEDDED):
+        if given_id:
+            raise InvalidArgumentError(
+                f"{source} {url!r} names a store by its directory; leave out cluster=", field="cluster"
+            )
+        return StoreUrl((_embedded(url, source),), 0)
+    scheme = ETCD if is_etcd else _SCHEME
+    rest = url[len(scheme) :] if url[: len(scheme)].lower() == scheme else url
+    if "://" in rest:
+        raise ConfigError(f"{source} {url!r} has an unknown scheme; {_FORM}", field="url")
+    addresses, asked, query = rest.partition("?")
+    endpoints = [part.strip() for part in addresses.removesuffix("/").split(",")]
+    try:
+        for endpoint in endpoints:
+            split_address(endpoint)
+        url_id, tls = _queried(query, id_end) if asked else (0, "")
+    except (ConfigError, InvalidArgumentError) as error:
+        raise ConfigError(f"{source} {url!r}: {error.message}; {_FORM}", field="url") from None
+    if is_etcd:
+        endpoints = [ETCD + endpoint for endpoint in endpoints]
+    if url_id and given_id not in (0, url_id):
+        raise InvalidArgumentError(
+            f"{source} {url!r} names another cluster than cluster={cluster!r}; give one of them",
+            field="cluster",
+        )
+    return StoreUrl(tuple(dict.fromkeys(endpoints)), url_id or given_id, tls)
+
+
+def _refuse_secret(url: str, source: str) -> None:
+    """Raise `ConfigError` for a URL that seems to hold a token, without repeating it."""
+    if not url.startswith(EMBEDDED) and ("@" in url or _SECRET.search(url)):
+        raise ConfigError(
+            f"{source} holds a token or password; URLs end up in logs, so leave it out, and give it by"
+            " RAFTSTATE_TOKEN, RAFTSTATE_TOKEN_FILE or connect(token=...)",
+            field="url",
+        )
+
+
+def require_nodes(endpoints: tuple[str, ...], what: str) -> None:
+    """Raise `UnimplementedError` if the store is an etcd. `what`: the feature that only raftstate's nodes
+    have.
+    """
+    if endpoints[0].startswith(ETCD):
+        raise UnimplementedError(f"this store is an etcd, and only nodes of raftstate {what}")
+
+
+def endpoints_of(url: str | None) -> tuple[str, ...]:
+    """Return only the endpoints of a URL. Raises the errors of `parse_url`."""
+    return parse_url(url).endpoints
+
+
+def _queried(query: str, end: int) -> tuple[int, str]:
+    """Return the cluster's id (0: none) and the path of the certificates (empty: none)."""
+    cluster_id, tls = 0, ""
+    for part in query.split("&"):
+        name, _, value = part.partition("=")
+        if name == "cluster":
+            cluster_id = _cluster_id(value, end)
+        elif name == "tls" and value:
+            tls = unquote(value)
+        else:
+            raise ConfigError(f"{part!r} is neither cluster=ID nor tls=PATH")
+    return cluster_id, tls
+
+
+def _cluster_id(cluster: str | int, end: int) -> int:
+    """Convert a cluster's id, given as a number or as raftstate writes it. It must be below `end`."""
+    number = 0
+    if isinstance(cluster, int) and not isinstance(cluster, bool):
+        number = cluster
+    elif isinstance(cluster, str) and _HEXADECIMAL.fullmatch(cluster):
+        number = int(cluster, 16)
+    elif isinstance(cluster, str) and _DECIMAL.fullmatch(cluster):
+        number = int(cluster)
+    if not 0 < number < end:
+        raise InvalidArgumentError(
+            f"{cluster!r:.80} is not the id of a cluster; {_CLUSTER_FORM}", field="cluster"
+        )
+    return number
+
+
+def _embedded(url: str, source: str) -> str:
+    directory, asked, query = url.removeprefix(EMBEDDED).partition("?")
+    name, _, listen = query.partition("=")
+    if any(part.startswith("cluster=") for part in query.split("&")):
+        raise ConfigError(f"{source} {url!r} names a store by its directory; leave out cluster=", field="url")
+    if not directory or "\0" in url or directory.startswith("//") or (asked and name != "listen"):
+        raise ConfigError(
+            f"{source} {url!r} is not embedded:DIR or embedded:DIR?listen=HOST:PORT, for example"
+            " embedded:./state",
+            field="url",
+        )
+    if asked:
+        try:
+            split_address(listen)
+        except ConfigError as error:
+            raise ConfigError(f"{source} {url!r}: {error.message}", field="url") from None
+    path = os.path.realpath(os.path.expanduser(directory))
+    return EMBEDDED + path + (f"?listen={listen}" if asked else "")

@@ -1,0 +1,247 @@
+"""Elections: one leader at a time, whose value everybody can read."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Generator
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, Self
+
+from raftstate._util.sync_wrapper import SyncFace, SyncIterator, UntilClosed, blocking, opening
+from raftstate.client.coordination.holder import Holder, SyncHolder
+from raftstate.client.coordination.lock_queue import LockQueue, position
+from raftstate.client.watch.inbox import WatchEvent
+from raftstate.client.watch.watch import AsyncWatch
+from raftstate.errors import LockLostError, OutOfRangeError, RaftstateError
+from raftstate.protocol import limits
+from raftstate.protocol.limits import BytesLike, Key
+from raftstate.protocol.operations import Put
+from raftstate.protocol.types import KeyValue
+
+if TYPE_CHECKING:
+    from raftstate.client.async_client import AsyncClient
+
+
+class AsyncLeadership(Holder):
+    """Leadership of an election. `AsyncElection.campaign` makes it. It has the members of `AsyncLock`, too.
+
+    `async with` campaigns, if you have not won yet, and resigns at the end. `await` only campaigns.
+    """
+
+    def __init__(
+        self, client: AsyncClient, queue: LockQueue, ttl: float, value: BytesLike, timeout: float | None
+    ) -> None:
+        super().__init__(client, queue, ttl, timeout)
+        self._value = limits.encode_value(value)
+
+    def __await__(self) -> Generator[Any, None, Self]:
+        return self._campaign().__await__()
+
+    async def __aenter__(self) -> Self:
+        if self._turn is None or self._turn.is_returned:
+            await self._campaign()
+        await self._enter()
+        return self
+
+    async def _campaign(self) -> Self:
+        await self._win(self._value, None)
+        return self
+
+    async def proclaim(self, value: BytesLike, *, timeout: float | None = None) -> None:
+        """Publish another value as leader.
+
+        Args:
+            value: bytes-like, at most 8 MiB.
+            timeout: in seconds; None: the client's.
+
+        Raises:
+            LockLostError: the leadership is lost; the value was not set.
+            FailedPreconditionError: this object is not the leader.
+            RaftstateError: otherwise as `AsyncClient.put`.
+        """
+        encoded = limits.encode_value(value)
+        turn = self._held()
+        turn.check()
+        put = Put(turn.key, encoded, lease=turn.lease)
+        result = await self._client.txn().when(self.held()).then(put).commit(timeout=timeout)
+        if not result.succeeded:
+            raise LockLostError(f"{self._queue.what} is lost: its key was deleted")
+
+    async def resign(self, timeout: float | None = None) -> None:
+        """Pass leadership to the next in the queue. If cancelled, this continues in the background, and
+        another call waits for it.
+
+        Args:
+            timeout: in seconds; None: the client's.
+
+        Raises:
+            LockLostError: the leadership was already lost.
+            FailedPreconditionError: this object is not the leader.
+            RaftstateError: otherwise as `AsyncClient.put`. Call it again, or let the leadership expire within
+                its ttl.
+        """
+        await self._give_back(timeout)
+
+
+class AsyncElection:
+    """An election. `AsyncClient.election` makes it.
+
+        async with store.election("scheduler").campaign(b"host-7") as leadership:
+            ...
+
+    Args:
+        client: the client that it uses.
+        name: the election's name.
+        ttl: how long a leader that has died or lost its connection stays leader, in seconds.
+    """
+
+    def __init__(self, client: AsyncClient, name: Key, ttl: float) -> None:
+        limits.ttl_ms(ttl)
+        self._client = client
+        self._queue = LockQueue("election", name)
+        self._ttl_s = ttl
+
+    def campaign(self, value: BytesLike, *, timeout: float | None = None) -> AsyncLeadership:
+        """Return a candidacy. Use `async with` or `await` to wait until it wins.
+
+        Args:
+            value: what others can read about the leader; bytes-like, at most 8 MiB.
+            timeout: how long to wait for the leadership, in seconds; None: for ever; 0: take it only if
+                nobody else leads.
+
+        Raises:
+            InvalidArgumentError: an argument is out of its limits.
+            DeadlineError, LockLostError, RaftstateError: raised while it waits, as by `AsyncLock.acquire`.
+        """
+        return AsyncLeadership(self._client, self._queue, self._ttl_s, value, timeout)
+
+    async def leader(self) -> KeyValue | None:
+        """Return the leader's pair: its value, and its fencing token as `create_revision`. None: there is no
+        leader.
+
+        Raises:
+            RaftstateError: as `AsyncClient.get`.
+        """
+        pairs, _ = await self._queue.read(self._client, keys_only=False)
+        return pairs[0] if pairs else None
+
+    def observe(self) -> AsyncObserver:
+        """Return an iterator over the leaders. It begins with the current leader's pair, if there is one, and
+        then gives each new leader and each new value. It survives the loss of nodes, and runs until it is
+        closed.
+
+            async for leader in election.observe():
+                ...
+        """
+        return AsyncObserver(self._client, self._queue)
+
+
+class AsyncObserver:
+    """An iterator over the leaders of an election. `AsyncElection.observe` makes it.
+
+    If a step is cancelled or raises, call it again: no leader is missed. The iteration ends with `close`, at
+    the end of `async with`, or when the object is garbage collected.
+
+    Raises:
+        RaftstateError: a step raises the errors of `AsyncClient.get` and of iterating over an `AsyncWatch`.
+    """
+
+    def __init__(self, client: AsyncClient, queue: LockQueue) -> None:
+        self._client = client
+        self._queue = queue
+        self._turn = asyncio.Lock()
+        self._watch: AsyncWatch | None = None
+        self._running: dict[bytes, KeyValue] = {}
+        self._shown: KeyValue | None = None
+        self._closed = False
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await self.close()
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> KeyValue:
+        async with self._turn:
+            while not self._closed:
+                watch = self._watch or await self._begin()
+                leader = min(self._running.values(), key=position, default=None)
+                if leader is not None and leader != self._shown:
+                    self._shown = leader
+                    return leader
+                try:
+                    self._take(await watch.next())
+                except OutOfRangeError:
+                    await self._end()  # compacted while nobody asked for the next leader: read who leads
+                except RaftstateError:
+                    if not self._closed:
+                        await self._end()
+                        raise
+            raise StopAsyncIteration
+
+    async def close(self) -> None:
+        """End the iteration for all tasks that wait for a step."""
+        self._closed = True
+        await self._end()
+
+    async def _begin(self) -> AsyncWatch:
+        """Read who leads, and watch from there."""
+        pairs, revision = await self._queue.read(self._client, keys_only=False)
+        self._running = {pair.key: pair for pair in pairs}
+        watch = self._client.watch(self._queue.first, range_end=self._queue.end, start_revision=revision + 1)
+        if self._closed:
+            await watch.close()
+        else:
+            self._watch = watch
+        return watch
+
+    async def _end(self) -> None:
+        watch, self._watch = self._watch, None
+        if watch is not None:
+            await watch.close()
+
+    def _take(self, event: WatchEvent) -> None:
+        if event.kind == "delete":
+            self._running.pop(event.key, None)
+        elif event.key in self._queue:
+            self._running[event.key] = event.kv
+
+
+class Leadership(SyncHolder[AsyncLeadership]):
+    """Leadership for threads; see `AsyncLeadership`. `Election.campaign` makes it. If the leadership is lost,
+    `check` raises `LockLostError`, and so does the end of the `with` block.
+    """
+
+    proclaim = blocking(AsyncLeadership.proclaim)
+    resign = blocking(AsyncLeadership.resign)
+
+    def __enter__(self) -> Self:
+        return self
+
+
+class Observer(UntilClosed[AsyncObserver], SyncIterator[KeyValue]):
+    """An iterator over leaders, for threads; see `AsyncObserver`. `Election.observe` makes it.
+
+    `close` may be called from any thread, and ends the iteration in all threads.
+    """
+
+
+class Election(SyncFace[AsyncElection]):
+    """An election for threads; see `AsyncElection`. `Client.election` makes it.
+
+    with store.election("scheduler").campaign(b"host-7") as leadership:
+        ...
+    """
+
+    def campaign(self, value: BytesLike, *, timeout: float | None = None) -> Leadership:
+        """Wait for the leadership and return it; see `AsyncElection.campaign`."""
+        candidacy = self._async.campaign(value, timeout=timeout)
+        return Leadership(self._run(candidacy._campaign()), self._run)
+
+    leader = blocking(AsyncElection.leader)
+    observe = opening(AsyncElection.observe, Observer)

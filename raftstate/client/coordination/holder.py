@@ -1,0 +1,190 @@
+"""What locks and leaderships have in common: their holder wins a turn in a queue, and may lose it."""
+
+from __future__ import annotations
+
+import asyncio
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from raftstate._util.sync_wrapper import SyncFace, direct
+from raftstate.client.coordination.lock_queue import Deadline, LockQueue, Turn, wait_s
+from raftstate.errors import FailedPreconditionError, LockLostError, RaftstateError
+from raftstate.protocol import limits
+from raftstate.protocol.compare import Compare, where
+
+if TYPE_CHECKING:
+    from raftstate.client.async_client import AsyncClient
+
+
+class Holder:
+    """The common part of locks and leaderships. It has at most one turn at a time.
+
+    Inside `async with`, losing the turn cancels the body and raises `LockLostError`. A cancellation from
+    outside stays a cancellation.
+    """
+
+    def __init__(self, client: AsyncClient, queue: LockQueue, ttl: float, timeout: float | None) -> None:
+        limits.ttl_ms(ttl)
+        self._client = client
+        self._queue = queue
+        self._ttl_s = ttl
+        self._timeout_s = wait_s(timeout)
+        self._turn: Turn | None = None
+        self._waiting = False
+        self._body: asyncio.Task[Any] | None = None
+        self._cancelling = 0
+        self._interrupted = False
+
+    @property
+    def token(self) -> int:
+        """The fencing token: the create revision of the holder's key. It grows from holder to holder, so a
+        resource that has seen a higher token can refuse a lower one. Raises `FailedPreconditionError` if not
+        held.
+        """
+        return self._held().token
+
+    @property
+    def key(self) -> bytes:
+        """The holder's key in the queue. Raises `FailedPreconditionError` if not held."""
+        return self._held().key
+
+    def held(self) -> Compare:
+        """Return a compare for transactions that must run only while this is held. The cluster checks it,
+        whatever this client believes.
+
+            await store.txn().when(lock.held()).then(raftstate.Put("k", b"v")).commit()
+
+        Raises:
+            FailedPreconditionError: not held.
+        """
+        turn = self._held()
+        return where(turn.key).create_revision == turn.token
+
+    def check(self) -> None:
+        """Raise if this may have been lost. This uses only local knowledge and sends nothing.
+
+        Raises:
+            LockLostError: the key was deleted, the lease has ended, or the last renewal is older than the
+                lease's time to live, for instance because this process was paused.
+            FailedPreconditionError: not held.
+        """
+        self._held().check()
+
+    def _held(self) -> Turn:
+        if self._turn is None or self._turn.is_returned:
+            raise self._not_held()
+        return self._turn
+
+    def _not_held(self) -> FailedPreconditionError:
+        return FailedPreconditionError(f"{self._queue.what} is not held")
+
+    async def _win(self, value: bytes, timeout: float | None) -> None:
+        """Join the queue and wait for the turn."""
+        if self._waiting or (self._turn is not None and not self._turn.is_lost):
+            raise FailedPreconditionError(
+                f"this object already holds {self._queue.what}, or waits for it; end that first, or make"
+                " another object"
+            )
+        deadline = Deadline(self._timeout_s if timeout is None else timeout)
+        self._waiting = True
+        try:
+            if self._turn is not None:
+                await self._turn.withdraw()
+                self._turn = None
+            turn = await Turn.stake(self._client, self._queue, self._ttl_s, value, deadline)
+            try:
+                async with asyncio.timeout_at(deadline.at):
+                    await turn.wait_turn(at_once=deadline.timeout_s == 0)
+                self._interrupted = False
+                turn.guard(self._lost)
+            except TimeoutError:
+                await turn.withdraw()
+                raise turn.late(deadline.timeout_s or 0) from None
+            except BaseException:
+                await turn.withdraw()
+                raise
+            self._turn = turn
+        finally:
+            self._waiting = False
+
+    async def _give_back(self, timeout: float | None) -> None:
+        turn = self._turn
+        if turn is None:
+            raise self._not_held()
+        try:
+            await turn.give_back(timeout)
+        except LockLostError:
+            self._forget(turn)
+            raise
+        self._forget(turn)
+
+    def _forget(self, turn: Turn) -> None:
+        if self._turn is turn:  # nobody has won another meanwhile
+            self._turn = None
+
+    # ---- as a context
+
+    async def _enter(self) -> None:
+        """Begin the body. Raises `LockLostError` if the turn was lost since it was won."""
+        if self._held().is_lost:
+            # Don't cancel here: before Python 3.13, cancelling the current task would reach beyond the body.
+            await self._give_back(None)
+            raise self._not_held()
+        self._body = asyncio.current_task()
+        self._cancelling = self._body.cancelling() if self._body is not None else 0
+
+    def _lost(self) -> None:
+        self._interrupted = True
+        if self._body is not None:
+            self._body.cancel()
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        body, self._body = self._body, None
+        if body is not None and self._interrupted:
+            # As asyncio.timeout does it: further cancellations come from somebody else.
+            is_ours = body.uncancel() <= self._cancelling
+            if isinstance(error, asyncio.CancelledError) and is_ours:
+                await self._leave(None, cause=error)
+                return
+        await self._leave(error)
+
+    async def _leave(self, error: BaseException | None, cause: BaseException | None = None) -> None:
+        """Give the turn back after the body. The body's own `error` takes precedence over errors
+        from this.
+        """
+        if self._turn is None:
+            return
+        try:
+            await self._give_back(None)
+        except LockLostError as lost:
+            if error is None:
+                raise lost from cause
+        except RaftstateError:
+            return  # without renewals, the lease ends by itself
+
+
+H_co = TypeVar("H_co", bound=Holder, covariant=True)
+
+
+class SyncHolder(SyncFace[H_co]):
+    """The common part of locks and leaderships for threads."""
+
+    @property
+    def token(self) -> int:
+        """The fencing token; see `AsyncLock.token`."""
+        return self._async.token
+
+    @property
+    def key(self) -> bytes:
+        """The holder's key in the queue; see `AsyncLock.key`."""
+        return self._async.key
+
+    held = direct(Holder.held)
+    check = direct(Holder.check)
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self._run(self._async._leave(error))

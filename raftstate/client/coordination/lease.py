@@ -1,0 +1,380 @@
+"""Leases: keys that are deleted when their owner stops renewing them.
+
+Only the cluster decides when a lease ends. By its own clock, a client can only tell how long the lease
+certainly lives: one time to live, counted from the moment *before* it sent the last renewal.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import time
+from collections.abc import Callable
+from types import TracebackType
+from typing import TYPE_CHECKING, Self
+
+from raftstate._util.sync_wrapper import SyncFace, blocking, direct
+from raftstate.client.connection.leader import backoff_s
+from raftstate.client.connection.methods import TIME_TO_LIVE
+from raftstate.errors import (
+    ClosedError,
+    FailedPreconditionError,
+    LeaseNotFoundError,
+    RaftstateError,
+)
+from raftstate.pb.v1 import lease_pb2
+from raftstate.protocol import limits
+from raftstate.protocol.operations import Granted, GrantLease, RenewLease, RevokeLease
+from raftstate.protocol.results import lease_status
+from raftstate.protocol.types import LeaseStatus
+
+if TYPE_CHECKING:
+    from raftstate.client.async_client import AsyncClient
+
+_RENEWALS = 3
+"""A lease is renewed after this fraction of its time to live. The rest is for retries."""
+
+_DRIFT = 0.001
+"""How much slower this machine's clock may run than the cluster's, as a fraction: twice the rate at which
+time daemons slew a clock.
+"""
+
+
+def boot_s() -> float:
+    """Return seconds of a clock that keeps running while the machine sleeps, because leases do too."""
+    if sys.platform == "linux":
+        return time.clock_gettime(time.CLOCK_BOOTTIME)
+    if sys.platform == "win32":
+        return time.monotonic()
+    return time.clock_gettime(time.CLOCK_MONOTONIC)
+
+
+class AsyncLease:
+    """A lease. `AsyncClient.lease` makes it.
+
+        async with store.lease(10) as lease:
+            await store.put("workers/7", b"here", lease=lease)
+
+    Entering `async with` grants the lease and keeps it alive in the background. Leaving revokes it, which
+    deletes its keys. If the process ends, or can't reach the cluster for the whole time to live, the cluster
+    ends the lease and deletes the keys.
+
+    Args:
+        client: the client that it uses.
+        ttl_ms: the time to live in milliseconds; None: use the existing lease `lease_id`.
+        lease_id: the lease's id; 0: the cluster chooses one.
+        now_s: the clock for judging whether the lease may have ended, in seconds.
+    """
+
+    def __init__(
+        self,
+        client: AsyncClient,
+        ttl_ms: int | None,
+        lease_id: int,
+        now_s: Callable[[], float] = boot_s,
+    ) -> None:
+        self._client = client
+        self._now_s = now_s
+        self._wanted_id = lease_id
+        self._id = 0 if ttl_ms is not None else lease_id
+        self._ttl_ms = ttl_ms
+        self._renewed_s = float("-inf")
+        self._lives_until_s: float | None = None
+        self._ended = ""
+        self._revoked = False
+        self._revoke_sent_s = float("-inf")
+        self._over = asyncio.Event()
+        self._task: asyncio.Task[None] | None = None
+
+    @property
+    def id(self) -> int:
+        """The lease's id. Raises `FailedPreconditionError` before it is granted."""
+        if not self._id:
+            raise FailedPreconditionError(
+                "the lease is not granted yet; await its grant(), or use it as `async with`"
+            )
+        return self._id
+
+    @property
+    def ttl_s(self) -> float | None:
+        """The time to live in seconds. None: the lease was given by id and has not been renewed yet."""
+        return None if self._ttl_ms is None else self._ttl_ms / 1_000
+
+    async def __aenter__(self) -> Self:
+        if self._id:
+            await self.renew()
+        else:
+            await self.grant()
+        self.keep_alive()
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        try:
+            await self.close()
+        except RaftstateError:
+            # The body's error matters more, and without renewals the lease ends by itself.
+            if error is None:
+                raise
+
+    # ---- calls
+
+    async def grant(self, *, timeout: float | None = None) -> Self:
+        """Ask the cluster for the lease. It is not kept alive until you call `keep_alive`.
+
+        Args:
+            timeout: in seconds; None: the client's.
+
+        Returns:
+            This lease.
+
+        Raises:
+            FailedPreconditionError: this lease is already granted, or another lease has the requested id.
+            ResourceExhaustedError: the cluster has 100,000 leases.
+            RaftstateError: otherwise as `AsyncClient.put`. If the cluster granted the lease anyway, it
+                expires by itself.
+        """
+        if self._id or self._ttl_ms is None:
+            raise FailedPreconditionError(
+                f"this lease was already granted, with id {self._id}; make a new one"
+            )
+        sent_s = self._now_s()
+        granted = await self._client._execute(GrantLease(self._wanted_id, self._ttl_ms), timeout, first=True)
+        self._id = granted.id
+        self._note_renewed(granted, sent_s)
+        return self
+
+    async def renew(self, *, timeout: float | None = None) -> None:
+        """Restart the lease's time to live.
+
+        Args:
+            timeout: in seconds; None: the client's.
+
+        Raises:
+            LeaseNotFoundError: the lease has ended.
+            RaftstateError: otherwise as `AsyncClient.put`.
+        """
+        if self._ended:
+            raise self._error()
+        sent_s = self._now_s()
+        try:
+            renewed = await self._client._execute(RenewLease(self.id), timeout, first=True)
+        except LeaseNotFoundError as error:
+            self._end(error.message)
+            raise
+        self._note_renewed(renewed, sent_s)
+
+    async def revoke(self, *, timeout: float | None = None) -> int:
+        """End the lease and delete its keys. From this call on it is not kept alive, and `check` treats it as
+        ended. If the call fails, that lasts until a `renew` succeeds.
+
+        Args:
+            timeout: in seconds; None: the client's.
+
+        Returns:
+            The number of deleted keys.
+
+        Raises:
+            LeaseNotFoundError: the lease had already ended.
+            RaftstateError: otherwise as `AsyncClient.put`. If the lease was not revoked, it expires by
+                itself.
+        """
+        revoke = RevokeLease(self.id)
+        self._stop()
+        self._revoke_sent_s = self._lives_until_s = self._now_s()
+        try:
+            deleted = await self._client._execute(revoke, timeout, first=True)
+        except LeaseNotFoundError as error:
+            self._end(error.message)
+            raise
+        self._revoked = True
+        self._end(f"lease {self._id} was revoked")
+        return deleted
+
+    async def time_to_live(self, keys: bool = False, *, timeout: float | None = None) -> LeaseStatus:
+        """Ask the cluster about the lease, without renewing it.
+
+        Args:
+            keys: also return the attached keys, at most 3 MiB.
+            timeout: in seconds; None: the client's.
+
+        Returns:
+            The lease's time to live, the time left, and its keys.
+
+        Raises:
+            LeaseNotFoundError: the lease has ended.
+            RaftstateError: otherwise as `AsyncClient.get`.
+        """
+        request = lease_pb2.LeaseTimeToLiveRequest(id=self.id, keys=limits.check_flag(keys, "keys"))
+        try:
+            reply = await self._client._read(TIME_TO_LIVE, request, timeout)
+        except LeaseNotFoundError as error:
+            self._end(error.message)
+            raise
+        return lease_status(reply, reply.keys)
+
+    async def close(self) -> None:
+        """Revoke the lease, unless it was never granted or is already revoked.
+
+        Raises `LeaseNotFoundError` if the lease had already ended; otherwise as `revoke`.
+        """
+        self._stop()
+        if not self._id or self._revoked:
+            return
+        if self._ended:
+            raise self._error()
+        await self.revoke()
+
+    # ---- what is known without asking
+
+    def check(self) -> None:
+        """Raise if the lease may have ended. This uses only local knowledge and sends nothing.
+
+        Raises:
+            LeaseNotFoundError: the lease has ended, or may have, because the last renewal is older than its
+                time to live.
+            FailedPreconditionError: the lease is not granted yet.
+        """
+        if self._ended:
+            raise self._error()
+        if self.id and self._lives_until_s is not None and self._now_s() >= self._lives_until_s:
+            raise LeaseNotFoundError(self._late())
+
+    async def wait_ended(self) -> LeaseNotFoundError:
+        """Wait until the lease has ended. If it is kept alive, wait only until it may have ended. Return the
+        error for that.
+        """
+        await self._over.wait()
+        return self._error()
+
+    # ---- in the background
+
+    def keep_alive(self) -> None:
+        """Renew the lease in the background, each time a third of its time to live has passed. Failed
+        renewals are retried until the lease may have ended; `check` tells you.
+
+        Raises:
+            LeaseNotFoundError: the lease has ended.
+            FailedPreconditionError: the lease is not granted yet.
+        """
+        if self._ended:
+            raise self._error()
+        name = f"raftstate-lease-{self.id}"
+        if self._task is None:
+            self._task = self._client._spawn(self._keep_alive(), name)
+            self._task.add_done_callback(self._keeper_done)
+
+    async def _keep_alive(self) -> None:
+        failures = 0
+        while not self._ended:
+            left_s, due_s = self._schedule()
+            if left_s <= 0:
+                self._end(self._late())
+            elif due_s > 0:
+                await asyncio.sleep(min(due_s, left_s))
+            elif await self._renew_within(left_s):
+                failures = 0
+            else:
+                failures += 1
+                await asyncio.sleep(min(backoff_s(failures), left_s))
+
+    def _keeper_done(self, task: asyncio.Task[None]) -> None:
+        if task is self._task and task.cancelled():
+            # `_stop` forgets a task before it cancels it, so this was the client's end.
+            self._end(f"lease {self._id} is not kept alive any more: the client was closed")
+
+    def _schedule(self) -> tuple[float, float]:
+        """Return the seconds until the lease may have ended, and the seconds until the next renewal."""
+        if self._lives_until_s is None:
+            return self._client.timeout_s, 0.0
+        now_s = self._now_s()
+        return self._lives_until_s - now_s, self._renewed_s + self._third_s() - now_s
+
+    def _third_s(self) -> float:
+        return (self.ttl_s or self._client.timeout_s) / _RENEWALS
+
+    async def _renew_within(self, timeout_s: float) -> bool:
+        """Renew the lease. Return False if that failed and should be retried."""
+        try:
+            await self.renew(timeout=timeout_s)
+        except LeaseNotFoundError:
+            return True
+        except ClosedError as error:
+            self._end(f"lease {self._id} is not kept alive any more: {error.message}")
+        except RaftstateError:
+            return False
+        return True
+
+    def _stop(self) -> None:
+        task, self._task = self._task, None
+        if task is not None:
+            task.cancel()
+
+    # ---- inside
+
+    def _note_renewed(self, granted: Granted, sent_s: float) -> None:
+        self._ttl_ms = granted.ttl_ms
+        if sent_s <= self._revoke_sent_s:
+            return  # unclear whether the renewal or the revocation came first
+        self._renewed_s = max(self._renewed_s, sent_s)
+        self._lives_until_s = self._renewed_s + granted.ttl_ms / 1_000 * (1 - _DRIFT)
+
+    def _end(self, message: str) -> None:
+        if not self._ended:
+            self._ended = message
+            self._over.set()
+
+    def _error(self) -> LeaseNotFoundError:
+        return LeaseNotFoundError(self._ended, field="lease")
+
+    def _late(self) -> str:
+        if self._lives_until_s == self._revoke_sent_s:
+            return f"lease {self._id} may have ended: a revoke was sent, and no renewal has succeeded since"
+        return f"lease {self._id} may have ended: it was not renewed for its time to live of {self.ttl_s:g} s"
+
+
+class Lease(SyncFace[AsyncLease]):
+    """A lease for threads; see `AsyncLease`. `Client.lease` makes it. Threads may share it.
+
+    with store.lease(10) as lease:
+        store.put("workers/7", b"here", lease=lease)
+    """
+
+    @property
+    def id(self) -> int:
+        """The lease's id; see `AsyncLease.id`."""
+        return self._async.id
+
+    @property
+    def ttl_s(self) -> float | None:
+        """The time to live in seconds; see `AsyncLease.ttl_s`."""
+        return self._async.ttl_s
+
+    def __enter__(self) -> Self:
+        self._run(self._async.__aenter__())
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self._run(self._async.__aexit__(kind, error, trace))
+
+    def grant(self, *, timeout: float | None = None) -> Self:
+        """Ask the cluster for the lease; see `AsyncLease.grant`."""
+        self._run(self._async.grant(timeout=timeout))
+        return self
+
+    renew = blocking(AsyncLease.renew)
+    revoke = blocking(AsyncLease.revoke)
+    time_to_live = blocking(AsyncLease.time_to_live)
+    close = blocking(AsyncLease.close)
+    check = direct(AsyncLease.check)
+
+    def keep_alive(self) -> None:
+        """Renew the lease in the background; see `AsyncLease.keep_alive`."""
+
+        async def start() -> None:
+            self._async.keep_alive()
+
+        self._run(start())

@@ -1,0 +1,396 @@
+"""The queue behind locks and elections.
+
+Each contender puts a key `name/<lease id>` under a lease of its own. The key with the oldest create revision
+has the turn. Every other contender watches only the key just before its own, so the end of a turn wakes just
+one of them. The create revision is the fencing token, which grows from turn to turn.
+
+A turn is lost when somebody deletes the key or when its lease ends. A client also treats it as lost when it
+can't be sure any more: when the time to live has passed since it sent the last renewal.
+
+A node serves 10,000 watches to all its clients, so the locks of one client share a few. The next in a queue
+gets a watch first. Whoever has none asks every second whether its key is still there.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import re
+from collections.abc import Callable, Coroutine
+from typing import TYPE_CHECKING, Any, Self
+
+from raftstate.client.coordination.lease import AsyncLease
+from raftstate.errors import (
+    DeadlineError,
+    FailedPreconditionError,
+    IndefiniteError,
+    InvalidArgumentError,
+    LeaseNotFoundError,
+    LockLostError,
+    NoLeaderError,
+    OutOfRangeError,
+    RaftstateError,
+    ResourceExhaustedError,
+)
+from raftstate.protocol import limits
+from raftstate.protocol.compare import where
+from raftstate.protocol.operations import Put
+from raftstate.protocol.types import KeyValue
+
+if TYPE_CHECKING:
+    from raftstate.client.async_client import AsyncClient
+
+TTL_S_DEFAULT = 10.0
+"""How long a turn can outlast a process that has died or can't reach the cluster."""
+
+WITHDRAW_S = 1.0
+"""How long to wait for the deletion of a key that gives up its place. If that fails, the end of its lease
+deletes the key.
+"""
+
+POLL_S = 1.0
+"""How often to check whether a key still exists, without a watch."""
+
+PASSING = (NoLeaderError, DeadlineError)
+"""Errors after which a read is repeated as long as the lease lives."""
+
+_ID_DIGITS = 16
+_NAME_BYTES_MAX = limits.KEY_BYTES_MAX - 1 - _ID_DIGITS
+
+
+class LockQueue:
+    """The queue of a name. `what`: its kind and name, for messages.
+
+    Raises `InvalidArgumentError`.
+    """
+
+    def __init__(self, kind: str, name: limits.Key) -> None:
+        encoded = limits.encode_text(name, "name")
+        if not 1 <= len(encoded) <= _NAME_BYTES_MAX:
+            raise InvalidArgumentError(
+                f"name must have 1 to {_NAME_BYTES_MAX} bytes, got {len(encoded)}", field="name"
+            )
+        self.what = f"{kind} {name!r}"
+        # Match only keys with as many digits as a lease id has, because a name may be the prefix of another.
+        self.first, self.end = encoded + b"/0", encoded + b"/g"
+        self._stem = encoded + b"/"
+        self._pattern = re.compile(re.escape(self._stem) + b"[0-9a-f]{%d}" % _ID_DIGITS)
+
+    def key(self, lease_id: int) -> bytes:
+        """Return the queue's key for this lease."""
+        return self._stem + b"%016x" % lease_id
+
+    def __contains__(self, key: bytes) -> bool:
+        return self._pattern.fullmatch(key) is not None
+
+    async def read(self, client: AsyncClient, *, keys_only: bool) -> tuple[list[KeyValue], int]:
+        """Return the pairs in the queue, whose turn it is first, and the revision of the read."""
+        scan = client.scan(self.first, self.end, keys_only=keys_only)
+        pairs = [pair async for pair in scan if pair.key in self]
+        return sorted(pairs, key=position), scan.revision or 0
+
+
+def position(pair: KeyValue) -> tuple[int, bytes]:
+    """Return the sort key of the queue."""
+    return pair.create_revision, pair.key
+
+
+class Turn:
+    """One contender's turn: it waits for it, has it, and gives it back. `pair`: its key as created."""
+
+    def __init__(self, client: AsyncClient, queue: LockQueue, lease: AsyncLease, pair: KeyValue) -> None:
+        self._client = client
+        self._queue = queue
+        self._lease = lease
+        self._pair = pair
+        self._lost = ""
+        self._guard: asyncio.Task[None] | None = None
+        self._returning: asyncio.Task[None] | None = None
+        self._ahead: KeyValue | None = None
+
+    @property
+    def key(self) -> bytes:
+        """Its key."""
+        return self._pair.key
+
+    @property
+    def token(self) -> int:
+        """The create revision of its key."""
+        return self._pair.create_revision
+
+    @property
+    def lease(self) -> AsyncLease:
+        """The lease of its key."""
+        return self._lease
+
+    @classmethod
+    async def stake(
+        cls, client: AsyncClient, queue: LockQueue, ttl_s: float, value: bytes, deadline: Deadline
+    ) -> Self:
+        """Join the end of a queue. If this fails or is cancelled, it leaves nothing behind."""
+        lease = client.lease(ttl_s)
+        try:
+            await lease.grant(timeout=deadline.of_call(client))
+            lease.keep_alive()
+            key = queue.key(lease.id)
+            txn = client.txn().when(where(key).missing()).then(Put(key, value, lease=lease))
+            result = await txn.commit(timeout=deadline.of_call(client))
+            if not result.succeeded:
+                raise FailedPreconditionError(
+                    f"{queue.what}: somebody else has put the key {key!r}, which belongs to lease {lease.id};"
+                    " delete it"
+                )
+        except BaseException:
+            await _withdraw(client, lease)
+            raise
+        return cls(client, queue, lease, KeyValue(key, value, result.revision, result.revision, 1, lease.id))
+
+    async def withdraw(self) -> None:
+        """Leave the queue. Errors are ignored."""
+        self._stop_guard()
+        await _withdraw(self._client, self._lease)
+
+    async def give_back(self, timeout: float | None) -> None:
+        """End the turn. If cancelled, this continues in the background. Another call waits for it, or retries
+        if it failed.
+
+        Raises `LockLostError` if the turn was already lost.
+        """
+        if self._returning is None:
+            self._stop_guard()
+            try:
+                self.check()
+            except LockLostError:
+                await _withdraw(self._client, self._lease)
+                raise
+            await self._return(self._revoke(timeout))
+        elif not self._returning.done() or self.is_returned:
+            await _outcome(self._returning)
+        else:
+            await self._return(self._revoke_again(timeout))
+
+    async def _return(self, revoke: Coroutine[Any, Any, None]) -> None:
+        task = self._client._spawn(revoke, f"raftstate-return-{self._lease.id}", finishes=True)
+        task.add_done_callback(_retrieve)
+        self._returning = task
+        await _outcome(task)
+
+    async def _revoke(self, timeout: float | None) -> None:
+        try:
+            await self._lease.revoke(timeout=timeout)
+        except LeaseNotFoundError as error:
+            self._lost = error.message
+            raise self._error(error.message) from error
+
+    async def _revoke_again(self, timeout: float | None) -> None:
+        with contextlib.suppress(LeaseNotFoundError):  # the first revoke ended it, or it has expired since
+            await self._lease.revoke(timeout=timeout)
+
+    @property
+    def is_returned(self) -> bool:
+        """Whether the turn was given back, or was found to be lost when trying that."""
+        task = self._returning
+        if task is None or not task.done() or task.cancelled():
+            return False
+        return task.exception() is None or isinstance(task.exception(), LockLostError)
+
+    # ---- waiting for the turn
+
+    async def wait_turn(self, *, at_once: bool) -> None:
+        """Wait until all older keys are gone. Raises `LockLostError` if the place is lost.
+
+        `at_once`: raise DeadlineError instead of waiting.
+        """
+        turn = asyncio.ensure_future(self._until_first(at_once))
+        ended = asyncio.ensure_future(self._lease.wait_ended())
+        try:
+            await asyncio.wait((turn, ended), return_when=asyncio.FIRST_COMPLETED)
+            if not turn.done():
+                raise self._error(ended.result().message)
+            turn.result()
+            self.check()
+        finally:
+            await _end_all(turn, ended)
+
+    async def _until_first(self, at_once: bool) -> None:
+        while True:
+            try:
+                pairs, revision = await self._queue.read(self._client, keys_only=True)
+            except (*PASSING, OutOfRangeError):
+                continue  # retry as long as the lease lives
+            places = [pair.key for pair in pairs if pair.create_revision <= self.token]
+            if self.key not in places:
+                raise self._error("its key was deleted")
+            place = places.index(self.key)
+            if place == 0:
+                return
+            self._ahead = pairs[place - 1]
+            if at_once:
+                raise self.late(0)
+            watches = self._client._connected().watches_of_waiting
+            await until_deleted(self._client, self._ahead, revision, watches)
+
+    def late(self, timeout_s: float) -> DeadlineError:
+        """Return the error for a timeout while waiting for the turn."""
+        ahead = self._ahead
+        whom = (
+            "" if ahead is None else f": {ahead.key!r}, created at revision {ahead.create_revision}, is ahead"
+        )
+        when = f" within {timeout_s:g} s" if timeout_s else ""
+        return DeadlineError(f"{self._queue.what} was not free{when}{whom}")
+
+    # ---- having it
+
+    def guard(self, lost: Callable[[], None]) -> None:
+        """Call `lost` as soon as the turn is over or may be, unless it was given back."""
+        self._guard = self._client._spawn(self._watch_over(lost), f"raftstate-turn-{self._lease.id}")
+
+    async def _watch_over(self, lost: Callable[[], None]) -> None:
+        watches = self._client._connected().watches_of_holders
+        deleted = asyncio.ensure_future(until_deleted(self._client, self._pair, self.token, watches))
+        ended = asyncio.ensure_future(self._lease.wait_ended())
+        try:
+            await asyncio.wait((deleted, ended), return_when=asyncio.FIRST_COMPLETED)
+            # If both have finished, the lease ended and its key was deleted with it.
+            self._lost = ended.result().message if ended.done() else _why(deleted)
+        except asyncio.CancelledError:
+            if self._guard is not asyncio.current_task():
+                raise
+            self._lost = "the client was closed"
+        finally:
+            await _end_all(deleted, ended)
+        lost()
+
+    def _stop_guard(self) -> None:
+        guard, self._guard = self._guard, None
+        if guard is not None:
+            guard.cancel()
+
+    def check(self) -> None:
+        """Raise `LockLostError` if the turn may be over, judging by local knowledge."""
+        if self._lost:
+            raise self._error(self._lost)
+        try:
+            self._lease.check()
+        except LeaseNotFoundError as error:
+            raise self._error(error.message) from error
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether the turn is over, or may be."""
+        try:
+            self.check()
+        except LockLostError:
+            return True
+        return False
+
+    def _error(self, why: str) -> LockLostError:
+        return LockLostError(f"{self._queue.what} is lost: {why}")
+
+
+def _why(deleted: asyncio.Future[None]) -> str:
+    """Return why the watch on a key ended."""
+    error = deleted.exception()
+    return "its key was deleted" if error is None else f"its key can't be watched any more: {error}"
+
+
+def _retrieve(task: asyncio.Task[None]) -> None:
+    """Mark a task's error as seen. Its waiter may have been cancelled, and then nobody needs to know."""
+    if not task.cancelled():
+        task.exception()
+
+
+async def _outcome(task: asyncio.Task[None]) -> None:
+    """Wait for a task without cancelling it when the waiter is cancelled. Raise what the task raised."""
+    await asyncio.wait([task])
+    if task.cancelled():
+        raise IndefiniteError(
+            "the client was closed while it deleted its key; if the key still exists, it ends with its lease"
+        )
+    task.result()
+
+
+async def _end_all(*tasks: asyncio.Future[Any]) -> None:
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
+
+
+async def _withdraw(client: AsyncClient, lease: AsyncLease) -> None:
+    """Revoke a lease, even if the caller is cancelled meanwhile."""
+
+    async def revoke() -> None:
+        try:
+            await lease.close()
+        except RaftstateError:
+            return  # without renewals, the lease ends by itself
+
+    try:
+        task = client._spawn(revoke(), f"raftstate-withdraw-{id(lease)}", finishes=True)
+    except RaftstateError:
+        return
+    await asyncio.wait([task], timeout=WITHDRAW_S)
+
+
+async def until_deleted(
+    client: AsyncClient, pair: KeyValue, revision: int, watches: asyncio.Semaphore
+) -> None:
+    """Wait until a pair that existed at a revision is deleted. `watches`: those that may be used."""
+    while True:
+        try:
+            async with asyncio.timeout(POLL_S):
+                await watches.acquire()
+        except TimeoutError:
+            pass  # others still need theirs
+        else:
+            try:
+                if await _sees_deletion(client, pair.key, revision):
+                    return
+            finally:
+                watches.release()
+        try:
+            page = await client.range(pair.key, pair.key + b"\x00", keys_only=True)
+        except PASSING:
+            continue
+        if not any(each.create_revision == pair.create_revision for each in page):
+            return
+        revision = page.revision
+
+
+async def _sees_deletion(client: AsyncClient, key: bytes, revision: int) -> bool:
+    """Watch a key until it is deleted. Return False if that is not possible now."""
+    watch = client.watch(key, start_revision=revision + 1, kinds="delete")
+    try:
+        await watch.next()
+    except OutOfRangeError:
+        return False  # compacted meanwhile
+    except ResourceExhaustedError:
+        await asyncio.sleep(POLL_S)
+        return False
+    finally:
+        await watch.close()
+    return True
+
+
+def wait_s(timeout: float | None) -> float | None:
+    """Return how long to wait for a turn, in seconds; None: for ever. Raises `InvalidArgumentError`."""
+    if timeout is None or (timeout == 0 and not isinstance(timeout, bool)):
+        return timeout
+    return limits.check_timeout(timeout)
+
+
+class Deadline:
+    """The end of a caller's timeout: `timeout_s` from now; None: never. 0 does not limit the requests; then
+    the caller does not wait for other turns.
+    """
+
+    def __init__(self, timeout: float | None) -> None:
+        self.timeout_s = wait_s(timeout)
+        self.at = asyncio.get_running_loop().time() + self.timeout_s if self.timeout_s else None
+
+    def of_call(self, client: AsyncClient) -> float | None:
+        """Return the timeout for a single call, in seconds; None: the client's."""
+        if self.at is None:
+            return None
+        left_s = self.at - asyncio.get_running_loop().time()
+        return max(0.001, min(client.timeout_s, left_s))

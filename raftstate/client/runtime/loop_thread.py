@@ -1,0 +1,126 @@
+"""A sync client's access to the thread with its event loop."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Coroutine
+from contextlib import suppress
+from functools import partial
+from typing import Any, Protocol
+
+from raftstate._util.exit_cleanup import at_end
+from raftstate._util.loop_calls import Call, Outcome
+from raftstate._util.threads import on_own_thread
+from raftstate.client.async_client import AsyncClient
+from raftstate.client.runtime import fork
+from raftstate.client.runtime.cluster_thread import WIND_UP_S, wind_up
+from raftstate.errors import ClosedError
+
+
+class SharedLoop(Protocol):
+    """An event loop on its own thread, which runs as long as it has users."""
+
+    ended: Outcome[None]
+    """Set once the loop has ended."""
+
+    def begin(self, call: Call[Any]) -> None:
+        """Run a call on the loop. If the loop has ended, the call fails with `ClosedError`."""
+        ...
+
+    async def let_go(self) -> bool:
+        """Remove a user. Runs on the loop. Return whether the loop now ends because it has no users left."""
+        ...
+
+
+class LoopThread:
+    """One client's share of a thread with an event loop, which other clients use, too.
+
+    `loop`: acquired for this client, and released when the client is closed.
+    """
+
+    def __init__(self, loop: SharedLoop) -> None:
+        self._loop = loop
+        self._calls: set[Call[Any]] = set()
+
+    def begin(self, call: Call[Any]) -> None:
+        """Run one of the client's calls. If the loop has ended, the call fails."""
+        self._calls.add(call)
+        call.when_known(partial(self._calls.discard, call))
+        self._loop.begin(call)
+
+    def stop(self, client: AsyncClient) -> None:
+        """Close the client, and end the thread unless others need it.
+
+        This blocks, in a coroutine, too: whoever closed an embedded store may copy, move or delete its folder
+        next. Only the store's own threads don't wait, because the store would wait for itself.
+        """
+        if on_own_thread():
+            self.abandon(client)
+            return
+        leaving = Call(self._leave(client))
+        self._begin_to_leave(leaving)
+        with suppress(ClosedError):  # the loop has already ended, because the process is ending
+            if leaving.result():
+                self._loop.ended.result()
+
+    def abandon(self, client: AsyncClient) -> None:
+        """Like `stop`, for the garbage collector, which may call it on any thread at any point. So it takes
+        no lock and does not wait.
+        """
+        self._begin_to_leave(Call(_unheard(self._leave(client))))
+
+    def _begin_to_leave(self, leaving: Call[Any]) -> None:
+        calls = _leaving.calls
+        calls.add(leaving)
+        leaving.when_known(partial(calls.discard, leaving))
+        self._loop.begin(leaving)
+
+    async def _leave(self, client: AsyncClient) -> bool:
+        """Close the client and release the loop. Return whether that ends the loop.
+
+        Interrupted calls end first, because they need the client to undo things, such as a place in the queue
+        for a lock. The other calls then learn that the client is closed, at the latest after their pause
+        between attempts.
+        """
+        try:
+            interrupted = [task for task in self._tasks() if task.cancelling()]
+            if interrupted:
+                await asyncio.wait(interrupted, timeout=WIND_UP_S)
+            await client.close()
+        finally:
+            await wind_up(self._tasks())
+            ends = await self._loop.let_go()
+        return ends
+
+    def _tasks(self) -> list[asyncio.Task[Any]]:
+        return [call.task for call in list(self._calls) if call.task is not None]
+
+
+async def _unheard(work: Coroutine[Any, Any, object]) -> None:
+    """Await something whose errors nobody waits for. asyncio logs them."""
+    try:
+        await work
+    except Exception as error:  # noqa: BLE001 - not swallowed
+        context = {"message": "a client that nobody closed could not be closed", "exception": error}
+        asyncio.get_running_loop().call_exception_handler(context)
+
+
+class _Leaving:
+    """`calls`: the calls that are closing clients. The process waits for them before it ends."""
+
+    def __init__(self) -> None:
+        self.calls: set[Call[Any]] = set()
+        fork.begin_anew_in_child(self)
+
+    def _forget_parent(self) -> None:
+        fork.kept.append(self.calls)
+        self.calls = set()
+
+    def wait(self) -> None:
+        for call in list(self.calls):
+            with suppress(ClosedError, asyncio.CancelledError):  # its loop has already ended
+                call.result()
+
+
+_leaving = _Leaving()
+at_end(_leaving.wait)

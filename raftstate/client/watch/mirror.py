@@ -1,0 +1,292 @@
+"""An in-memory copy of all pairs under a prefix that knows its own maximum age.
+
+A mirror scans the prefix at one revision and watches it from there. To measure its age, it regularly asks for
+the store's latest revision with a linearizable read. Once the copy has reached that revision, it includes
+every write acknowledged before the question. So its age is at most the time since the question, measured by
+this machine's clock alone, whichever nodes answered.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import sys
+import time
+from collections.abc import ItemsView, Iterator, Mapping, Sequence, ValuesView
+from types import TracebackType
+from typing import TYPE_CHECKING, Self
+
+from raftstate._util.sync_wrapper import UntilClosed, blocking, direct
+from raftstate.client.connection.leader import backoff_s
+from raftstate.client.connection.methods import RANGE
+from raftstate.client.scan import Pages
+from raftstate.client.watch.inbox import WatchEvent
+from raftstate.client.watch.watch import AsyncWatch
+from raftstate.errors import (
+    ClosedError,
+    DeadlineError,
+    FailedPreconditionError,
+    OutOfRangeError,
+    RaftstateError,
+)
+from raftstate.pb.v1 import common_pb2, kv_pb2
+from raftstate.protocol import limits
+from raftstate.protocol.limits import Key
+
+if TYPE_CHECKING:
+    from raftstate.client.async_client import AsyncClient
+
+PERIOD_S = 0.1
+"""The longest time between two questions for the latest revision."""
+PERIODS = 4
+"""At least this many questions fit into `max_lag_ms`, so that one slow answer does not make reads fail."""
+BEHIND_S = 0.005
+"""If the watch lags behind, ask for its progress again after this time."""
+DRIFT = 1.12
+"""Safety factor for the local clock: while it is being adjusted, it may run up to 8 % slow."""
+
+_CLOCK = getattr(time, "CLOCK_BOOTTIME", None)
+
+
+def now_ns() -> int:
+    """Return the time of a clock that keeps running while the machine sleeps, if there is one."""
+    if sys.platform == "win32" or _CLOCK is None:
+        return time.monotonic_ns()
+    return time.clock_gettime_ns(_CLOCK)
+
+
+class AsyncMirror(Mapping[Key, bytes]):
+    """The values under a prefix, held in memory: `mirror["x"]` is the value of the key `prefix + "x"`.
+
+        async with store.mirror(prefix="config/") as config:
+            limit = config["limit"]
+
+    `AsyncClient.mirror` makes it. Entering `async with` waits until all pairs are copied. From then on the
+    copy follows the store, even when nodes fail. Reads are local and never wait. Iterating gives the keys as
+    bytes, without the prefix. Each value is the latest that has arrived, so the changes of one transaction
+    may become visible one after the other.
+
+    With `max_lag_ms`, reads raise `DeadlineError` when the copy may be older than that.
+    """
+
+    def __init__(self, client: AsyncClient, prefix: Key, max_lag_ms: int | None) -> None:
+        self._client = client
+        limits.prefix_interval(prefix)  # raises if it is not a valid prefix
+        self._prefix = limits.encode_text(prefix, "prefix")
+        if max_lag_ms is not None:
+            limits.check_count(max_lag_ms, "max_lag_ms", 1, limits.LAG_MS_MAX)
+        self._max_lag_ms = max_lag_ms
+        self._period_s = PERIOD_S if max_lag_ms is None else min(PERIOD_S, max_lag_ms / 1_000 / PERIODS)
+        self._pairs: dict[bytes, bytes] = {}
+        self._revision = 0
+        self._known_ns: int | None = None
+        """The copy includes every write acknowledged before this time."""
+        self._problem: RaftstateError | None = None
+        """Why the copy is getting older; None: it isn't, or the cluster is silent."""
+        self._watch: AsyncWatch | None = None
+        self._tasks: list[asyncio.Task[None]] = []
+        self._moved = asyncio.Event()
+        """Set when the revision or the age has changed."""
+        self._wanted = asyncio.Event()
+        """Set when somebody waits for the next question."""
+
+    # ---- reading, from any thread
+
+    @property
+    def revision(self) -> int:
+        """The copy includes all changes up to this revision."""
+        return self._revision
+
+    @property
+    def staleness_ms(self) -> float:
+        """The copy's maximum age: it includes every write acknowledged earlier than that."""
+        if self._known_ns is None:
+            return float("inf")
+        return (now_ns() - self._known_ns) * DRIFT / 1e6
+
+    def __getitem__(self, key: Key) -> bytes:
+        return self._young_pairs()[key.encode() if isinstance(key, str) else key]
+
+    def __iter__(self) -> Iterator[bytes]:
+        return iter(list(self._young_pairs()))
+
+    def __len__(self) -> int:
+        return len(self._young_pairs())
+
+    def items(self) -> ItemsView[Key, bytes]:
+        """Return a snapshot of all pairs. Later changes don't affect it."""
+        return self._young_pairs().copy().items()
+
+    def values(self) -> ValuesView[bytes]:
+        """Return a snapshot of all values, in the order of `items`."""
+        return self._young_pairs().copy().values()
+
+    def _young_pairs(self) -> dict[bytes, bytes]:
+        if self._known_ns is None:
+            raise FailedPreconditionError(
+                "the mirror has copied nothing yet; use it as `with`, or `async with`"
+            )
+        max_lag_ms = self._max_lag_ms
+        if max_lag_ms is not None and (age_ms := self.staleness_ms) > max_lag_ms:
+            raise DeadlineError(
+                f"the mirror may be {age_ms:.0f} ms old, and max_lag_ms is {max_lag_ms}"
+                f"{self._why() or ': the cluster does not answer, or too late'}; `sync` waits for it"
+            ) from self._problem
+        return self._pairs  # read after the age was checked: `_load` may replace both in between
+
+    # ---- its life
+
+    async def __aenter__(self) -> Self:
+        await self._load()
+        for work in (self._follow(), self._measure()):
+            self._tasks.append(self._client._spawn(work, "raftstate-mirror"))
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await self.close()
+
+    async def close(self) -> None:
+        """Stop following the store. The copy stays readable, but gets older."""
+        tasks, self._tasks = self._tasks, []
+        if tasks and tasks[0].get_loop() is not asyncio.get_running_loop():
+            return  # the tasks belong to the parent process of a fork and don't run here
+        for task in tasks:
+            task.cancel()
+        if tasks:
+            await asyncio.wait(tasks)
+        if self._watch is not None:
+            await self._watch.close()
+
+    async def sync(self, timeout: float | None = None) -> None:
+        """Wait until the copy includes every write acknowledged before this call.
+
+        Args:
+            timeout: in seconds; None: the client's.
+
+        Raises:
+            DeadlineError: the copy did not get there in time.
+            ClosedError: the client is closed.
+        """
+        self._client._connected()
+        timeout_s = self._client._timeout_s(timeout)
+        called_ns = now_ns()
+        try:
+            async with asyncio.timeout(timeout_s):
+                while self._known_ns is None or self._known_ns < called_ns:
+                    self._wanted.set()
+                    self._moved.clear()
+                    await self._moved.wait()
+        except TimeoutError:
+            raise DeadlineError(
+                f"the mirror was not up to date within {timeout_s:g} s{self._why()}"
+            ) from self._problem
+
+    def _why(self) -> str:
+        return "" if self._problem is None else f": {self._problem.message}"
+
+    async def _load(self) -> None:
+        """Copy all pairs, and replace the old copy."""
+        asked_ns = now_ns()
+        scan = self._client.scan(prefix=self._prefix)
+        skipped = len(self._prefix)
+        pairs = {pair.key[skipped:]: pair.value async for page in Pages(scan) for pair in page}
+        assert scan.revision is not None
+        self._pairs, self._revision, self._known_ns = pairs, scan.revision, asked_ns
+        self._moved.set()
+
+    async def _follow(self) -> None:
+        """Apply the changes that the watch delivers. If compaction removed some before they arrived, copy
+        everything again.
+        """
+        attempt = 0
+        while True:
+            self._watch = self._client.watch(prefix=self._prefix, start_revision=self._revision + 1)
+            try:
+                while True:
+                    self._take_in(await self._watch.news(self._revision), self._watch.revision)
+                    attempt = 0
+            except ClosedError:
+                return
+            except RaftstateError as error:
+                self._problem = error
+                await asyncio.sleep(backoff_s(attempt))
+                attempt += 1
+                if isinstance(error, OutOfRangeError):
+                    with contextlib.suppress(RaftstateError):  # the copy's age grows, so readers notice
+                        await self._load()
+
+    def _take_in(self, events: Sequence[WatchEvent], revision: int) -> None:
+        skipped = len(self._prefix)
+        for event in events:
+            if event.kind == "put":
+                self._pairs[event.key[skipped:]] = event.value
+            else:
+                self._pairs.pop(event.key[skipped:], None)
+        self._revision = revision
+        self._moved.set()
+
+    async def _measure(self) -> None:
+        """Ask for the latest revision again and again, and note when the copy has reached it."""
+        # Any linearizable read tells it. This one needs no right beyond the prefix, and returns no value.
+        request = kv_pb2.RangeRequest(
+            key=self._prefix or b"\0",
+            keys_only=True,
+            skip_count=True,
+            consistency=common_pb2.CONSISTENCY_LINEARIZABLE,
+        )
+        while True:
+            self._wanted.clear()
+            asked_ns = now_ns()
+            try:
+                reply = await self._client._read(RANGE, request, None)
+            except ClosedError:
+                return
+            except RaftstateError as error:  # the copy's age grows, so readers notice
+                self._problem = error
+                await asyncio.sleep(self._period_s)
+                continue
+            while self._revision < reply.header.revision:
+                if self._watch is not None:
+                    self._watch.ask_for_progress()
+                self._moved.clear()
+                await _within(BEHIND_S, self._moved)
+            self._known_ns, self._problem = asked_ns, None
+            self._moved.set()
+            await _within(self._period_s, self._wanted)
+
+
+async def _within(timeout_s: float, event: asyncio.Event) -> None:
+    """Wait for an event, at most this long."""
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            await event.wait()
+
+
+class Mirror(UntilClosed[AsyncMirror], Mapping[Key, bytes]):
+    """An in-memory copy for threads; see `AsyncMirror`. `Client.mirror` makes it.
+
+        with store.mirror(prefix="config/") as config:
+            limit = config["limit"]
+
+    Any number of threads may read it. To copy it, use `dict(config.items())`. `dict(config)` looks up each
+    key on its own and fails if one is deleted meanwhile.
+    """
+
+    @property
+    def revision(self) -> int:
+        """The copy includes all changes up to this revision."""
+        return self._async.revision
+
+    @property
+    def staleness_ms(self) -> float:
+        """The copy's maximum age; see `AsyncMirror.staleness_ms`."""
+        return self._async.staleness_ms
+
+    __getitem__ = direct(AsyncMirror.__getitem__)
+    __iter__ = direct(AsyncMirror.__iter__)
+    __len__ = direct(AsyncMirror.__len__)
+    items = direct(AsyncMirror.items)
+    values = direct(AsyncMirror.values)
+    sync = blocking(AsyncMirror.sync)

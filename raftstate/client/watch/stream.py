@@ -1,0 +1,406 @@
+"""Receives the events of all of a client's watches over one stream to one node.
+
+One task (`_run`) keeps a stream to the tracker's home node while there are watches. If the stream breaks or
+its node becomes useless, every watch is created again on the next node, from its own resume point
+(`inbox`). Each creation has its own id, so late events for an earlier creation are not mistaken for
+current ones.
+
+A node is useless if it has been quiet and does not answer a question; if it has not heard from a leader for
+some time, because it then misses new commits; and if a stream is silent that should at least carry progress
+notifications.
+
+If far more watches were ended than are left, the client does not send a message for each. It opens another
+stream to the node, and the old stream takes the ended watches with it.
+
+If nobody takes a watch's events, the watch is *parked*: it is ended at the node, and created again after its
+events were taken. So it uses little memory on both sides, and does not block the stream's other watches.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import deque
+from collections.abc import Iterable
+
+import grpc
+
+from raftstate.client.connection.errors import RpcFailure, as_error, detail_of, error_of_ended, passes
+from raftstate.client.connection.leader import LeaderTracker, backoff_s
+from raftstate.client.connection.methods import WATCH
+from raftstate.client.connection.transport import Stream, Transport
+from raftstate.client.watch.inbox import Inbox, decode
+from raftstate.errors import (
+    ClosedError,
+    DeadlineError,
+    NoLeaderError,
+    OutOfRangeError,
+    RaftstateError,
+)
+from raftstate.pb.v1 import cluster_pb2, common_pb2, watch_pb2
+
+FIRST_S = 1.0
+"""If a node is silent on a new stream for this long, it is asked whether it is alive."""
+QUIET_S = 3.0
+"""The same after this long without events for any watch."""
+ASK_S = 2.0
+"""A live node answers within this time."""
+CUT_OFF_ASKS = 2
+"""If a node hears no leader in this many checks in a row, the client leaves it. By then, an election is
+over.
+"""
+SILENT_S = 15.0
+"""Three times a node's interval between progress notifications (5 s)."""
+
+REQUESTS_MAX = 100
+"""The maximum number of waiting requests, besides two for each watch. Beyond that, a new stream is
+cheaper.
+"""
+STREAM_ENDS_S = 2.0
+"""After a stream is closed, its node may still count the stream's watches for this long."""
+
+_SILENT_MS_MAX = 2_000
+"""A leader that a node has not heard from for this long no longer counts as its leader. This is several
+election timeouts.
+"""
+
+DECODE_EVENTS = 256
+"""The number of events decoded in one go. In between, waiting tasks get their turn."""
+
+_WatchStream = Stream[watch_pb2.WatchRequest, watch_pb2.WatchResponse]
+
+
+class Watcher:
+    """The watches of one client on one event loop."""
+
+    def __init__(self, transport: Transport, tracker: LeaderTracker) -> None:
+        self._transport = transport
+        self._tracker = tracker
+        self._loop = asyncio.get_running_loop()
+        self._inboxes: dict[Inbox, None] = {}
+        """The active watches."""
+        self._live: dict[int, Inbox] = {}
+        """The watches by the id of their creation on the current stream."""
+        self._to_send: deque[watch_pb2.WatchRequest] = deque()
+        self._work = asyncio.Event()
+        self._last_id = 0
+        self._streaming = False
+        self._serving: str | None = None
+        """The current stream's node, once it has sent something."""
+        self._tried: dict[str, str] = {}
+        self._heard_at = 0.0
+        self._left_at = -STREAM_ENDS_S
+        """When a stream that may have had watches was last closed."""
+        self._events = 0
+        self._task: asyncio.Task[None] | None = None
+        self._closed = False
+
+    # ---- for watches
+
+    def add(self, inbox: Inbox) -> None:
+        """Begin a watch. Raises `ClosedError`."""
+        if self._closed:
+            raise ClosedError("the client is closed; connect again")
+        self._inboxes[inbox] = None
+        if self._streaming:
+            self._create(inbox)
+        if self._task is None:
+            self._task = asyncio.create_task(self._run(), name="raftstate-watcher")
+            self._task.add_done_callback(self._ended)
+
+    def remove(self, inbox: Inbox) -> None:
+        """End a watch. Harmless if it has ended."""
+        if inbox in self._inboxes:
+            del self._inboxes[inbox]
+            self._cancel(inbox)
+
+    def remove_soon(self, inbox: Inbox) -> None:
+        """Like `remove`, but from any thread."""
+        self._call_soon(self.remove, inbox)
+
+    def refill_soon(self, inbox: Inbox) -> None:
+        """Make a parked watch receive events again. Any thread may call it."""
+        self._call_soon(self._refill, inbox)
+
+    def ask_for_progress(self) -> None:
+        """Ask the node up to which revision it has sent all events of each watch."""
+        if self._serving is not None and not self._to_send:
+            self._enqueue(watch_pb2.WatchRequest(progress=watch_pb2.WatchProgress()))
+
+    def late(self, timeout_s: float) -> NoLeaderError | DeadlineError:
+        """Return the error for a watch that no node has created in time."""
+        if self._serving is None:
+            return self._tracker.no_leader(timeout_s, "the watch was not created")
+        return DeadlineError(
+            f"{self._serving} did not create the watch within {timeout_s:g} s; it is behind, or has no leader"
+        )
+
+    @property
+    def standing(self) -> str:
+        """Describe the state of the stream for messages."""
+        if self._serving is not None:
+            return f"the watch is served by {self._serving}"
+        tried = ", ".join(f"{address} ({reason})" for address, reason in self._tried.items())
+        return f"no node serves the watch at present; tried {tried or 'none yet'}"
+
+    async def close(self) -> None:
+        """End all watches with `ClosedError`, and close the stream."""
+        if self._closed:
+            return
+        self._closed = True
+        self._end_all(ClosedError("the client was closed"))
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.wait([self._task])
+
+    def _call_soon(self, function: object, inbox: Inbox) -> None:
+        # If the loop is closed, its client's watches have already ended.
+        with contextlib.suppress(RuntimeError):
+            self._loop.call_soon_threadsafe(function, inbox)  # type: ignore[arg-type]
+
+    def _refill(self, inbox: Inbox) -> None:
+        if inbox.parked and inbox in self._inboxes:
+            inbox.parked = False
+            self._create_unless_live(inbox)
+
+    def _note_failure(self, address: str, reason: str) -> None:
+        self._tried[address] = reason
+        self._tracker.note_failure(address, reason)
+
+    # ---- from stream to stream
+
+    async def _run(self) -> None:
+        attempt = 0
+        while self._inboxes:
+            self._serving = None
+            await self._watch_on_one_stream()
+            attempt = 0 if self._serving is not None else attempt + 1
+            self._serving = None
+            await asyncio.sleep(backoff_s(attempt))
+        # Do this here, not when the task is done, so that whoever adds a watch in between sees it.
+        self._task = None
+
+    def _ended(self, task: asyncio.Task[None]) -> None:
+        """If the task has failed, tell all waiting callers, so that they don't wait for ever."""
+        if task is self._task and not self._closed:  # otherwise it ended as it should
+            self._task = None
+            self._end_all(error_of_ended(task, "watcher"))
+
+    def _end_all(self, error: RaftstateError) -> None:
+        self._end(list(self._inboxes), error)
+
+    def _end(self, inboxes: Iterable[Inbox], error: RaftstateError) -> None:
+        for inbox in inboxes:
+            self._inboxes.pop(inbox, None)
+            inbox.end(error)
+
+    async def _watch_on_one_stream(self) -> None:
+        """Find a node, and serve all watches from it until the stream ends."""
+        address = None
+        try:
+            if self._tracker.home is None:
+                await self._tracker.locate()
+            address = self._tracker.home
+            if address is None:
+                return
+            await self._serve_by(address)
+        except RpcFailure as failure:
+            self._note_failure(failure.address, failure.text)
+            if _refuses_token(failure):
+                await self._look_at_token(failure.address)
+            elif failure.error is not None and not passes(failure.error):
+                # Watches that were never created get the error. The others continue elsewhere.
+                new = [inbox for inbox in self._inboxes if not inbox.created]
+                self._end(new, as_error(failure.error))
+        except RaftstateError as error:
+            self._end_all(error)
+        if address is not None:
+            self._tracker.forget(address)
+
+    async def _look_at_token(self, address: str) -> None:
+        """End all watches if a node refuses the client's token. The stream that it has refused may have begun
+        with one that was replaced since.
+        """
+        try:
+            await self._tracker.ask(address, ASK_S)
+        except RpcFailure as failure:
+            if _refuses_token(failure):
+                self._end_all(failure.as_error(write=False))
+
+    async def _serve_by(self, address: str) -> None:
+        """Serve all watches from a node until it is useless. Raises the errors of `_stream_from`."""
+        while await self._stream_from(address):
+            pass
+
+    async def _stream_from(self, address: str) -> bool:
+        """Serve all watches over one stream. Return whether to open another one to the same node.
+
+        Raises `RpcFailure`, `ClosedError`, `FailedPreconditionError`.
+        """
+        stream = self._transport.stream(address, WATCH)
+        self._streaming = True
+        self._heard_at = self._loop.time()
+        # New watches come last, because they need a leader, and the node may wait for one.
+        for inbox in sorted(self._inboxes, key=lambda inbox: not inbox.revision):
+            if not inbox.parked:
+                self._create(inbox)
+        tasks = (
+            asyncio.create_task(self._send(stream)),
+            asyncio.create_task(self._receive(stream, address)),
+            asyncio.create_task(self._look_after(address)),
+        )
+        try:
+            await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            for task in tasks:
+                task.cancel()
+            stream.cancel()
+            self._streaming = False
+            self._left_at = self._loop.time()
+            self._live.clear()
+            self._to_send.clear()
+            outcomes = await asyncio.gather(*tasks, return_exceptions=True)
+        failures = [
+            outcome
+            for outcome in outcomes
+            if outcome is not None and not isinstance(outcome, asyncio.CancelledError)
+        ]
+        # An error of the node or the client is more important than a broken stream.
+        for failure in sorted(failures, key=lambda failure: isinstance(failure, RpcFailure)):
+            raise failure
+        return outcomes[0] is None  # raised by `_send`
+
+    async def _look_after(self, address: str) -> None:
+        """Return when the node has become useless. Raises `RpcFailure` if it does not answer."""
+        deaf = 0
+        while True:
+            events = self._events
+            await asyncio.sleep(QUIET_S if self._serving else FIRST_S)
+            if self._events != events:
+                deaf = 0
+                continue
+            # Do this even if all watches are parked. Otherwise gRPC's keepalive pings would be the only
+            # traffic, and servers with gRPC's default limits disconnect clients that send nothing else.
+            try:
+                status = await self._tracker.ask(address, ASK_S)
+            except RpcFailure:
+                if self._events != events:
+                    continue  # busy sending them
+                raise
+            if not self._live:
+                self._heard_at, deaf = self._loop.time(), 0
+                continue
+            deaf = deaf + 1 if _hears_no_leader(status) else 0
+            if deaf >= CUT_OFF_ASKS and len(self._tracker.endpoints) > 1:
+                self._note_failure(address, "hears no leader")
+                return
+            if self._loop.time() - self._heard_at > SILENT_S:
+                self._note_failure(address, f"said nothing for {SILENT_S:g} s")
+                return
+
+    # ---- one stream
+
+    def _create(self, inbox: Inbox) -> None:
+        self._last_id += 1
+        self._live[self._last_id] = inbox
+        self._enqueue(inbox.begin(self._last_id))
+
+    def _create_unless_live(self, inbox: Inbox) -> None:
+        if self._streaming and inbox in self._inboxes and not inbox.parked and not self._is_live(inbox):
+            self._create(inbox)
+
+    def _is_live(self, inbox: Inbox) -> bool:
+        return self._live.get(inbox.watch_id) is inbox
+
+    def _cancel(self, inbox: Inbox) -> None:
+        if self._is_live(inbox):
+            del self._live[inbox.watch_id]
+            self._enqueue(watch_pb2.WatchRequest(cancel=watch_pb2.WatchCancel(watch_id=inbox.watch_id)))
+
+    def _enqueue(self, request: watch_pb2.WatchRequest) -> None:
+        self._to_send.append(request)
+        self._work.set()
+
+    async def _send(self, stream: _WatchStream) -> None:
+        """Send requests. Return when a new stream is cheaper than the waiting ones. Raises `RpcFailure`."""
+        while True:
+            while self._to_send:
+                if len(self._to_send) > REQUESTS_MAX + 2 * len(self._live):
+                    return
+                await stream.write(self._to_send.popleft())
+            self._work.clear()
+            await self._work.wait()
+
+    async def _receive(self, stream: _WatchStream, address: str) -> None:
+        while (response := await stream.read()) is not None:
+            self._tracker.observe(address, response.header)
+            self._serving = address
+            self._heard_at = self._loop.time()
+            for created in response.created:
+                inbox = self._live.get(created.watch_id)
+                if inbox is not None:
+                    inbox.confirm(created.start_revision)
+            for group in response.events:
+                await self._deliver(group)
+            for watch_id in response.progress:
+                inbox = self._live.get(watch_id)
+                if inbox is not None:
+                    inbox.advance(response.header.revision)
+            for canceled in response.canceled:
+                self._canceled(canceled, address)
+        self._note_failure(address, "ended the stream of watches")
+
+    async def _deliver(self, group: watch_pb2.WatchEvents) -> None:
+        """Deliver events to their watches. Each event is decoded only once."""
+        live = self._live
+        if live.keys().isdisjoint(group.watch_ids):
+            return
+        for start in range(0, len(group.events), DECODE_EVENTS):
+            if start:
+                await asyncio.sleep(0)
+            batch = decode(group.events[start : start + DECODE_EVENTS])
+            self._events += len(batch.events)
+            for watch_id in group.watch_ids:
+                inbox = live.get(watch_id)
+                if inbox is None:
+                    continue
+                if inbox.is_full:
+                    self._cancel(inbox)
+                    inbox.parked = True
+                else:
+                    inbox.receive(batch)
+
+    def _canceled(self, canceled: watch_pb2.WatchCanceled, address: str) -> None:
+        """React to a watch ended by the node: end it here, or create it again if that may succeed later.
+
+        Raises `RpcFailure` if the node refuses the token of the stream.
+        """
+        inbox = self._live.pop(canceled.watch_id, None)
+        if inbox is None:
+            return  # the client has asked for it
+        error = canceled.error
+        if error.code == common_pb2.ERROR_CODE_OUT_OF_RANGE:
+            detail = {**detail_of(error), "compacted_revision": canceled.compacted_revision}
+            self._end([inbox], OutOfRangeError(error.message, field=error.field, detail=detail))
+            return
+        if error.code == common_pb2.ERROR_CODE_UNAUTHENTICATED:
+            raise RpcFailure(address, grpc.StatusCode.UNAUTHENTICATED, error.message, error)
+        # If a limit is reached, a new watch gets the error. An existing one continues when there is room.
+        is_limit = error.code == common_pb2.ERROR_CODE_RESOURCE_EXHAUSTED
+        may_pass = inbox.created or self._loop.time() < self._left_at + STREAM_ENDS_S
+        if passes(error) or (is_limit and may_pass):
+            self._note_failure(address, error.message or "ended the watch")
+            inbox.attempts += 1
+            self._loop.call_later(backoff_s(inbox.attempts), self._create_unless_live, inbox)
+            return
+        self._end([inbox], as_error(error))
+
+
+def _refuses_token(failure: RpcFailure) -> bool:
+    return failure.error is not None and failure.error.code == common_pb2.ERROR_CODE_UNAUTHENTICATED
+
+
+def _hears_no_leader(status: cluster_pb2.StatusResponse) -> bool:
+    return status.role != cluster_pb2.ROLE_LEADER and (
+        not status.leader_id or status.leader_silent_ms > _SILENT_MS_MAX
+    )

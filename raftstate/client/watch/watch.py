@@ -1,0 +1,276 @@
+"""Watches deliver each change to a set of keys once and in order, even when nodes fail."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from types import TracebackType
+from typing import Self
+
+from raftstate.client.watch.inbox import EventKind, Inbox, WatchEvent
+from raftstate.client.watch.stream import Watcher
+from raftstate.errors import (
+    ClosedError,
+    DeadlineError,
+    FailedPreconditionError,
+    InvalidArgumentError,
+    RaftstateError,
+)
+from raftstate.pb.v1 import watch_pb2
+from raftstate.protocol import limits
+from raftstate.protocol.limits import Key
+from raftstate.protocol.requests import interval_to_compare, interval_to_read
+from raftstate.protocol.sealed import refuse_sealed
+
+
+def watch_request(
+    key: Key | None,
+    range_end: Key | None,
+    prefix: Key | None,
+    start_revision: int | None,
+    prev_kv: bool,
+    kinds: EventKind | None,
+) -> watch_pb2.WatchCreate:
+    """Return the request that creates a watch. Raises `InvalidArgumentError`."""
+    if kinds not in (None, "put", "delete"):
+        raise InvalidArgumentError(f'kinds must be None, "put" or "delete", got {kinds!r}', field="kinds")
+    first, end = _interval(key, range_end, prefix)
+    if start_revision is not None:
+        limits.check_count(start_revision, "start_revision", 1, limits.COUNT_MAX)
+    return watch_pb2.WatchCreate(
+        key=first,
+        range_end=end,
+        start_revision=start_revision or 0,
+        prev_kv=limits.check_flag(prev_kv, "prev_kv"),
+        progress_notify=True,
+        no_put=kinds == "delete",
+        no_delete=kinds == "put",
+    )
+
+
+def _interval(key: Key | None, range_end: Key | None, prefix: Key | None) -> tuple[bytes, bytes]:
+    """Return (key, range_end) as the wire wants them."""
+    if prefix is not None or (key is not None and range_end is None):
+        return interval_to_compare(key, range_end, prefix)
+    first, end = interval_to_read(key, range_end, None)
+    if range_end is not None and end <= first:
+        raise InvalidArgumentError(
+            f"range_end must lie above key, or nothing can happen between them: got key {key!r}, range_end"
+            f" {range_end!r}",
+            field="range_end",
+        )
+    return first, end
+
+
+class AsyncWatch:
+    """The changes to a key, an interval or a prefix: `async for event in watch`.
+
+    A watch begins when you enter `async with`, which waits until a node has created it, or when you ask for
+    the first event. It ends at the end of `async with`, with `close`, or when the object is garbage
+    collected. If its node fails, the watch continues on another one, and no change is missed or repeated. The
+    client buffers up to 4 MiB of events that nobody has taken, and fetches the rest later.
+
+    The iteration ends when the watch is closed. It raises:
+
+    Raises:
+        OutOfRangeError: the revision to continue from is compacted. `detail["compacted_revision"]` is the
+            first revision from which a new watch can begin. Events that arrived earlier are delivered first.
+        ClosedError: the client was closed.
+        WrongClusterError: the addresses belong to several clusters, or only to other ones.
+        FailedPreconditionError: the watch belongs to another event loop or process.
+        RaftstateError: a node refuses the watch for good, for another reason.
+
+    Several tasks may share a watch; each event goes to one of them.
+    """
+
+    def __init__(
+        self,
+        connect: Callable[[], Watcher],
+        request: watch_pb2.WatchCreate,
+        timeout_s: float,
+        *,
+        is_raw: bool = False,
+    ) -> None:
+        self._is_raw = is_raw
+        self._connect = connect
+        self._timeout_s = timeout_s
+        self._watcher: Watcher | None = None
+        self._inbox = Inbox(request)
+        self._closed = False
+
+    @property
+    def revision(self) -> int:
+        """All events up to and including this revision have been delivered.
+
+        To continue later, begin a new watch with `start_revision=watch.revision + 1`. 0: the watch has not
+        begun.
+        """
+        return self._inbox.handed_out
+
+    @property
+    def closed(self) -> bool:
+        """Whether `close` was called."""
+        return self._closed
+
+    async def __aenter__(self) -> Self:
+        await self.begin(self._timeout_s)
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await self.close()
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> WatchEvent:
+        try:
+            return await self.next()
+        except ClosedError:
+            if self._closed:
+                raise StopAsyncIteration from None
+            raise
+
+    async def begin(self, timeout: float | None = None) -> None:
+        """Wait until a node has created the watch. If one ever has, this returns at once.
+
+        Args:
+            timeout: in seconds; None: wait for ever.
+
+        Raises:
+            NoLeaderError: no node was reached in time; the message lists the nodes that were tried.
+            DeadlineError: a node was reached, but did not create the watch in time.
+            RaftstateError: otherwise as the iteration.
+        """
+        timeout_s = None if timeout is None else limits.check_timeout(timeout)
+        watcher = self._begun()
+        inbox = self._inbox
+        try:
+            async with asyncio.timeout(timeout_s):
+                while not inbox.created:
+                    if inbox.error is not None:
+                        raise _copy(inbox.error)
+                    await self._news()
+        except TimeoutError:
+            await self.close()
+            raise watcher.late(timeout_s or 0) from None
+        except BaseException:
+            await self.close()
+            raise
+
+    async def next(self, timeout: float | None = None) -> WatchEvent:
+        """Return the next event. If cancelled, no event is lost.
+
+        Args:
+            timeout: in seconds; None: wait for ever.
+
+        Raises:
+            DeadlineError: no event came in time; the watch continues.
+            ClosedError: the watch or the client was closed.
+            RaftstateError: otherwise as the iteration.
+        """
+        event = self.take()
+        while event is None:
+            await self.arrival(timeout)
+            event = self.take()
+        return event
+
+    async def close(self) -> None:
+        """End the watch. Tasks that wait for an event stop waiting, and undelivered events are dropped."""
+        self._closed = True
+        if self._watcher is not None:
+            self._watcher.remove(self._inbox)
+        self._inbox.drop()
+        self._inbox.end(ClosedError("the watch was closed"))
+
+    def __del__(self) -> None:
+        # May run on any thread, even after the loop has ended.
+        if self._watcher is not None and not self._closed:
+            self._watcher.remove_soon(self._inbox)
+
+    # ---- for mirrors
+
+    async def news(self, known: int) -> list[WatchEvent]:
+        """Wait until there are events or `revision` is above `known`, then return the events. Raises as the
+        iteration.
+        """
+        self._begun()
+        self._refill()
+        inbox = self._inbox
+        while not inbox.events and self.revision <= known:
+            if inbox.error is not None:
+                raise _copy(inbox.error)
+            await self._news()
+        events = []
+        while inbox.events and (event := self.take()) is not None:
+            events.append(event)
+        return events
+
+    def ask_for_progress(self) -> None:
+        """Ask the node for its progress. `news` returns when the answer arrives."""
+        if self._watcher is not None:
+            self._watcher.ask_for_progress()
+
+    # ---- also for `sync`
+
+    def take(self) -> WatchEvent | None:
+        """Return the next event if it has already arrived, else None. Only one thread may call it.
+
+        Raises as `next`.
+        """
+        error = self._inbox.error  # check first: by then the last events are in the inbox
+        event = self._inbox.take()
+        if event is None and error is not None:
+            raise _copy(error)
+        self._refill()
+        if event is not None and not self._is_raw:
+            refuse_sealed((event.kv, event.prev_kv))
+        return event
+
+    async def arrival(self, timeout: float | None, waited_s: float = 0.0) -> None:
+        """Wait until an event has arrived or the watch has ended. Arguments and errors are those of `next`.
+
+        `waited_s`: how much of the timeout has already passed, if other consumers took the events that came.
+        """
+        timeout_s = None if timeout is None else limits.check_timeout(timeout)
+        inbox = self._inbox
+        if inbox.events or inbox.error is not None:
+            return
+        watcher = self._begun()
+        self._refill()  # the consumer may have taken everything while this was being set up
+        left_s = None if timeout_s is None else max(0.0, timeout_s - waited_s)
+        try:
+            async with asyncio.timeout(left_s):
+                while not inbox.events and inbox.error is None:
+                    await self._news()
+        except TimeoutError:
+            raise DeadlineError(f"no event came within {timeout_s:g} s; {watcher.standing}") from None
+
+    async def _news(self) -> None:
+        news = self._inbox.news
+        news.clear()
+        await news.wait()
+
+    def _begun(self) -> Watcher:
+        """Return the watcher that this watch belongs to. The first call begins the watch."""
+        if self._closed:
+            raise ClosedError("the watch was closed; begin another")
+        watcher = self._connect()
+        if self._watcher is None:
+            watcher.add(self._inbox)
+            self._watcher = watcher
+        elif self._watcher is not watcher:
+            raise FailedPreconditionError(
+                "this watch was begun in another process, before a fork; begin another here"
+            )
+        return watcher
+
+    def _refill(self) -> None:
+        if self._watcher is not None and self._inbox.wants_more:
+            self._watcher.refill_soon(self._inbox)
+
+
+def _copy(error: RaftstateError) -> RaftstateError:
+    """Return a copy of the error, because each raised error has its own traceback."""
+    return type(error)(error.message, field=error.field, detail=error.detail)

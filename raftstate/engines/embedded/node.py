@@ -1,0 +1,340 @@
+"""The nodes in this process, and their threads."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import uvloop
+
+from raftstate._util.exit_cleanup import at_end
+from raftstate._util.logs import get_logger
+from raftstate._util.loop_calls import Call, Entrance, Outcome
+from raftstate._util.threads import OwnThread
+from raftstate.client.connection.url import EMBEDDED, endpoints_of
+from raftstate.config.folder import settings_alone
+from raftstate.errors import ClosedError, FailedPreconditionError, RaftstateError, StorageError
+from raftstate.server.app import Node, Restarts, Stores, either
+from raftstate.server.rpc.methods import Method as NodeMethod
+from raftstate.server.rpc.methods import StreamMethod, methods_of, serve
+from raftstate.server.rpc.stream import Stream
+
+log = get_logger("raftstate.embedded.node")
+
+
+def open_node(url: str) -> EmbeddedNode:
+    """Open the node of `embedded:DIR[?listen=HOST:PORT]`, or share it if this process already has it open.
+
+    Waits until the node serves. Each call needs a matching `release`.
+
+    Raises:
+        ConfigError: the URL is malformed, or the directory's settings are invalid.
+        FailedPreconditionError: another process uses the directory (the message names it), the directory
+            contains something else, or it belongs to a cluster of several nodes.
+        DataLossError, StorageError, WrongClusterError: it can't be opened.
+    """
+    folder, listen = _parse(url)
+    node = _share(folder, listen)
+    try:
+        node.started.result()
+    except FailedPreconditionError as error:
+        node.release()
+        if folder in _nodes.of_parent and "pid" in error.detail:
+            raise FailedPreconditionError(
+                f"the store in {folder} is open in the process that this one was forked from, and can't"
+                " be used on both sides of a fork; open it in one of them only, after the fork",
+                detail=error.detail,
+            ) from error
+        raise
+    except BaseException:
+        node.release()
+        raise
+    return node
+
+
+async def share_here(url: str) -> EmbeddedNode | None:
+    """Return the node of a URL like `open_node`, if this code runs on the node's loop."""
+    node = _nodes.open.get(_parse(url)[0])
+    if node is not None and node.loop is asyncio.get_running_loop() and await node.share(None):
+        return node
+    return None
+
+
+class _Nodes:
+    """The nodes in this process, by folder. Each removes itself once its directory is closed."""
+
+    def __init__(self) -> None:
+        self.open: dict[Path, EmbeddedNode] = {}
+        self.of_parent: set[Path] = set()
+        """The folders that were open in the parent process before a fork."""
+
+    def of(self, folder: Path, listen: str | None) -> EmbeddedNode:
+        """Return the node of a folder. It may be closing."""
+        node = self.open.get(folder)
+        if node is None:
+            made = EmbeddedNode(folder, listen)
+            node = self.open.setdefault(
+                folder, made
+            )  # another thread or a signal handler may have been faster
+            if node is not made:
+                made.end()
+        return node
+
+
+_nodes = _Nodes()
+
+
+def _share(folder: Path, listen: str | None) -> EmbeddedNode:
+    while True:
+        node = _nodes.of(folder, listen)
+        sharing = Call(node.share(listen))
+        try:
+            node.begin(sharing)
+            if sharing.result():
+                return node
+        except ClosedError:
+            pass  # its loop has ended
+        except BaseException:
+            node.begin(Call(node.take_back(sharing)))
+            raise
+        # The old node must release the directory before it can be opened again.
+        node.closed.result()
+
+
+def _parse(url: str) -> tuple[Path, str | None]:
+    [endpoint] = endpoints_of(url)
+    directory, _, query = endpoint.removeprefix(EMBEDDED).partition("?")
+    return Path(directory), query.removeprefix("listen=") or None
+
+
+class EmbeddedNode:
+    """A node and its thread. `open_node` makes it.
+
+    The node opens its directory for its first user. The thread's event loop also runs the sync clients. It
+    runs until the last user has released the node, even if the node halts before, so that their calls get an
+    error.
+
+    Args:
+        folder: the node's folder.
+        listen: host:port for clients; None: no port.
+    """
+
+    def __init__(self, folder: Path, listen: str | None) -> None:
+        self.folder = folder
+        self.listen = listen
+        self.pid = os.getpid()
+        self.failure: BaseException | None = None
+        """Why the node could not start, or has halted."""
+        self.ending = False
+        """Whether the directory is closed, or about to be."""
+        self.started: Outcome[None] = Outcome()
+        """Set once the node serves. Its errors are those of `open_node`."""
+        self.closed: Outcome[None] = Outcome()
+        """Set once the directory is released."""
+        self.ended: Outcome[None] = Outcome()
+        """Set once the loop has ended."""
+        self.methods: dict[str, NodeMethod] = {}
+        self.loop = uvloop.new_event_loop()
+        self._entrance = Entrance(self.loop, self._why_closed)
+        # These belong to the loop.
+        self._users = 0
+        self._shared = asyncio.Event()
+        self._stop = asyncio.Event()
+        self._released = asyncio.Event()
+        self._streams: set[asyncio.Task[None]] = set()
+        OwnThread("raftstate-node", self._serve).start()
+
+    async def share(self, listen: str | None) -> bool:
+        """Add a user of the node. Runs on the node's loop. False: the node is closing, or has halted.
+
+        Raises `FailedPreconditionError` if it does not listen as requested.
+        """
+        if self.ending:
+            return False
+        if listen is not None and listen != self.listen:
+            how = f"on {self.listen}" if self.listen else "without a port"
+            raise FailedPreconditionError(
+                f"{self.folder} is open in this process {how}; close it before opening it on {listen}"
+            )
+        self._users += 1
+        self._shared.set()
+        return True
+
+    def check(self) -> None:
+        """Raise `FailedPreconditionError` in a forked child, and `ClosedError` if the node has stopped."""
+        if self.pid != os.getpid():
+            raise FailedPreconditionError(
+                f"the node of {self.folder} runs in process {self.pid}, and this is a forked child of it;"
+                " open a store after the fork, in one process only"
+            )
+        if self.failure is not None:
+            raise ClosedError(f"the node of {self.folder} has halted: {self.failure}") from self.failure
+        if self.ending:
+            raise ClosedError(f"the node of {self.folder} was stopped")
+
+    async def take_back(self, sharing: Call[bool]) -> None:
+        """Undo a call of `share` whose caller was interrupted. Runs on the node's loop."""
+        sharing.cancel()
+        with suppress(RaftstateError, asyncio.CancelledError):
+            if await sharing:
+                await self.let_go()
+
+    def _why_closed(self) -> RaftstateError:
+        return ClosedError(f"the node of {self.folder} was stopped")
+
+    def begin(self, call: Call[Any]) -> None:
+        """Run a call on the node's loop. If the loop has ended, the call fails with `ClosedError`."""
+        self._entrance.begin(call)
+
+    async def serve_stream(self, method: StreamMethod, stream: Stream) -> None:
+        """Serve a stream on the node's loop until the stream or the node ends."""
+        self.check()
+        task = asyncio.create_task(serve(method, stream))
+        self._streams.add(task)
+        task.add_done_callback(self._streams.discard)
+        try:
+            await task
+        finally:
+            task.cancel()
+
+    def release(self) -> None:
+        """Release the node, from a thread that may wait. The last user waits until the node has stopped."""
+        releasing = Call(self.let_go())
+        self.begin(releasing)
+        with suppress(ClosedError):  # it has stopped
+            if releasing.result():
+                self.ended.result()
+
+    async def let_go(self) -> bool:
+        """Release the node. Runs on the node's loop. Return whether the node now stops because it has no
+        users left.
+        """
+        self._users -= 1
+        if self._users == 0:
+            self._end()
+        return self._users == 0
+
+    def end(self) -> None:
+        """Stop the node cleanly, and end its loop."""
+        with suppress(RuntimeError):  # it has ended
+            self.loop.call_soon_threadsafe(self._end)
+
+    def _end(self) -> None:
+        self.ending = True
+        self._shared.set()
+        self._stop.set()
+        self._released.set()
+
+    def _serve(self) -> None:
+        asyncio.set_event_loop(self.loop)
+        try:
+            self.loop.run_until_complete(self._run())
+        except BaseException as error:  # reported by `open_node`, or at the users' next call
+            self.failure = self.failure or error
+            if self.started.is_known:
+                log.error("the embedded node failed", folder=str(self.folder), exc_info=error)
+        finally:
+            self.ending = True
+            if _nodes.open.get(self.folder) is self:
+                del _nodes.open[self.folder]
+            self.closed.succeed(None)
+            has_served = self.started.is_known
+            if not has_served:
+                self.started.fail(self.failure or ClosedError("the node was stopped at its start"))
+            self.loop.run_until_complete(self._wind_up(has_served))
+            self.loop.close()
+            self.ended.succeed(None)
+
+    async def _run(self) -> None:
+        """Serve until told to stop, or until the node halts for another reason than its disk."""
+        await self._shared.wait()
+        if self._stop.is_set():
+            return
+        settings = settings_alone(self.folder, {"listen_client": self.listen})
+        if len(settings.cluster.members) > 1:
+            raise _of_several(self.folder, len(settings.cluster.members))
+        restarts = Restarts(settings)
+        while True:
+            try:
+                await self._run_once(restarts)
+            except StorageError as error:
+                if not restarts.may_follow(error):
+                    raise
+                await restarts.wait(self._stop)
+                if self._stop.is_set():
+                    raise
+            else:
+                return
+
+    async def _run_once(self, restarts: Restarts) -> None:
+        settings = restarts.settings
+        stores = Stores(settings, distrust=restarts.distrust, with_reserve=False)
+        halted = asyncio.Event()
+        try:
+            voters = len(stores.machine.conf_state().voters)
+            if voters > 1:
+                raise _of_several(self.folder, voters)
+            node = Node(
+                settings,
+                stores,
+                halted.set,
+                listen_clients=self.listen is not None,
+                listen_peers=False,
+                default_metrics=False,
+            )
+            try:
+                await node.start()
+                self.methods = methods_of(node.service)
+                restarts.started()
+                if not self.started.is_known:
+                    self.started.succeed(None)
+                await either(self._stop, halted)
+            finally:
+                if self._stop.is_set() or not isinstance(node.failure, StorageError):
+                    self.ending = True
+                    self.failure = self.failure or node.failure
+                await node.stop()
+                for task in self._streams:
+                    task.cancel()
+        finally:
+            stores.close()
+        if isinstance(node.failure, StorageError) and not self.ending:
+            raise node.failure
+
+    async def _wind_up(self, has_served: bool) -> None:
+        """End everything left on the loop, once nobody uses it any more."""
+        if has_served:
+            await self._released.wait()
+        await self._entrance.close()
+        while calls := asyncio.all_tasks() - {asyncio.current_task()}:
+            for each in calls:
+                each.cancel()
+            await asyncio.wait(calls)
+
+
+def _of_several(folder: Path, voters: int) -> FailedPreconditionError:
+    return FailedPreconditionError(
+        f"{folder} holds a node of a cluster with {voters} voters, which can't run within a program alone;"
+        " start it with `raftstate serve`, and connect to the cluster by its addresses"
+    )
+
+
+def _stop_all() -> None:
+    """At the end of the process, take a checkpoint and write the marker of a clean stop."""
+    nodes = list(_nodes.open.values())
+    for node in nodes:
+        node.end()
+    for node in nodes:
+        node.ended.result()
+
+
+def _in_child() -> None:
+    _nodes.of_parent |= _nodes.open.keys()
+    _nodes.open.clear()
+
+
+at_end(_stop_all)
+os.register_at_fork(after_in_child=_in_child)

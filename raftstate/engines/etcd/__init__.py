@@ -1,0 +1,23 @@
+"""Uses an etcd instead of a cluster's nodes: `raftstate.connect("etcd://host:2379,host2:2379")`.
+
+The client library is unchanged. This package answers its messages with etcd's own calls:
+
+    messages    values and errors, from one wire to the other
+    marks       transactions that are done once, however often they are sent
+    writes      sessions, and the stream of writes
+    watches     the stream of watches
+    transport   which method is answered by whom; reads
+    calls       etcd's methods, and what reaches its members
+
+Every etcd member that knows a leader accepts all requests. So to the client, each of them looks like a
+leader.
+
+The marks are stored in the etcd next to the program's keys, from `messages.KEYS_END` on. Ranges and watches
+leave them out.
+"""
+
+from __future__ import annotations
+
+from raftstate.engines.etcd.transport import EtcdTransport
+
+__all__ = ["EtcdTransport"]

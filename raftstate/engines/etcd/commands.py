@@ -1,0 +1,191 @@
+"""Translates each pipeline command to etcd calls."""
+
+from __future__ import annotations
+
+import hashlib
+
+import grpc
+
+from raftstate.client.connection.errors import RpcFailure
+from raftstate.engines.etcd import marks
+from raftstate.engines.etcd.calls import GRANT, RANGE, REVOKE, TIME_TO_LIVE, TXN, Members, renew
+from raftstate.engines.etcd.messages import FULL, KEYS_END, NUMBER_MAX, number, refused
+from raftstate.engines.etcd.sessions import Session
+from raftstate.pb.etcd import rpc_pb2 as etcd
+from raftstate.pb.v1 import common_pb2, pipeline_pb2, txn_pb2
+
+LEASE_S_MIN = 2
+"""An etcd's shortest lease is one and a half election timeouts."""
+
+_Answered = tuple[pipeline_pb2.Answer, etcd.Header | None]
+
+
+async def answer_of(
+    command: pipeline_pb2.Command, members: Members, address: str, session: Session, timeout_s: float
+) -> _Answered:
+    """Run a command, unless it was done before. Return its answer and the header of etcd's reply.
+
+    Raises `RpcFailure`. It contains an error if that says more than the status.
+    """
+    kind = command.WhichOneof("op")
+    if kind == "lease_grant":
+        return await _grant(command, members, address, session, timeout_s)
+    if kind == "lease_renew":
+        lease_id = number(command.lease_renew.id)
+        renewed = await renew(members, address, lease_id, timeout_s)
+        if renewed.ttl_s <= 0:
+            raise no_lease(address, lease_id)
+        return _leased(lease_id, renewed.ttl_s), renewed.header
+    if kind == "lease_revoke":
+        return await _revoke(command, members, address, session, timeout_s)
+    if kind == "compact":
+        text = (
+            "raftstate compacts no etcd: that is up to its --auto-compaction-retention, or `etcdctl compact`"
+        )
+        raise _failure(address, common_pb2.ERROR_CODE_UNIMPLEMENTED, text)
+    if command.erase.keep_other_history:
+        text = (
+            "an etcd can't erase the history of one key: its old values stay until the whole etcd is"
+            " compacted and defragmented, and in its logs and snapshots; nothing was deleted"
+        )
+        raise _failure(address, common_pb2.ERROR_CODE_UNIMPLEMENTED, text)
+    return await _transact(command, members, address, session, timeout_s)
+
+
+def no_lease(address: str, lease_id: int) -> RpcFailure:
+    """Return the failure for a lease that does not exist."""
+    text = f"there is no lease {lease_id}: it was never granted, was revoked, or has expired"
+    return _failure(address, common_pb2.ERROR_CODE_LEASE_NOT_FOUND, text)
+
+
+def _failure(address: str, code: common_pb2.ErrorCode, text: str, field: str = "") -> RpcFailure:
+    return RpcFailure(address, grpc.StatusCode.UNKNOWN, text, refused(code, text, field))
+
+
+# ---- keys and values
+
+
+async def _transact(
+    command: pipeline_pb2.Command, members: Members, address: str, session: Session, timeout_s: float
+) -> _Answered:
+    txn, mark = _as_txn(command), session.mark(command.serial)
+    for operation in (*txn.success, *txn.failure):
+        if operation.put.key >= KEYS_END:
+            text = f"keys from {KEYS_END!r} on are raftstate's own in an etcd, got {operation.put.key!r}"
+            raise _failure(address, common_pb2.ERROR_CODE_INVALID, text)
+    result, revision, place = await _once(txn, mark, members, address, timeout_s)
+    answer = pipeline_pb2.Answer(revision=revision)
+    if command.HasField("txn"):
+        answer.txn.CopyFrom(result)
+    elif command.HasField("put"):
+        if result.responses[0].put.HasField("prev_kv"):
+            answer.prev_kvs.append(result.responses[0].put.prev_kv)
+    else:
+        answer.deleted = result.responses[0].delete.deleted
+        answer.prev_kvs.extend(result.responses[0].delete.prev_kvs)
+    if command.HasField("erase"):
+        answer.revision = 0  # this forgets no history; the etcd's own compaction does that
+    return answer, place
+
+
+async def _once(
+    txn: txn_pb2.TxnCommand, mark: marks.Mark, members: Members, address: str, timeout_s: float
+) -> tuple[txn_pb2.TxnResult, int, etcd.Header]:
+    """Run a transaction, unless it was done before. Return its result, its revision, and etcd's header."""
+    try:
+        reply = await members.unary(address, TXN, marks.once(txn, mark), timeout_s)
+        result = marks.result(txn, reply)
+        if result is not None:
+            return result, reply.header.revision, reply.header
+        refusal = _failure(address, common_pb2.ERROR_CODE_STALE, "the write was given up")
+    except RpcFailure as failure:
+        if FULL not in failure.text:
+            raise
+        refusal = failure  # which the write that fills the etcd gets, too, although it is stored
+    found = await members.unary(address, RANGE, etcd.RangeRequest(key=mark.key), timeout_s)
+    done = marks.done(mark, found)
+    if done is None:
+        raise refusal
+    if done.lacked_key:
+        text = "a put needs a key that does not exist; nothing was written"
+        raise _failure(address, common_pb2.ERROR_CODE_NEEDED_KEY_MISSING, text, "needs")
+    return await _told_again(txn, done, members, address, timeout_s), done.revision, found.header
+
+
+def _as_txn(command: pipeline_pb2.Command) -> txn_pb2.TxnCommand:
+    if command.HasField("txn"):
+        return command.txn
+    if command.HasField("put"):
+        return txn_pb2.TxnCommand(success=[txn_pb2.RequestOp(put=command.put)])
+    delete = command.delete if command.HasField("delete") else txn_pb2.DeleteCommand(key=command.erase.key)
+    return txn_pb2.TxnCommand(success=[txn_pb2.RequestOp(delete=delete)])
+
+
+async def _told_again(
+    txn: txn_pb2.TxnCommand, done: marks.Done, members: Members, address: str, timeout_s: float
+) -> txn_pb2.TxnResult:
+    """Return the result of a transaction that was already done, but whose answer was lost."""
+    branch = txn.success if done.succeeded else txn.failure
+    asked = marks.questions(branch, done.revision)
+    lost = f"the write was done, at revision {done.revision}, but the results of its reads are lost"
+    if asked is None:
+        raise _failure(address, common_pb2.ERROR_CODE_STALE, lost)
+    found: list[etcd.RangeResponse] = []
+    if asked:
+        request = etcd.TxnRequest(success=[etcd.RequestOp(range=each) for each in asked])
+        try:
+            reply = await members.unary(address, TXN, request, timeout_s)
+        except RpcFailure as failure:
+            if failure.status is not grpc.StatusCode.OUT_OF_RANGE:
+                raise
+            raise _failure(address, common_pb2.ERROR_CODE_STALE, f"{lost}: {failure.text}") from failure
+        found = [each.range for each in reply.responses]
+    return txn_pb2.TxnResult(succeeded=done.succeeded, responses=marks.answers(branch, iter(found)))
+
+
+# ---- leases
+
+
+async def _grant(
+    command: pipeline_pb2.Command, members: Members, address: str, session: Session, timeout_s: float
+) -> _Answered:
+    """Grant a lease. If the client chose the id, it is the same each time the command is sent."""
+    grant = command.lease_grant
+    chosen = hashlib.blake2b(b"%d/%d" % (session.lease_id, command.serial), digest_size=8).digest()
+    lease_id = grant.id or max(1, int.from_bytes(chosen) & NUMBER_MAX)
+    if lease_id > NUMBER_MAX:
+        text = f"an etcd's leases have ids up to {NUMBER_MAX}, got {lease_id}"
+        raise _failure(address, common_pb2.ERROR_CODE_INVALID, text)
+    ttl_s = max(LEASE_S_MIN, -(-grant.ttl_ms // 1_000))
+    try:
+        granted = await members.unary(address, GRANT, etcd.GrantRequest(id=lease_id, ttl_s=ttl_s), timeout_s)
+    except RpcFailure as failure:
+        if grant.id or failure.status is not grpc.StatusCode.FAILED_PRECONDITION:
+            raise
+        return _leased(lease_id, ttl_s), None  # it exists, because the command was sent before
+    return _leased(lease_id, granted.ttl_s), granted.header
+
+
+def _leased(lease_id: int, ttl_s: int) -> pipeline_pb2.Answer:
+    return pipeline_pb2.Answer(lease=pipeline_pb2.LeaseResult(id=lease_id, ttl_ms=ttl_s * 1_000))
+
+
+async def _revoke(
+    command: pipeline_pb2.Command, members: Members, address: str, session: Session, timeout_s: float
+) -> _Answered:
+    """End a lease. etcd does not report the number of deleted keys, so they are counted just before."""
+    lease_id, counts = number(command.lease_revoke.id), session.revoked_keys
+    if command.serial not in counts:
+        asked = etcd.TimeToLiveRequest(id=lease_id, keys=True)
+        lease = await members.unary(address, TIME_TO_LIVE, asked, timeout_s)
+        if lease.remaining_s < 0:
+            raise no_lease(address, lease_id)
+        counts[command.serial] = len(lease.keys)
+    answer = pipeline_pb2.Answer(deleted=counts[command.serial])
+    try:
+        revoked = await members.unary(address, REVOKE, etcd.RevokeRequest(id=lease_id), timeout_s)
+    except RpcFailure as failure:
+        if failure.status is not grpc.StatusCode.NOT_FOUND:
+            raise
+        return answer, None  # it existed when this command was first sent
+    return answer, revoked.header

@@ -1,0 +1,229 @@
+"""Makes transactions run only once on an etcd, however often they are sent.
+
+Each write of a session has a serial that is never used again. Its transaction is sent in this form:
+
+    if the mark of its serial is there:  note that it was repeated
+    else:                                the transaction; whichever branch runs also sets the mark
+
+So the mark shows whether the transaction was done, at which revision, and which branch ran. To repeat the
+answer, the branch's reads are repeated at that revision. A branch that only reads also sets the mark, because
+a late copy of the request might find other compare results. A transaction without any writes needs no mark:
+running it again gives an equally good answer.
+
+The open serials of a session lie within a window, so every 4,096th serial can reuse the key of a mark. The
+value of a mark only grows. So a late copy finds a higher value and does not run.
+
+If puts need keys, the transaction is nested in one more that compares these. If one is missing, the mark says
+so, and no late copy runs when the key exists again.
+
+An etcd's space quota counts only puts at the top of a transaction (before 3.5.33, 3.6.14 and 3.7.1). Noting
+the repetition is such a put, and it counts even if it does not run. Without it, raftstate could fill the disk
+while the etcd refuses the writes of others. Deletes do without it, because they must work on a full etcd.
+
+All marks of a session are attached to one lease and end with it. An etcd refuses puts under an ended lease.
+So a late copy does not run after the marks are gone, either, and no write can reach another etcd than the one
+that granted the lease.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+from raftstate.engines.etcd.messages import (
+    KEYS_END,
+    end_of,
+    fill_compare,
+    fill_operation,
+    pair,
+    range_request,
+    response,
+)
+from raftstate.pb.etcd import rpc_pb2 as etcd
+from raftstate.pb.v1 import txn_pb2
+from raftstate.protocol.limits import SESSION_WINDOW
+
+_ELSE, _THEN, _GIVEN_UP, _REFUSED = range(4)
+"""The state of a write in its mark: which branch ran, that it was given up, or that it lacked a key."""
+_VALUE = struct.Struct(">QB")
+
+
+class Mark(NamedTuple):
+    """The place of a write's mark. `lease_id`: the session's lease."""
+
+    lease_id: int
+    serial: int
+
+    @property
+    def key(self) -> bytes:
+        """The key of the mark."""
+        return KEYS_END + b"raftstate/%016x/%04x" % (self.lease_id, self.serial % SESSION_WINDOW)
+
+    @property
+    def repeated_key(self) -> bytes:
+        """The key that the session's repeated requests put."""
+        return KEYS_END + b"raftstate/%016x/repeated" % self.lease_id
+
+
+class Done(NamedTuple):
+    """The contents of the mark of a finished write."""
+
+    revision: int
+    succeeded: bool
+    lacked_key: bool
+
+
+def once(txn: txn_pb2.TxnCommand, mark: Mark) -> etcd.TxnRequest:
+    """Return a transaction in the form that runs only once."""
+    request, inner = _unless_marked(mark)
+    needs = _needs(txn)
+    if needs:
+        for key in needs:
+            inner.compares.add(key=key, target=etcd.Compare.VERSION, result=etcd.Compare.GREATER, version=0)
+        _set(inner.failure.add(), mark, _REFUSED)
+        inner = inner.success.add().txn
+    for compare in txn.compares:
+        fill_compare(inner.compares.add(), compare)
+    is_write = any(map(_writes, (*txn.success, *txn.failure)))
+    if any(operation.HasField("put") for operation in (*txn.success, *txn.failure)):
+        counted = request.success.add().put
+        counted.key, counted.lease = mark.repeated_key, mark.lease_id
+    for branch, operations, ran in ((inner.success, txn.success, _THEN), (inner.failure, txn.failure, _ELSE)):
+        if is_write:
+            _set(branch.add(), mark, ran)
+        for operation in operations:
+            fill_operation(branch.add(), operation)
+    return request
+
+
+def never(mark: Mark) -> etcd.TxnRequest:
+    """Return a request that prevents a write from ever running, if it has not run yet."""
+    request, inner = _unless_marked(mark)
+    _set(inner.success.add(), mark, _GIVEN_UP)
+    return request
+
+
+def result(txn: txn_pb2.TxnCommand, reply: etcd.TxnResponse) -> txn_pb2.TxnResult | None:
+    """Return the result of a transaction; None: it did not run, and its mark says why."""
+    if reply.succeeded:
+        return None
+    [found] = reply.responses
+    if _needs(txn):
+        if not found.txn.succeeded:
+            return None
+        [found] = found.txn.responses
+    branch = txn.success if found.txn.succeeded else txn.failure
+    answers = found.txn.responses[len(found.txn.responses) - len(branch) :]  # without the mark's answer
+    return txn_pb2.TxnResult(succeeded=found.txn.succeeded, responses=map(response, answers))
+
+
+def done(mark: Mark, found: etcd.RangeResponse) -> Done | None:
+    """Return what the mark says. None: the write was not done, was given up, or is so old that another one
+    reuses its mark.
+    """
+    if not found.kvs:
+        return None
+    [row] = found.kvs
+    serial, ran = _VALUE.unpack(row.value)
+    if serial != mark.serial or ran == _GIVEN_UP:
+        return None
+    return Done(row.mod_revision, ran == _THEN, ran == _REFUSED)
+
+
+def _needs(txn: txn_pb2.TxnCommand) -> list[bytes]:
+    return sorted({operation.put.needs for operation in (*txn.success, *txn.failure)} - {b""})
+
+
+def _unless_marked(mark: Mark) -> tuple[etcd.TxnRequest, etcd.TxnRequest]:
+    """Return a request that does nothing if the mark exists, and its other branch, to be filled in."""
+    request = etcd.TxnRequest()
+    # A compare of a missing key's value never holds.
+    seen = request.compares.add(key=mark.key, target=etcd.Compare.VALUE, result=etcd.Compare.GREATER)
+    seen.value = _VALUE.pack(mark.serial - 1, 0xFF)
+    inner = request.failure.add().txn
+    inner.SetInParent()
+    return request, inner
+
+
+def _set(target: etcd.RequestOp, mark: Mark, ran: int) -> None:
+    target.put.key, target.put.value = mark.key, _VALUE.pack(mark.serial, ran)
+    target.put.lease = mark.lease_id
+
+
+def _writes(operation: txn_pb2.RequestOp) -> bool:
+    return not operation.HasField("range")
+
+
+# ---- the results of a branch that ran before
+
+
+def questions(branch: Sequence[txn_pb2.RequestOp], revision: int) -> list[etcd.RangeRequest] | None:
+    """Return the reads that reconstruct the results of a branch that ran at a revision.
+
+    None: an operation saw only some writes of its own transaction, and no revision shows that state.
+    """
+    asked = []
+    for position, operation in enumerate(branch):
+        if not _tells(operation):
+            continue
+        follows = any(_overlap(operation, other) for other in branch[:position] if _writes(other))
+        if _writes(operation):
+            if follows:
+                return None
+            write = operation.put if operation.WhichOneof("op") == "put" else operation.delete
+            before = etcd.RangeRequest(key=write.key, revision=revision - 1, count_only=not write.prev_kv)
+            if isinstance(write, txn_pb2.DeleteCommand):
+                before.range_end = end_of(write.range_end)
+            asked.append(before)
+            continue
+        precedes = any(_overlap(operation, other) for other in branch[position + 1 :] if _writes(other))
+        if follows and precedes:
+            return None
+        query = range_request(operation.range)
+        query.revision = query.revision or (revision - 1 if precedes else revision)
+        asked.append(query)
+    return asked
+
+
+def answers(
+    branch: Sequence[txn_pb2.RequestOp], found: Iterator[etcd.RangeResponse]
+) -> Iterator[txn_pb2.ResponseOp]:
+    """Yield the results of a branch's operations, from the answers to `questions`."""
+    for operation in branch:
+        told = txn_pb2.ResponseOp()
+        if not _tells(operation):
+            told.put.SetInParent()
+            yield told
+            continue
+        seen = next(found)
+        kind = operation.WhichOneof("op")
+        if kind == "put":
+            told.put.SetInParent()
+            for kv in seen.kvs:
+                told.put.prev_kv.CopyFrom(pair(kv))
+        elif kind == "delete":
+            told.delete.deleted = seen.count
+            told.delete.prev_kvs.extend(map(pair, seen.kvs))
+        else:
+            told = response(etcd.ResponseOp(range=seen))
+        yield told
+
+
+def _tells(operation: txn_pb2.RequestOp) -> bool:
+    """Return whether an operation has a result other than being done."""
+    return operation.WhichOneof("op") != "put" or operation.put.prev_kv
+
+
+def _overlap(one: txn_pb2.RequestOp, other: txn_pb2.RequestOp) -> bool:
+    (start, end), (other_start, other_end) = _interval(one), _interval(other)
+    return start < other_end and other_start < end
+
+
+def _interval(operation: txn_pb2.RequestOp) -> tuple[bytes, bytes]:
+    kind = operation.WhichOneof("op")
+    keys = operation.range if kind == "range" else operation.delete if kind == "delete" else None
+    if keys is None or not keys.range_end:
+        key = operation.put.key if keys is None else keys.key
+        return key, key + b"\x00"
+    return keys.key, end_of(keys.range_end)

@@ -1,0 +1,172 @@
+"""The client's transport to an etcd. It answers reads and status requests, and forwards other methods."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Any, cast
+
+from raftstate._util.tls import Certificates
+from raftstate.client.connection import methods
+from raftstate.client.connection.errors import RpcFailure
+from raftstate.client.connection.transport import Method, Request, Response, Stream
+from raftstate.engines.etcd.calls import LEASES, RANGE, STATUS, TIME_TO_LIVE, Members
+from raftstate.engines.etcd.commands import no_lease
+from raftstate.engines.etcd.messages import KEYS_END, REPLY_TOO_LARGE, header, number, pair, range_request
+from raftstate.engines.etcd.sessions import Sessions
+from raftstate.engines.etcd.watches import WatchStream
+from raftstate.engines.etcd.writes import CALLS_MAX, WriteStream
+from raftstate.errors import UnimplementedError
+from raftstate.pb.etcd import rpc_pb2 as etcd
+from raftstate.pb.v1 import cluster_pb2, common_pb2, kv_pb2, lease_pb2
+from raftstate.protocol.limits import PAGE_PAIRS_MAX
+
+PAIRS_PER_PAGE = 1_000
+"""The maximum for a page with values. An etcd puts everything into one answer, whatever its size."""
+LEASES_PER_PAGE = CALLS_MAX
+"""An etcd reports each lease in a separate call."""
+
+_Handler = Callable[[str, Any, float], Awaitable[Any]]
+
+
+class EtcdTransport:
+    """Implements `connection.transport.Transport`. `certificates`: for TLS; None: connections are plain."""
+
+    def __init__(self, certificates: Certificates | None = None) -> None:
+        self._members = Members(certificates)
+        self._sessions = Sessions(self._members)
+        self._turns = asyncio.Semaphore(CALLS_MAX)
+        self._handlers: dict[str, _Handler] = {
+            methods.STATUS.name: self._status,
+            methods.GET.name: self._get,
+            methods.RANGE.name: self._range,
+            methods.TIME_TO_LIVE.name: self._time_to_live,
+            methods.LEASES.name: self._leases,
+            methods.REGISTER.name: self._sessions.register,
+            methods.CLOSE.name: self._sessions.close,
+        }
+
+    async def unary(
+        self,
+        address: str,
+        method: Method[Request, Response],
+        request: Request,
+        timeout_s: float,
+        silent_s: float | None = None,
+    ) -> Response:
+        """See `connection.transport.Transport.unary`. Raises `UnimplementedError` for methods that etcd
+        lacks.
+        """
+        handler = self._handlers.get(method.name)
+        if handler is None:
+            raise UnimplementedError(
+                f"this store is an etcd, which does not support {method.name}; use etcdctl"
+            )
+        return cast(Response, await handler(address, request, timeout_s if silent_s is None else silent_s))
+
+    def stream(self, address: str, method: Method[Request, Response]) -> Stream[Request, Response]:
+        """See `connection.transport.Transport.stream`."""
+        stream: Any
+        if method.name == methods.WATCH.name:
+            stream = WatchStream(self._members, address)
+        else:
+            stream = WriteStream(self._members, address, self._sessions, self._turns)
+        return cast(Stream[Request, Response], stream)
+
+    async def close(self) -> None:
+        """See `connection.transport.Transport.close`."""
+        await self._members.close()
+
+    async def _status(
+        self, address: str, request: cluster_pb2.StatusRequest, timeout_s: float
+    ) -> cluster_pb2.StatusResponse:
+        """Return a member's status. It counts as a leader if it knows one, because it accepts all
+        requests.
+        """
+        found = await self._members.unary(address, STATUS, etcd.StatusRequest(), timeout_s)
+        serves = found.leader and not found.is_learner
+        return cluster_pb2.StatusResponse(
+            header=header(found.header),
+            version=found.version,
+            role=cluster_pb2.ROLE_LEADER if serves else cluster_pb2.ROLE_FOLLOWER,
+            leader_id=found.leader,
+        )
+
+    # ---- reads
+
+    async def _get(self, address: str, request: kv_pb2.GetRequest, timeout_s: float) -> kv_pb2.GetResponse:
+        asked = etcd.RangeRequest(
+            key=request.key, revision=number(request.revision), serializable=_is_local(request)
+        )
+        found = await self._members.unary(address, RANGE, asked, timeout_s)
+        reply = kv_pb2.GetResponse(header=header(found.header))
+        for kv in found.kvs:
+            reply.kv.CopyFrom(pair(kv))
+        return reply
+
+    async def _range(
+        self, address: str, request: kv_pb2.RangeRequest, timeout_s: float
+    ) -> kv_pb2.RangeResponse:
+        """Read a page. If the answer is too large, ask for fewer pairs."""
+        asked = range_request(request)
+        asked.serializable = _is_local(request)
+        pairs_max = PAGE_PAIRS_MAX if asked.keys_only else PAIRS_PER_PAGE
+        asked.limit = min(asked.limit or pairs_max, pairs_max)
+        while True:
+            try:
+                found = await self._members.unary(address, RANGE, asked, timeout_s)
+                break
+            except RpcFailure as failure:
+                if REPLY_TOO_LARGE not in failure.text or asked.limit == 1:
+                    raise
+                asked.limit //= 2
+        return kv_pb2.RangeResponse(
+            header=header(found.header), kvs=map(pair, found.kvs), more=found.more, count=found.count
+        )
+
+    async def _time_to_live(
+        self, address: str, request: lease_pb2.LeaseTimeToLiveRequest, timeout_s: float
+    ) -> lease_pb2.LeaseTimeToLiveResponse:
+        found = await self._lease(address, request.id, timeout_s)
+        if found.remaining_s < 0:
+            raise no_lease(address, request.id)
+        return lease_pb2.LeaseTimeToLiveResponse(
+            header=header(found.header),
+            id=request.id,
+            ttl_ms=found.ttl_s * 1_000,
+            remaining_ms=found.remaining_s * 1_000,
+            key_count=len(found.keys),
+            keys=sorted(found.keys) if request.keys else (),
+        )
+
+    async def _leases(
+        self, address: str, request: lease_pb2.LeaseListRequest, timeout_s: float
+    ) -> lease_pb2.LeaseListResponse:
+        """Return a page of leases, without those of raftstate's reserved keys."""
+        found = await self._members.unary(address, LEASES, etcd.LeasesRequest(), timeout_s)
+        ids = sorted(lease.id for lease in found.leases if lease.id > request.above)
+        page = await asyncio.gather(
+            *(self._lease(address, lease_id, timeout_s) for lease_id in ids[:LEASES_PER_PAGE])
+        )
+        reply = lease_pb2.LeaseListResponse(header=header(found.header), more=len(ids) > LEASES_PER_PAGE)
+        for lease in page:
+            if lease.remaining_s >= 0 and not any(key >= KEYS_END for key in lease.keys):
+                reply.leases.add(
+                    id=lease.id,
+                    ttl_ms=lease.ttl_s * 1_000,
+                    remaining_ms=lease.remaining_s * 1_000,
+                    key_count=len(lease.keys),
+                )
+        return reply
+
+    async def _lease(self, address: str, lease_id: int, timeout_s: float) -> etcd.TimeToLiveResponse:
+        asked = etcd.TimeToLiveRequest(id=number(lease_id), keys=True)
+        return await self._members.unary(address, TIME_TO_LIVE, asked, timeout_s)
+
+
+def _is_local(request: kv_pb2.GetRequest | kv_pb2.RangeRequest) -> bool:
+    """Return whether any data of the asked member will do. A member that lags behind does not know a revision
+    that this client has already seen.
+    """
+    is_any = request.consistency == common_pb2.CONSISTENCY_LOCAL
+    return is_any and not request.min_applied_index and not request.revision

@@ -1,0 +1,140 @@
+"""The stream of watches, which maps to etcd's own."""
+
+from __future__ import annotations
+
+import asyncio
+
+import grpc
+
+from raftstate.client.connection.errors import RpcFailure
+from raftstate.engines.etcd.calls import RANGE, STATUS, WATCH, Members
+from raftstate.engines.etcd.messages import end_of, error_of, header, number, pair, refused
+from raftstate.pb.etcd import rpc_pb2 as etcd
+from raftstate.pb.v1 import common_pb2, watch_pb2
+
+LOOK_S = 5.0
+"""After so much silence, the member may be cut off from the others. Raftstate's own nodes prove the opposite
+with progress notifications.
+"""
+ASK_S = 2.0
+
+_NO_PUT, _NO_DELETE = 0, 1
+
+
+class WatchStream:
+    """Implements `connection.transport.Stream` for watches.
+
+    Args:
+        members: the etcd's members.
+        address: the member that serves the watches.
+    """
+
+    def __init__(self, members: Members, address: str) -> None:
+        self._members = members
+        self._address = address
+        self._stream = members.stream(address, WATCH)
+        self._starts: dict[int, int] = {}
+        """The first wanted revision for watches that are not created yet, by watch id."""
+        self._reading: asyncio.Future[etcd.WatchResponse | None] | None = None
+
+    async def write(self, message: watch_pb2.WatchRequest) -> None:
+        """Create or end a watch. Raises `RpcFailure`."""
+        kind = message.WhichOneof("request")
+        if kind == "create":
+            await self._create(message.create)
+        elif kind == "cancel":
+            asked = etcd.WatchCancel(watch_id=message.cancel.watch_id)
+            await self._stream.write(etcd.WatchRequest(cancel=asked))
+
+    async def read(self) -> watch_pb2.WatchResponse | None:
+        """Return the member's next message, or an empty one that shows that it is alive. Raises
+        `RpcFailure`.
+        """
+        if self._reading is None:
+            self._reading = asyncio.ensure_future(self._stream.read())
+        await asyncio.wait((self._reading,), timeout=LOOK_S)
+        if not self._reading.done():
+            return await self._still_there()
+        found = self._reading.result()
+        self._reading = None
+        return None if found is None else self._told(found)
+
+    def cancel(self) -> None:
+        """End all watches."""
+        self._stream.cancel()
+        if self._reading is not None:
+            self._reading.cancel()
+
+    async def _create(self, create: watch_pb2.WatchCreate) -> None:
+        start = create.start_revision
+        if not start:
+            # Begin after the latest revision. The member may lag behind, and by itself it would begin with
+            # past changes. Any read tells that revision, but a user may be allowed to read only these keys.
+            asked = etcd.RangeRequest(key=create.key, count_only=True)
+            try:
+                found = await self._members.unary(self._address, RANGE, asked, ASK_S)
+                start = found.header.revision + 1
+            except RpcFailure as failure:
+                if failure.status is not grpc.StatusCode.PERMISSION_DENIED:
+                    raise
+                # The etcd refuses the watch, too, and `_told` passes that on.
+        self._starts[create.watch_id] = start
+        end = end_of(create.range_end)
+        if end and end <= create.key:
+            end = (
+                create.range_end
+            )  # watching raftstate's reserved keys is allowed, because an etcd refuses none
+        wanted = etcd.WatchCreate(
+            watch_id=create.watch_id,
+            key=create.key,
+            range_end=end,
+            start_revision=number(start),
+            prev_kv=create.prev_kv,
+            progress_notify=True,
+            fragment=True,
+            filters=[_NO_PUT] * create.no_put + [_NO_DELETE] * create.no_delete,
+        )
+        await self._stream.write(etcd.WatchRequest(create=wanted))
+
+    async def _still_there(self) -> watch_pb2.WatchResponse:
+        found = await self._members.unary(self._address, STATUS, etcd.StatusRequest(), ASK_S)
+        if not found.leader:
+            raise RpcFailure(self._address, grpc.StatusCode.UNAVAILABLE, "hears no leader", None)
+        return watch_pb2.WatchResponse(header=header(found.header))
+
+    def _told(self, found: etcd.WatchResponse) -> watch_pb2.WatchResponse:
+        watch_id = found.watch_id
+        told = watch_pb2.WatchResponse(header=header(found.header))
+        if watch_id < 0 and found.created and "permission denied" in found.cancel_reason:
+            # It does not say which watch this is. But it answers in the order in which they were created.
+            refused_id = next(iter(self._starts))
+            del self._starts[refused_id]
+            status = grpc.StatusCode.PERMISSION_DENIED
+            error = error_of(RpcFailure(self._address, status, found.cancel_reason, None))
+            told.canceled.add(watch_id=refused_id, error=error)
+            return told
+        if watch_id < 0:
+            raise RpcFailure(self._address, grpc.StatusCode.UNAVAILABLE, found.cancel_reason, None)
+        if found.created:
+            told.created.add(watch_id=watch_id, start_revision=self._starts.pop(watch_id, 0))
+        if found.canceled:
+            canceled = told.canceled.add(watch_id=watch_id, compacted_revision=found.compact_revision)
+            if found.compact_revision:
+                text = f"the history before revision {found.compact_revision} is compacted"
+                canceled.error.CopyFrom(refused(common_pb2.ERROR_CODE_OUT_OF_RANGE, text))
+                canceled.error.compacted_revision = found.compact_revision
+            elif found.cancel_reason:
+                canceled.error.CopyFrom(refused(common_pb2.ERROR_CODE_INVALID, found.cancel_reason))
+        elif found.events:
+            told.events.add(watch_ids=[watch_id], events=map(_event, found.events))
+        elif not found.created:
+            told.progress.append(watch_id)
+        return told
+
+
+def _event(event: etcd.Event) -> watch_pb2.Event:
+    kind = watch_pb2.Event.KIND_DELETE if event.type else watch_pb2.Event.KIND_PUT
+    told = watch_pb2.Event(kind=kind, kv=pair(event.kv))
+    if event.HasField("prev_kv"):
+        told.prev_kv.CopyFrom(pair(event.prev_kv))
+    return told

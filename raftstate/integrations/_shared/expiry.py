@@ -1,0 +1,72 @@
+"""Deletes rows that have expired, once or regularly."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from concurrent.futures import Future
+from threading import Event, Thread
+
+import raftstate
+from raftstate.errors import ClosedError, RaftstateError
+from raftstate.models.base.scan import scan
+from raftstate.models.base.store import Row, Store
+from raftstate.models.base.tuples import prefix_range
+
+_DELETES_AT_ONCE = 500
+
+
+async def sweep(store: Store, kind: str, is_expired: Callable[[Row], bool]) -> int:
+    """Delete the expired rows of a kind, except those that are written meanwhile. Return how many."""
+
+    async def delete(key: bytes, revision: int) -> bool:
+        same = raftstate.where(key).mod_revision == revision  # without the row, which may be large
+        return (await store.txn().when(same).then(raftstate.Delete(key)).commit()).succeeded
+
+    rows = scan(store, *prefix_range((kind,)))
+    expired = [(row.key, row.mod_revision) async for row in rows if is_expired(row)]
+    count = 0
+    for at in range(0, len(expired), _DELETES_AT_ONCE):
+        count += sum(await asyncio.gather(*(delete(*each) for each in expired[at : at + _DELETES_AT_ONCE])))
+    return count
+
+
+class Sweeper:
+    """Calls `sweep` regularly on a thread of its own, until it is stopped or the client is closed.
+
+    `future`: has no error when the thread has ended. Cancelling it stops the sweeper, too.
+    """
+
+    def __init__(self, sweep: Callable[[], int], interval_s: float) -> None:
+        self._sweep = sweep
+        self._interval_s = interval_s
+        self._stopping = Event()
+        self.future: Future[None] = Future()
+        self.future.add_done_callback(lambda _: self._stopping.set())
+        self._thread = Thread(target=self._run, name="ttl-sweeper", daemon=True)
+        self._thread.start()
+
+    @property
+    def runs(self) -> bool:
+        """Whether it has neither ended nor been told to."""
+        return not self._stopping.is_set()
+
+    def stop(self, timeout: float | None) -> bool:
+        """Stop it. Return False if its thread has not ended after `timeout` seconds; None: wait for it."""
+        self._stopping.set()
+        self._thread.join(timeout)
+        return not self._thread.is_alive()
+
+    def _run(self) -> None:
+        while not self._stopping.wait(self._interval_s):
+            try:
+                self._sweep()
+            except ClosedError:
+                self._stopping.set()
+            except RaftstateError as error:
+                logging.getLogger("raftstate.integrations.expiry").warning(
+                    "expired items are not deleted yet: %s", error
+                )
+        if self.future.set_running_or_notify_cancel():
+            self.future.set_result(None)

@@ -1,0 +1,19 @@
+"""LangGraph's saver, store and cache. They need the extra `langgraph`.
+
+The names load on first use, because `raftstate workflow` reads `rows` without LangGraph.
+"""
+
+from typing import TYPE_CHECKING
+
+from raftstate._util.lazy import lazy_names
+
+if TYPE_CHECKING:
+    from raftstate.integrations.langgraph.cache import RaftCache
+    from raftstate.integrations.langgraph.copying import copy_threads
+    from raftstate.integrations.langgraph.saver import AsyncRaftSaver, RaftSaver
+    from raftstate.integrations.langgraph.store import RaftStore
+
+__all__ = ["AsyncRaftSaver", "RaftCache", "RaftSaver", "RaftStore", "copy_threads"]
+__getattr__ = lazy_names(
+    __name__, cache="RaftCache", copying="copy_threads", saver="AsyncRaftSaver RaftSaver", store="RaftStore"
+)

@@ -1,0 +1,340 @@
+"""Reads threads of LangGraph from a store. `threads` writes them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Sequence
+from datetime import datetime
+from typing import NamedTuple
+
+import msgspec
+
+from raftstate.errors import DataLossError
+from raftstate.integrations.langgraph.rows import (
+    CHECKPOINT,
+    PIECE,
+    Entry,
+    Namespace,
+    Pointer,
+    Write,
+    content_of,
+    made_at,
+    piece_name,
+    read_checkpoint,
+    read_writes,
+    span,
+    written_after,
+)
+from raftstate.integrations.langgraph.transcripts import Entries
+from raftstate.integrations.langgraph.transcripts import read as read_transcript
+from raftstate.integrations.langgraph.values import Pieces, Tree, fill, grow, names_in
+from raftstate.models.base.chain import Link, Loaded, load
+from raftstate.models.base.names import asked, names
+from raftstate.models.base.scan import scan
+from raftstate.models.base.store import Store
+from raftstate.models.maintenance.langgraph_expiry import KIND, ThreadLife
+
+_RECENT_MAX = 32
+"""Number of places whose newest checkpoint is kept in memory. The next one is stored as the difference
+to it.
+"""
+_KEPT_BYTES_MAX = 64 << 10
+"""Larger pieces, such as images, are not kept in memory."""
+_GOT_MAX = 100
+"""Pieces that are read one by one. If more are missing, all of the place are read."""
+_READ_AHEAD = 32
+"""Checkpoints that are read at once, since each is a difference to some of those just before it."""
+_LINE_READ_AHEAD = 200
+"""The same if those before it are wanted, too."""
+
+
+class Head(NamedTuple):
+    """The newest checkpoint of a place, and whose turn it is; see `Entry.head` and `Entry.turn`."""
+
+    id: str | None
+    turn: int
+
+
+class ThreadSummary(NamedTuple):
+    """A thread in a list. `updated_at`: when its newest checkpoint was made; None if a tool chose the id."""
+
+    thread_id: str
+    checkpoint_id: str
+    updated_at: datetime | None
+
+
+Written = list[tuple[str, str, Write]]
+"""Task, its path, and what it wrote, in the order in which a graph applies it."""
+
+
+class Reader:
+    """Reads the threads of a store. Its calls raise what those of the store do.
+
+    Args:
+        store: the client.
+    """
+
+    def __init__(self, store: Store) -> None:
+        self.store = store
+        self._recent: dict[Namespace, Loaded] = {}
+        self._pieces: dict[Namespace, Pieces] = {}
+
+    async def head(self, place: Namespace, through: Store | None = None) -> Head:
+        """Return the newest checkpoint of a place, and whose turn it is there. `through`: what reads it."""
+        rows = {row.key: row for row in await (through or self.store).range(*place.head_span(), limit=2)}
+        newest, last = rows.get(place.head_key()), rows.get(place.worker_key())
+        return Head(
+            None if newest is None else newest.value.decode(), 0 if last is None else last.mod_revision
+        )
+
+    async def get(
+        self, place: Namespace, checkpoint_id: str | None, through: Store | None = None
+    ) -> Entry | None:
+        """Return a checkpoint (None: the newest), or None if there is none, or the thread has expired."""
+        head, has_expired = await asyncio.gather(self.head(place, through), self.has_expired(place.thread))
+        return None if has_expired else await self._at(place, checkpoint_id, head)
+
+    async def has_expired(self, thread: str) -> bool:
+        """Return whether a thread has outlived its `keep`."""
+        return await ThreadLife(self.store, thread).has_expired(None)
+
+    async def _at(self, place: Namespace, checkpoint_id: str | None, head: Head) -> Entry | None:
+        wanted = checkpoint_id or head.id
+        return None if wanted is None else await self._entry(place, wanted, {}, head, None)
+
+    async def checkpoints(
+        self,
+        thread: str,
+        namespace: str | None,
+        before: str | None,
+        limit: int | None,
+        wanted: Callable[[bytes], bool] | None,
+    ) -> list[Entry]:
+        """Return checkpoints of a thread, the newest first.
+
+        Args:
+            thread: the thread.
+            namespace: of the graph; None: of all.
+            before: only those older than this one.
+            limit: how many, at most.
+            wanted: selects checkpoints by their metadata; None: all.
+        """
+        if await self.has_expired(thread):
+            return []
+        start, end = span(thread, CHECKPOINT, *(() if namespace is None else (namespace,)))
+        if namespace is not None and before is not None:
+            start = Namespace(thread, namespace).checkpoint_key(before) + b"\x00"
+        enough = limit if namespace is not None and wanted is None else None
+        known: dict[Namespace, dict[str, Link]] = {}
+        found: list[tuple[str, Namespace]] = []
+        async for row in scan(self.store, start, end, limit=enough):
+            place, link = read_checkpoint(row)
+            known.setdefault(place, {})[link.id] = link
+            if before is None or link.id < before:
+                found.append((link.id, place))
+        found.sort(key=lambda each: each[0], reverse=True)
+        if wanted is not None:
+            found = await self._wanted(found, known, limit, wanted)
+        found = found[:limit]
+        places = {place for _, place in found}
+        heads = {place: await self.head(place) for place in places}
+        pieces = {place: await self._pieces_of(place) for place in places}
+        entries = await asyncio.gather(
+            *(self._entry(place, each, known[place], heads[place], pieces[place]) for each, place in found)
+        )
+        return [entry for entry in entries if entry is not None]
+
+    async def _wanted(
+        self,
+        found: list[tuple[str, Namespace]],
+        known: dict[Namespace, dict[str, Link]],
+        limit: int | None,
+        wanted: Callable[[bytes], bool],
+    ) -> list[tuple[str, Namespace]]:
+        """Return up to `limit` of the checkpoints whose metadata are wanted."""
+        kept: list[tuple[str, Namespace]] = []
+        for checkpoint_id, place in found:
+            if len(kept) == limit:
+                break
+            loaded = await self.read(place, checkpoint_id, known[place])
+            if loaded is not None and wanted(content_of(loaded).metadata):
+                kept.append((checkpoint_id, place))
+        return kept
+
+    async def names(self) -> list[str]:
+        """Return all threads."""
+        return [name async for name in names(self.store, KIND)]
+
+    async def summaries(self) -> AsyncIterator[ThreadSummary]:
+        """Yield the threads that have a checkpoint, in the order of their names. No checkpoint is read."""
+
+        async def newest(thread: str) -> str | None:
+            return None if await self.has_expired(thread) else (await self.head(Namespace(thread, ""))).id
+
+        async for thread, checkpoint_id in asked(names(self.store, KIND), newest):
+            if checkpoint_id is not None:
+                yield ThreadSummary(thread, checkpoint_id, made_at(checkpoint_id))
+
+    async def links(self, thread: str, *namespace: str) -> dict[Namespace, dict[str, Link]]:
+        """Return all checkpoints of a thread, or of one namespace, by id, the newest of each place first."""
+        found: dict[Namespace, dict[str, Link]] = {}
+        async for row in scan(self.store, *span(thread, CHECKPOINT, *namespace)):
+            place, link = read_checkpoint(row)
+            found.setdefault(place, {})[link.id] = link
+        return found
+
+    async def metadata(self, thread: str) -> dict[Namespace, dict[str, bytes]]:
+        """Return the metadata of all checkpoints of a thread by id, the newest of each place first."""
+        found: dict[Namespace, dict[str, bytes]] = {}
+        for place, known in (await self.links(thread)).items():
+            loaded = [await self.read(place, each, known) for each in known]
+            found[place] = {each.id: content_of(each).metadata for each in loaded if each is not None}
+        return found
+
+    async def transcript(self, place: Namespace, pointer: Pointer) -> tuple[Entries, bool]:
+        """Return the entries of a transcript, and whether it has later ones.
+
+        Raises InvalidArgumentError when they are not there, and DataLossError.
+        """
+        entries, has_later = await read_transcript(self.store, place, pointer)
+        try:
+            values = await self.filled(place, [value for _, value in entries])
+            return tuple(zip((message_id for message_id, _ in entries), values, strict=True)), has_later
+        except DataLossError:
+            await read_transcript(self.store, place, pointer)  # raises if it was removed just now
+            raise
+
+    async def line(self, place: Namespace, checkpoint_id: str) -> AsyncGenerator[Loaded]:
+        """Yield a checkpoint, and then those that it goes back to, the newest first. Raises DataLossError."""
+        known: dict[str, Link] = {}
+        seen: set[str] = set()
+        following: str | None = checkpoint_id
+        while following is not None:
+            if following in seen:  # a program has put it with its own config, not with that of its parent
+                raise DataLossError(
+                    f"checkpoint {following} of thread {place.thread!r} names itself as an earlier one, so"
+                    " nobody knows what its delta channels are made of; if the thread was copied, delete it,"
+                    " and copy it again with copy_threads"
+                )
+            seen.add(following)
+            if following not in known:
+                known |= await self._read_ahead(place, following, _LINE_READ_AHEAD)
+            loaded = await self.read(place, following, known)
+            if loaded is None:
+                return
+            yield loaded
+            known |= {link.id: link for link in loaded.chain}  # earlier ones are differences to the same
+            following = loaded.chain[-1].parent
+
+    async def writes(self, place: Namespace, ids: Collection[str]) -> dict[str, Written]:
+        """Return what tasks wrote after some checkpoints, without its pieces."""
+        found: dict[str, Written] = {each: [] for each in ids}
+        starts, ends = zip(*map(place.writes_span, ids), strict=True)
+        async for row in scan(self.store, min(starts), max(ends)):
+            task, stored = read_writes(row)
+            if (checkpoint_id := written_after(row)) in found:
+                found[checkpoint_id] += ((task, stored.path, write) for write in stored.writes)
+        for written in found.values():
+            written.sort(key=lambda each: (each[1], each[0], each[2].number))
+        return found
+
+    async def filled(self, place: Namespace, trees: Sequence[Tree]) -> list[Tree]:
+        """Return trees with their pieces. Raises DataLossError if one is missing."""
+        pieces = await self._with_pieces(place, {name for tree in trees for name in names_in(tree)})
+        return [fill(tree, pieces) for tree in trees]
+
+    async def _entry(
+        self,
+        place: Namespace,
+        checkpoint_id: str,
+        known: dict[str, Link],
+        head: Head,
+        pieces: Pieces | None,
+    ) -> Entry | None:
+        """Return a checkpoint with all that belongs to it; None: it does not exist.
+
+        `known`, `pieces`: what was already read. Raises DataLossError.
+        """
+        loaded, written = await asyncio.gather(
+            self.read(place, checkpoint_id, known), self.writes(place, [checkpoint_id])
+        )
+        if loaded is None:
+            return None
+        writes = written[checkpoint_id]
+        content = content_of(loaded)
+        if pieces is None:
+            trees = (content.values, *(write.value for _, _, write in writes))
+            pieces = await self._with_pieces(place, {name for tree in trees for name in names_in(tree)})
+        try:
+            filled = [
+                (task, path, each._replace(value=fill(each.value, pieces))) for task, path, each in writes
+            ]
+            content = msgspec.structs.replace(content, values=fill(content.values, pieces))
+        except DataLossError:
+            if await self.store.get(place.checkpoint_key(checkpoint_id)) is not None:
+                raise
+            return None  # it was removed just now, and its pieces with it
+        if checkpoint_id == head.id:
+            self._remember(place, loaded, {})
+        return Entry(place, loaded.id, loaded.chain[-1].parent, content, filled, *head)
+
+    async def _load(self, place: Namespace, checkpoint_id: str) -> Loaded | None:
+        """Return a checkpoint's content, from memory if possible; None: there is no such checkpoint."""
+        recent = self._recent.get(place)
+        if recent is not None and recent.id == checkpoint_id:
+            return recent
+        return await self.read(place, checkpoint_id, {})
+
+    async def read(self, place: Namespace, checkpoint_id: str, known: dict[str, Link]) -> Loaded | None:
+        """Read a checkpoint's content from the store; None: there is no such checkpoint.
+
+        `known`: checkpoints that were already read. Raises DataLossError.
+        """
+        recent = self._recent.get(place)
+        if recent is not None and recent.id != checkpoint_id:
+            recent = None
+
+        async def read(ids: tuple[str, ...]) -> dict[str, Link]:
+            # If the recent one is still there, its bases need not be read.
+            count = 1 if recent is not None and ids[0] == checkpoint_id else _READ_AHEAD
+            return await self._read_ahead(place, ids[0], count)
+
+        return await load(checkpoint_id, read, known, recent)
+
+    async def _read_ahead(self, place: Namespace, checkpoint_id: str, count: int) -> dict[str, Link]:
+        """Return a checkpoint and older ones, `count` in all: it is stored as a difference to several of
+        them.
+        """
+        _, end = span(place.thread, CHECKPOINT, place.namespace)
+        rows = await self.store.range(place.checkpoint_key(checkpoint_id), end, limit=count, skip_count=True)
+        return {link.id: link for _, link in map(read_checkpoint, rows.kvs)}
+
+    async def _with_pieces(self, place: Namespace, names: set[bytes]) -> Pieces:
+        """Return pieces of a place, these among them. The content behind a name never changes."""
+        known = self._pieces.get(place, {})
+        missing = names - known.keys()
+        if len(missing) > _GOT_MAX:
+            found = await self._pieces_of(place)
+        else:
+            rows = await asyncio.gather(*(self.store.get(place.piece_key(name)) for name in missing))
+            found = {piece_name(row): grow(row.value) for row in rows if row is not None}
+        if place in self._recent:
+            self._keep(place, found)
+        return known | found
+
+    async def _pieces_of(self, place: Namespace) -> Pieces:
+        rows = scan(self.store, *span(place.thread, PIECE, place.namespace))
+        return {piece_name(row): grow(row.value) async for row in rows}
+
+    def _keep(self, place: Namespace, pieces: Pieces) -> None:
+        small = {name: piece for name, piece in pieces.items() if len(piece) <= _KEPT_BYTES_MAX}
+        self._pieces.setdefault(place, {}).update(small)
+
+    def _remember(self, place: Namespace, loaded: Loaded, pieces: Pieces) -> None:
+        self._recent.pop(place, None)
+        self._recent[place] = loaded
+        self._keep(place, pieces)
+        if len(self._recent) > _RECENT_MAX:
+            oldest = next(iter(self._recent))
+            del self._recent[oldest]
+            self._pieces.pop(oldest, None)

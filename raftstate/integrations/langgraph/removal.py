@@ -1,0 +1,181 @@
+"""Removes checkpoints of LangGraph's threads, and copies threads.
+
+A checkpoint that stays may be stored as a difference to one that is removed, so it is stored again first.
+Every put changes the row of the newest checkpoint. So a step is done only if that row has not changed since
+the step was planned.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from typing import cast
+
+import raftstate
+from raftstate.errors import ConflictError
+from raftstate.integrations._shared.batches import PART_BYTES, PART_ITEMS
+from raftstate.integrations.langgraph.reading import Reader
+from raftstate.integrations.langgraph.rows import (
+    PIECE,
+    WRITE,
+    Namespace,
+    Pointer,
+    content_of,
+    namespace_of,
+    piece_name,
+    read_writes,
+    run_digest,
+    run_span,
+    span,
+    write_checkpoint,
+)
+from raftstate.integrations.langgraph.threads import Threads, chained
+from raftstate.integrations.langgraph.transcripts import unread
+from raftstate.integrations.langgraph.values import names_in
+from raftstate.models.base.chain import Link
+from raftstate.models.base.change import Change, commit_all, unmoved
+from raftstate.models.base.ownership import owned
+from raftstate.models.base.scan import scan
+from raftstate.models.base.store import Row, Store
+from raftstate.models.base.ttl import WRITTEN
+from raftstate.models.base.tuples import pack, unpack
+from raftstate.models.maintenance.langgraph_expiry import HEAD, KIND, RUN, ThreadLife, run_keys
+
+
+async def threads_of(threads: Threads, runs: Collection[str]) -> dict[str, list[Row]]:
+    """Return the threads of some runs, each with its index rows."""
+    found: dict[str, list[Row]] = {}
+    for run in runs:
+        async for row in scan(threads.store, *run_span(run_digest(run)), keys_only=True):
+            found.setdefault(cast(str, unpack(row.key)[-1]), []).append(row)
+    return found
+
+
+async def forget_runs(threads: Threads, thread: str, rows: Sequence[Row]) -> None:
+    """Delete the index rows of a thread's runs, except of runs that have gone on since."""
+    for row in rows:
+        keys = run_keys(unpack(row.key)[1], thread)
+        await threads.store.txn().when(unmoved(row.key, row)).then(*map(raftstate.Delete, keys)).commit()
+
+
+async def remove(threads: Threads, place: Namespace, ids: Collection[str]) -> None:
+    """Remove checkpoints of one place, and what tasks wrote after them."""
+    # In a thread that has expired, the rows that are stored again would pass for new writes.
+    if ids and not await ThreadLife(threads.store, place.thread).clear(None):
+        store = owned(threads.store, span(place.thread), follows=True)
+        while not await _try_remove(store, place, ids):
+            pass  # another one was stored meanwhile
+        while not await _try_sweep(store, place):
+            pass
+
+
+async def _unchanged(store: Store, place: Namespace) -> tuple[str | None, raftstate.Compare]:
+    """Return the newest checkpoint, and a compare that holds until another one is stored."""
+    row = await store.get(place.head_key())
+    return None if row is None else row.value.decode(), unmoved(place.head_key(), row)
+
+
+async def _try_sweep(store: Store, place: Namespace) -> bool:
+    """Delete the pieces and messages that no checkpoint or write refers to. Whoever refers to a piece later
+    stores it again, unless an existing checkpoint has it.
+    """
+    _, unchanged = await _unchanged(store, place)
+    pieces = scan(store, *span(place.thread, PIECE, place.namespace), keys_only=True)
+    found = {piece_name(row): row async for row in pieces}
+    reader = Reader(store)
+    links = (await reader.links(*place)).get(place, {})
+    pointers: set[Pointer] = set()
+    for checkpoint_id in links:
+        loaded = await reader.read(place, checkpoint_id, links)
+        if loaded is None:
+            continue
+        content = content_of(loaded)
+        pointers.update(content.transcripts.values())
+        for name in names_in(content.values):
+            found.pop(name, None)
+    async for row in scan(store, *span(place.thread, WRITE, place.namespace)):
+        for write in read_writes(row)[1].writes:
+            for name in names_in(write.value):
+                found.pop(name, None)
+    messages, used = await unread(store, place, pointers)
+    # Messages first, so that each that is there has its piece.
+    gone = [*messages, *(row for name, row in found.items() if name not in used)]
+    changes = [Change((unmoved(row.key, row),), (raftstate.Delete(row.key),)) for row in gone]
+    return await commit_all(store, changes, unchanged)
+
+
+async def _try_remove(store: Store, place: Namespace, ids: Collection[str]) -> bool:
+    head, unchanged = await _unchanged(store, place)
+    reader = Reader(store)  # one that remembers nothing: all that it says stands in `links`
+    links = (await reader.links(*place)).get(place, {})
+    if head in ids:
+        newest = next((each for each in links if each not in ids), None)
+        start, end = place.head_span()
+        change = (
+            raftstate.Delete(start, range_end=end)
+            if newest is None
+            else raftstate.Put(start, newest.encode())
+        )
+        await store.txn().when(unchanged).then(change).commit()
+        return False  # go on from there
+    for link in sorted(links.values(), key=lambda each: each.position):
+        if link.id not in ids and link.base in ids:
+            links[link.id] = anew = await _stored_anew(reader, place, link, links, ids)
+            put = raftstate.Put(place.checkpoint_key(link.id), write_checkpoint(anew))
+            if not (await store.txn().when(unchanged).then(put).commit()).succeeded:
+                return False
+    changes = []
+    for each in (each for each in links if each in ids):
+        start, end = place.writes_span(each)
+        deletes = raftstate.Delete(place.checkpoint_key(each)), raftstate.Delete(start, range_end=end)
+        changes.append(Change((), deletes))
+    return await commit_all(store, changes, unchanged)
+
+
+async def _stored_anew(
+    reader: Reader, place: Namespace, link: Link, links: dict[str, Link], ids: Collection[str]
+) -> Link:
+    """Return a checkpoint as it is stored again: as the difference to the nearest earlier one that stays, or
+    whole.
+    """
+    loaded = await reader.read(place, link.id, links)
+    assert loaded is not None  # it stands in `links`
+    base = next((each for each in reversed(loaded.chain[:-1]) if each.id not in ids), None)
+    last = None if base is None else await reader.read(place, base.id, links)
+    return (await chained(place, link.id, link.parent, loaded.state, last)).chain[-1]
+
+
+async def copy_thread(threads: Threads, source: str, target: str) -> None:
+    """Copy a thread as it is now. Raises ConflictError if the target has any data."""
+    store, source, target = threads.store, namespace_of(source, "").thread, namespace_of(target, "").thread
+    for each in (source, target):
+        await ThreadLife(store, each).clear(None)
+    start, end = span(target)
+    if (await store.range(start, end, limit=1, keys_only=True, skip_count=True)).kvs:
+        raise ConflictError(f"can't copy to thread {target!r}: there is one; delete it first")
+    original = await store.range(*span(source), limit=1, skip_count=True)
+    store = owned(store, (start, end), next((row.owner for row in original), None), what=f"thread {target!r}")
+    puts: list[raftstate.Put] = []
+    size_bytes = 0
+    heads: list[Change] = []
+    async for row in scan(store, *span(source), at_once=True):
+        _, _, kind, *rest = unpack(row.key)
+        if kind == WRITTEN:
+            continue
+        if kind == RUN:
+            await store.txn().then(*(raftstate.Put(key, b"") for key in run_keys(rest[0], target))).commit()
+            continue
+        put = raftstate.Put(pack((KIND, target, kind, *rest)), row.value)
+        if kind == HEAD:
+            heads.append(Change((), (put,)))
+            continue
+        if puts and (len(puts) == PART_ITEMS or size_bytes + put.size_bytes > PART_BYTES):
+            await store.txn().then(*puts).commit()
+            puts, size_bytes = [], 0
+        puts.append(put)
+        size_bytes += put.size_bytes
+    if puts:
+        await store.txn().then(*puts).commit()
+    # Last, so that nobody sees half a copy.
+    await commit_all(store, heads)
+    if heads and (stamp := threads.stamp(target)):
+        await store.txn().then(*stamp).commit()

@@ -1,0 +1,408 @@
+"""Stores the long-term memory of LangGraph's agents.
+
+The row ("langgraph-item", *namespace, (key,)) holds an item.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Iterable, Mapping
+from concurrent.futures import Future
+from datetime import UTC, datetime
+from heapq import nlargest
+from itertools import takewhile
+from typing import Any, Self, cast
+
+import msgspec
+from langgraph.store.base import (
+    BaseStore,
+    GetOp,
+    Item,
+    ListNamespacesOp,
+    PutOp,
+    SearchItem,
+    SearchOp,
+    ensure_embeddings,
+    get_text_at_path,
+)
+from langgraph.store.memory import InMemoryStore
+
+import raftstate
+from raftstate._util.threads import aside
+from raftstate.client import Client
+from raftstate.errors import DataLossError, InvalidArgumentError
+from raftstate.integrations._shared.batches import parts
+from raftstate.integrations._shared.clients import WithClient
+from raftstate.integrations._shared.expiry import Sweeper, sweep
+from raftstate.integrations._shared.retry import patient
+from raftstate.models.base.change import unmoved
+from raftstate.models.base.scan import scan
+from raftstate.models.base.search import NUMBER_BYTES, matches_all, nearest, packed
+from raftstate.models.base.store import Row
+from raftstate.models.base.tuples import pack, prefix_range, unpack
+from raftstate.models.codec import codec
+
+_KIND = "langgraph-item"
+_RANKED_TOGETHER = 1_000
+"""As many as a scan reads at once."""
+
+
+class _Value(msgspec.Struct, array_like=True, frozen=True, tag=1):
+    """The value of an item's row.
+
+    Attributes:
+        value: the encoded value.
+        created_at: when the item was first put.
+        updated_at: when the item was last put.
+        ttl_minutes: how long the item lives after its last use; None: until it is deleted.
+        expires_at: when the item expires, in seconds since 1970; 0: never.
+        embeddings: the embeddings of the item's texts. They are only decoded if a search needs them.
+    """
+
+    value: bytes
+    created_at: datetime
+    updated_at: datetime
+    ttl_minutes: float | None
+    expires_at: float
+    embeddings: msgspec.Raw
+
+
+class RaftStore(WithClient, BaseStore):
+    """A store for the memory of agents, for `compile(store=...)`. Threads and event loops may share it.
+
+        with RaftStore("embedded:./state") as store:
+            store.put(("ann", "memories"), "food", {"likes": "pizza"}, ttl=60)
+            store.search(("ann",), filter={"likes": "pizza"})
+
+    Expired items are not returned. They take space, and `list_namespaces` names their namespaces, until
+    `sweep_ttl` is called, or `start_ttl_sweeper` once.
+
+    Args:
+        store: a URL as `raftstate.connect` takes it, or a client, which stays open when this is closed. None:
+            the environment variable RAFTSTATE_URL, else the nodes of `raftstate dev`.
+        index: LangGraph's settings for semantic search: `embed`, and `fields`, the paths of the texts, which
+            SqliteStore calls `text_fields`. None: `query` is ignored.
+        ttl: LangGraph's settings for the time to live: `default_ttl`, `refresh_on_read` and
+            `sweep_interval_minutes`. Expired items are always omitted.
+        now: the clock, in seconds since 1970.
+        owner: takes a namespace, and returns the owner under whose key its items are encrypted, or None. This
+            needs a client with keys. None: an item keeps the owner that it has; a new one is nobody's.
+    """
+
+    supports_ttl = True
+
+    def __init__(
+        self,
+        store: str | Client | None = None,
+        *,
+        index: Any = None,
+        ttl: Any = None,
+        now: Callable[[], float] = time.time,
+        owner: Callable[[tuple[str, ...]], str | None] | None = None,
+    ) -> None:
+        self._owner_of = owner
+        self._embedder = cast(Any, ensure_embeddings(index.get("embed")) if index else None)
+        self._fields = _fields_to_search(index or {})
+        self._open(store)
+        self.ttl_config = ttl
+        self._store = patient(self.client._async)
+        self._now = now
+        self._sweeper: Sweeper | None = None
+
+    @classmethod
+    def from_conn_string(cls, conn_string: str, *, index: Any = None, ttl: Any = None) -> Self:
+        """Return a store for a URL, to be entered by `with`, as LangGraph's own stores are made."""
+        return cls(conn_string, index=index, ttl=ttl)
+
+    def setup(self) -> None:
+        """Do nothing: there are no tables to create. Programs that used PostgresStore call this."""
+
+    def batch(self, ops: Iterable[Any]) -> list[Any]:
+        """Run LangGraph's operations, which `get`, `put`, `search` and so on create.
+
+        Reads return the state before the batch. If there are several puts with the same key, only the last
+        one is stored. If the puts are too large for one transaction, they are stored in several.
+        """
+        operations = list(ops)
+        texts, queries = self._texts_to_embed(operations)
+        embeddings = self._embedder.embed_documents(texts) if texts else []
+        query_embeddings = [self._embedder.embed_query(query) for query in queries]
+        return self.client._run(
+            self._run_all(operations, _by_text(texts, embeddings), _by_text(queries, query_embeddings))
+        )
+
+    async def abatch(self, ops: Iterable[Any]) -> list[Any]:
+        """See `batch`."""
+        operations = list(ops)
+        texts, queries = self._texts_to_embed(operations)
+        embeddings = await self._embedder.aembed_documents(texts) if texts else []
+        query_embeddings = await asyncio.gather(*(self._embedder.aembed_query(query) for query in queries))
+        return await self._do(
+            self._run_all(operations, _by_text(texts, embeddings), _by_text(queries, query_embeddings))
+        )
+
+    def sweep_ttl(self) -> int:
+        """Delete expired items, and return how many there were."""
+        return self.client._run(sweep(self._store, _KIND, lambda row: self._is_expired(_value(row))))
+
+    def start_ttl_sweeper(self, sweep_interval_minutes: float | None = None) -> Future[None]:
+        """Call `sweep_ttl` regularly in the background, until this store is closed.
+
+        Args:
+            sweep_interval_minutes: None: as in the store's `ttl` settings, or else 5.
+
+        Returns:
+            A future. Cancelling it ends the sweeper, as `stop_ttl_sweeper` does.
+        """
+        if self._sweeper is None or not self._sweeper.runs:
+            minutes = sweep_interval_minutes or (self.ttl_config or {}).get("sweep_interval_minutes") or 5
+            self._sweeper = Sweeper(self.sweep_ttl, 60 * minutes)
+        return self._sweeper.future
+
+    def stop_ttl_sweeper(self, timeout: float | None = None) -> bool:
+        """End the sweeper. Return False if it still works after `timeout` seconds; None: wait for it."""
+        return self._sweeper is None or self._sweeper.stop(timeout)
+
+    def close(self) -> None:
+        """End the sweeper, without waiting for it. Close the client, too, if this store has opened it."""
+        self.stop_ttl_sweeper(0)
+        super().close()
+
+    def _texts_to_embed(self, operations: list[Any]) -> tuple[list[str], list[str]]:
+        """Return the texts of new items, and the queries of searches."""
+        if self._embedder is None:
+            return [], []
+        texts = [text for put in _last_puts(operations).values() for text in self._texts(put)]
+        queries = [each.query for each in operations if isinstance(each, SearchOp) and each.query]
+        return list(dict.fromkeys(texts)), list(dict.fromkeys(queries))
+
+    def _texts(self, put: Any) -> list[str]:
+        if self._embedder is None or put.value is None or put.index is False:
+            return []
+        fields = self._fields if put.index is None else _paths(put.index)
+        return [text for path in fields for text in get_text_at_path(put.value, path)]
+
+    async def _run_all(
+        self, operations: list[Any], embeddings: dict[str, bytes], queries: dict[str, bytes]
+    ) -> list[Any]:
+        async def read(operation: Any) -> Any:
+            if isinstance(operation, GetOp):
+                return await self._get(operation)
+            if isinstance(operation, SearchOp):
+                return await self._search(operation, queries.get(operation.query))
+            return await self._namespaces(operation) if isinstance(operation, ListNamespacesOp) else None
+
+        results = await asyncio.gather(*map(read, operations))
+        puts = _last_puts(operations).items()
+        writes = await asyncio.gather(*(self._write_of(key, put, embeddings) for key, put in puts))
+        for part in parts(writes, lambda write: write.size_bytes):
+            await self._store.txn().then(*part).commit()
+        return results
+
+    async def _get(self, operation: Any) -> Any:
+        row = await self._store.get(_key(operation.namespace, operation.key))
+        if row is None or self._is_expired(value := _value(row)):
+            return None
+        if operation.refresh_ttl:
+            await self._refresh(row, value)
+        return Item(**_fields(row, value))
+
+    async def _search(self, operation: Any, query: bytes | None) -> list[Any]:
+        """Return the items of one page, sorted by similarity to the query, and then with the newest first.
+
+        Items without an embedding come last.
+        """
+        count = operation.offset + operation.limit
+
+        def best_of(best: list[_Ranked], rows: list[Row]) -> list[_Ranked]:
+            items = [
+                (row, value)
+                for row in rows
+                if not self._is_expired(value := _value(row)) and _matches(value, operation.filter)
+            ]
+            return nlargest(count, best + _ranked(items, query, count))
+
+        # A thread ranks the rows that have come, while the store reads the next ones.
+        ranking: asyncio.Future[list[_Ranked]] | None = None
+        rows: list[Row] = []
+        try:
+            async for row in scan(self._store, *prefix_range((_KIND, *operation.namespace_prefix))):
+                rows.append(row)
+                if len(rows) == _RANKED_TOGETHER:
+                    ranking, rows = aside(best_of, await ranking if ranking else [], rows), []
+            found = best_of(await ranking if ranking else [], rows)[operation.offset :]
+        finally:
+            if ranking is not None:
+                ranking.cancel()
+        if operation.refresh_ttl:
+            await asyncio.gather(*(self._refresh(row, value) for *_, row, value in found))
+        return [
+            SearchItem(**_fields(row, value), score=None if score == _NO_SCORE else score)
+            for score, *_, row, value in found
+        ]
+
+    async def _namespaces(self, operation: Any) -> Any:
+        """List namespaces. LangGraph's `InMemoryStore` gets them all, and applies the conditions."""
+        view = InMemoryStore()
+        prefixes = [each.path for each in operation.match_conditions or () if each.match_type == "prefix"]
+        path = takewhile(lambda name: name != "*", prefixes[0] if prefixes else ())
+        next_key, end = prefix_range((_KIND, *path))
+        async for row in scan(self._store, next_key, end, keys_only=True):
+            if row.key >= next_key:
+                namespace, _ = _names(row)
+                view._data[namespace] = {}
+                # Items sort after the deeper namespaces. So the rest of this prefix only has more items of
+                # the same namespace. Skip them.
+                _, next_key = prefix_range((_KIND, *namespace))
+        return view.batch([operation])[0]
+
+    async def _write_of(self, key: bytes, put: Any, embeddings: dict[str, bytes]) -> Any:
+        if put.value is None:
+            return raftstate.Delete(key)
+        if not isinstance(put.value, Mapping):
+            raise InvalidArgumentError(
+                f"an item is a dict, and this is a {type(put.value).__name__}; put it into one", field="value"
+            )
+        row = await self._store.get(key)
+        old = None if row is None else _value(row)
+        now = datetime.fromtimestamp(self._now(), UTC)
+        value = _Value(
+            value=codec.encode(dict(put.value), "value"),
+            created_at=now if old is None or self._is_expired(old) else old.created_at,
+            updated_at=now,
+            ttl_minutes=put.ttl,
+            expires_at=0 if put.ttl is None else self._now() + 60 * put.ttl,
+            # The first version can read the row, too, if there are no embeddings.
+            embeddings=msgspec.Raw(
+                msgspec.msgpack.encode([embeddings[text] for text in self._texts(put)] or {})
+            ),
+        )
+        owner = None if row is None else row.owner
+        owner = owner if self._owner_of is None else self._owner_of(put.namespace)
+        return raftstate.Put(key, msgspec.msgpack.encode(value), owner=owner)
+
+    def _is_expired(self, value: _Value) -> bool:
+        return bool(value.expires_at) and value.expires_at <= self._now()
+
+    async def _refresh(self, row: Row, value: _Value) -> None:
+        """Extend the life of an item that was used.
+
+        This writes the whole item, so it is skipped if the item would live less than 1 % longer.
+        """
+        if value.ttl_minutes is None:
+            return
+        expires_at = self._now() + 60 * value.ttl_minutes
+        if expires_at - value.expires_at >= 0.6 * value.ttl_minutes:
+            value = msgspec.structs.replace(value, expires_at=expires_at)
+            put = raftstate.Put(row.key, msgspec.msgpack.encode(value), owner=row.owner)
+            await self._store.txn().when(unmoved(row.key, row)).then(put).commit()
+
+
+_NO_SCORE = -2.0
+"""The score of items without an embedding: less than any cosine."""
+_Ranked = tuple[float, datetime, bytes, Row, _Value]
+
+
+def _ranked(items: list[tuple[Row, _Value]], query: bytes | None, count: int) -> list[_Ranked]:
+    """Return items in the form in which they are sorted. An item's score is that of its most similar text.
+    Items that can't be among the best `count` may get none.
+    """
+    scores = [_NO_SCORE] * len(items)
+    if query is not None and items:
+        of_items = [list(_embeddings(value)) for _, value in items]
+        embeddings = [each for its in of_items for each in its]
+        numbers = [number for number, its in enumerate(of_items) for _ in its]
+        for other in set(map(len, embeddings)) - {len(query)}:
+            raise InvalidArgumentError(
+                f"the query's embedding has {len(query) // NUMBER_BYTES} numbers, and an item's has"
+                f" {other // NUMBER_BYTES}: they come from different models. Put the items again, and they"
+                " get embeddings of the new one",
+                field="query",
+            )
+        for position, score in nearest(query, embeddings, count * max(map(len, of_items))).items():
+            scores[numbers[position]] = max(scores[numbers[position]], score)
+    return [
+        (score, value.updated_at, row.key, row, value)
+        for score, (row, value) in zip(scores, items, strict=True)
+    ]
+
+
+def _paths(fields: Any) -> list[str]:
+    """Return the paths of the texts to search. A single one may be a str, as in LangGraph's own stores."""
+    found = [fields] if isinstance(fields, str) else fields
+    if not isinstance(found, list | tuple) or not all(isinstance(path, str) for path in found):
+        raise InvalidArgumentError(
+            f'the fields to search must be a list of paths such as ["text"], got {fields!r:.80}',
+            field="index",
+        )
+    return list(found)
+
+
+def _fields_to_search(index: Mapping[str, Any]) -> list[str]:
+    """Return the paths of the texts to search; "$" is the whole item."""
+    given = [_paths(index[name]) for name in ("fields", "text_fields") if index.get(name)]
+    if len(given) == 2 and given[0] != given[1]:
+        raise InvalidArgumentError(
+            f"index has two names for the fields to search, with different values: fields {given[0]} and"
+            f" text_fields {given[1]}; give one of them",
+            field="index",
+        )
+    return given[0] if given else ["$"]
+
+
+def _last_puts(operations: list[Any]) -> dict[bytes, Any]:
+    """Return the last put of each row."""
+    return {_key(each.namespace, each.key): each for each in operations if isinstance(each, PutOp)}
+
+
+def _by_text(texts: list[str], embeddings: Iterable[Any]) -> dict[str, bytes]:
+    return dict(zip(texts, map(packed, embeddings), strict=True))
+
+
+def _matches(value: _Value, filter: dict[str, Any] | None) -> bool:
+    if not filter:
+        return True
+    return matches_all(codec.decode(value.value), filter)
+
+
+def _embeddings(value: _Value) -> Iterable[bytes]:
+    found = _EMBEDDINGS.decode(value.embeddings)
+    return found if isinstance(found, list) else map(packed, found.values())
+
+
+_EMBEDDINGS = msgspec.msgpack.Decoder(list[bytes] | dict[str, list[float]])
+"""A list of packed embeddings. The first version stored a dict, with the path of each text."""
+
+
+def _key(namespace: tuple[str, ...], key: str) -> bytes:
+    return pack((_KIND, *namespace, (key,)))
+
+
+def _names(row: Row) -> tuple[tuple[str, ...], str]:
+    """Return the namespace and the key of an item."""
+    _, *namespace, last = cast(Any, unpack(row.key))
+    return tuple(namespace), last[0]
+
+
+def _value(row: Row) -> _Value:
+    try:
+        return _VALUE.decode(row.value)
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:  # a search reads many, so their names wait
+        namespace, key = _names(row)
+        raise DataLossError(f"item {key!r} of {namespace} is not readable: {error}") from error
+
+
+_VALUE = msgspec.msgpack.Decoder(_Value)
+
+
+def _fields(row: Row, value: _Value) -> dict[str, Any]:
+    """Return the arguments of LangGraph's `Item`."""
+    namespace, key = _names(row)
+    return {
+        "namespace": namespace,
+        "key": key,
+        "value": codec.decode(value.value),
+        "created_at": value.created_at,
+        "updated_at": value.updated_at,
+    }

@@ -1,0 +1,516 @@
+"""Reads and writes the threads of LangGraph, and refuses a worker that has fallen behind.
+
+A run reads the newest checkpoint, and each one that it stores follows the last. So a transaction checks that
+no other worker has stored one since. If two workers run one thread, the second is refused with an error.
+
+LangGraph makes the value of a delta channel of what tasks wrote after the earlier checkpoints, whoever ran
+them. So in threads with such channels, these writes take part in that check, see `Turn`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Sequence
+from typing import Any, NamedTuple, TypeVar
+
+import msgspec
+
+import raftstate
+from raftstate.client import AsyncClient
+from raftstate.errors import ConflictError, InvalidArgumentError
+from raftstate.integrations._shared.batches import parts
+from raftstate.integrations._shared.retry import patient
+from raftstate.integrations.langgraph.reading import Reader
+from raftstate.integrations.langgraph.rows import (
+    CHECKPOINT,
+    PIECE,
+    TRANSCRIPT,
+    WRITE,
+    Content,
+    Entry,
+    Namespace,
+    TaskWrites,
+    Write,
+    content_of,
+    read_writes,
+    run_digest,
+    span,
+    write_checkpoint,
+    write_row,
+)
+from raftstate.integrations.langgraph.transcripts import Addition, check_again, check_free, plan
+from raftstate.integrations.langgraph.turns import Turn, Worker
+from raftstate.integrations.langgraph.unfinished import unfinished_of
+from raftstate.integrations.langgraph.values import PART_BYTES, Cutter, Pieces, names_in, shrink
+from raftstate.models.base.chain import Link, Loaded, checksum, pack
+from raftstate.models.base.delta import in_thread
+from raftstate.models.base.ownership import OwnedThings, Prefix, hash_key
+from raftstate.models.base.store import Store, encryption_of
+from raftstate.models.maintenance.langgraph_expiry import HEAD, KIND, ThreadLife, digest, run_keys
+
+NO_TASK = "00000000-0000-0000-0000-000000000000"
+"""LangGraph's task id for what comes from outside a graph. It stores such writes again, with the new ones."""
+_EARLY_S_MAX = 600
+"""How long writes are kept for a checkpoint that is not stored yet. Normally it is stored or refused within
+seconds.
+"""
+
+
+Within = Sequence[tuple[Namespace, str]]
+"""Checkpoints of the graphs around a subgraph."""
+
+
+class Draft(NamedTuple):
+    """A checkpoint to be stored.
+
+    Attributes:
+        id: of the checkpoint.
+        parent: id of the one that it follows.
+        heads: the newest checkpoint must be one of these when the draft is stored (None: there must be none);
+            (): no check.
+        within: checkpoints of the graphs that contain this one; these must not have ended.
+        run: id of the run that stores it, if it has one.
+        worker: who stores it.
+        has_deltas: whether the graph has delta channels.
+        content: packed.
+        additions: to transcripts.
+        owner: of a new thread.
+    """
+
+    id: str
+    parent: str | None
+    heads: tuple[str | None, ...]
+    within: Within
+    run: str | None
+    worker: Worker
+    has_deltas: bool
+    content: Content
+    additions: Sequence[Addition]
+    owner: str | None = None
+
+
+class Written(NamedTuple):
+    """What a task wrote after a checkpoint.
+
+    Attributes:
+        place: of the checkpoint.
+        id: of the checkpoint.
+        within: see `Draft`.
+        task: id of the task.
+        new: its writes.
+        worker: who ran the task; None: nobody, so whose turn it is does not matter.
+        owner: of a new thread.
+    """
+
+    place: Namespace
+    id: str
+    within: Within
+    task: str
+    new: TaskWrites
+    worker: Worker | None
+    owner: str | None = None
+
+
+class EarlyWrites(NamedTuple):
+    """What a task wrote before the checkpoint that it belongs to was stored."""
+
+    since_s: float
+    written: Written
+
+
+class EarlyCheckpoint(NamedTuple):
+    """A subgraph's checkpoint that was stored before the one of the graph that contains it."""
+
+    since_s: float
+    place: Namespace
+    id: str
+    run: str | None
+
+
+class Change(NamedTuple):
+    """What stores a checkpoint, if all compares hold.
+
+    Attributes:
+        compares: of what it stands on.
+        puts: rows, without those of the pieces.
+        behind: [start, end) of keys with later entries of its transcripts, which must not be there.
+        made: the checkpoint.
+        pieces: of its values.
+    """
+
+    compares: list[raftstate.Compare]
+    puts: list[raftstate.Put]
+    behind: list[tuple[bytes, bytes]]
+    made: Loaded
+    pieces: Pieces
+
+
+E = TypeVar("E", EarlyWrites, EarlyCheckpoint)
+
+
+class Expected:
+    """What must be there for a checkpoint to be stored, as far as is known.
+
+    Attributes:
+        place: its place.
+        draft: the checkpoint.
+        head: the newest one of the place, if the draft must follow that.
+        turn: of the worker.
+        is_early: whether the graph around has not stored its own checkpoint yet.
+    """
+
+    def __init__(self, place: Namespace, draft: Draft) -> None:
+        self.place = place
+        self.draft = draft
+        self.head = draft.heads[0] if draft.heads else None
+        self.turn = Turn(place, draft.worker, draft.has_deltas and draft.parent != draft.worker.first)
+        self.is_early = False
+        self._key = place.checkpoint_key(draft.id)
+        self._ends = [outer.ended_key(each) for outer, each in draft.within]
+        self._around = [outer.checkpoint_key(each) for outer, each in draft.within]
+
+    def compares(self) -> list[raftstate.Compare]:
+        """Return compares that hold if everything is as expected."""
+        compares = [raftstate.where(each).missing() for each in (self._key, *self._ends)]
+        if not self.is_early:
+            compares += (raftstate.where(each).exists() for each in self._around)
+        if self.draft.heads:
+            head = raftstate.where(self.place.head_key())
+            compares += (
+                (head.value == self.head.encode(), self.turn.compare()) if self.head else (head.missing(),)
+            )
+        return compares
+
+    def reads(self) -> list[raftstate.Get]:
+        """Return what reads the rows that the compares are about."""
+        keys = (self._key, self.place.head_key(), self.place.worker_key(), *self._ends, *self._around)
+        return [raftstate.Get(key) for key in keys]
+
+
+class Threads(Reader):
+    """All threads of a store. Its methods raise the store's errors.
+
+    Args:
+        client: of the store.
+        keep_ms: for the threads that it writes to; None: it leaves that as it is.
+    """
+
+    def __init__(self, client: AsyncClient, keep_ms: int | None = None) -> None:
+        super().__init__(patient(client))
+        self._things = OwnedThings(self.store, "thread")
+        self._keep_ms = keep_ms
+        self.unfinished = unfinished_of(client)
+        self._early: dict[tuple[Namespace, str], list[EarlyWrites]] = {}
+        self._early_inner: dict[str, list[EarlyCheckpoint]] = {}
+        self._stored_count = 0
+
+    async def begin(self, place: Namespace, checkpoint_id: str | None, through: Store) -> Entry | None:
+        """Return the checkpoint at which a run begins, as `get` does, but after this client has stored what
+        earlier runs have left to it. A thread that has expired is deleted, and begins anew.
+        """
+
+        async def get() -> Entry | None:
+            if place.namespace:  # the graph around it has looked at the thread
+                return await self._at(place, checkpoint_id, await self.head(place))
+            life = ThreadLife(self.store, place.thread)
+            head, has_expired = await asyncio.gather(self.head(place, through), life.clear(None))
+            if self._keep_ms is not None and life.seen is None:
+                await life.clear_others()
+            return None if has_expired else await self._at(place, checkpoint_id, head)
+
+        return await self.unfinished.settled(place, get)
+
+    async def found(
+        self, place: Namespace, checkpoint_id: str | None, owner: str | None, *, begins: bool
+    ) -> Entry | None:
+        """Call `begin` or `get`. The thread's next writes keep to the key that this finds. If a run finds
+        nothing, they may begin the thread anew, also after a forget.
+        """
+        named = self._named(place, owner)
+        thing = self.store if place.namespace else self._things.new(*named)
+        entry = await (self.begin if begins else self.get)(place, checkpoint_id, thing)
+        if not place.namespace and (entry is not None or begins):
+            self._things.keep(*named, None if entry is None else thing)
+        return entry
+
+    def _named(self, place: Namespace, owner: str | None) -> tuple[Prefix, str | None]:
+        """Return the arguments for `OwnedThings`. Without keys, a config's `owner` is the program's own."""
+        return (KIND, place.thread), None if encryption_of(self.store) is None else owner
+
+    def stamp(self, thread: str) -> list[raftstate.Put]:
+        """Return what lets the time to keep a thread begin anew, to go with a write."""
+        return [] if self._keep_ms is None else [ThreadLife(self.store, thread).stamp(self._keep_ms)]
+
+    async def put(self, place: Namespace, draft: Draft) -> Entry | None:
+        """Store a checkpoint as the newest, and return None. If one with this id exists, return that instead.
+
+        Raises ConflictError, and stores nothing, if another worker has gone on, or the thread was deleted.
+        Raises InvalidArgumentError or TranscriptConflictError when additions to transcripts don't fit.
+        """
+        named = self._named(place, draft.owner)
+        with self.unfinished.storing(place):
+            if not draft.heads and draft.parent is None:  # no run, so nobody has called `begin`
+                await ThreadLife(self.store, place.thread).clear(None)
+                if not draft.within:
+                    self._things.keep(*named)
+            is_new = await self._put(self._things.of(*named), place, draft)
+            self._stored_count += 1
+            self._early_inner.pop(draft.id, None)
+            for early in self._early.pop((place, draft.id), ()):
+                await self._put_writes(early.written)
+        stored = None if is_new else await self.get(place, draft.id)
+        if stored is not None:
+            await check_again(self.store, place, draft.additions, stored.content.transcripts)
+        return stored
+
+    async def _put(self, store: Store, place: Namespace, draft: Draft) -> bool:
+        """Store a checkpoint through the store of its thread, and return whether it is new."""
+        expected = Expected(place, draft)
+        while True:
+            last = None if draft.parent is None else await self._load(place, draft.parent)
+            try:
+                change = await self._change(place, draft, last, await _secret(store, place))
+            except InvalidArgumentError:  # perhaps because what it follows is gone
+                now = await self.store.txn().then(*expected.reads()).commit()
+                if await self._is_there(expected, last, now.responses):
+                    return False  # so are its additions
+                raise
+            stands = expected.compares()
+            there, beside = await self._put_pieces(store, place, change, stands)
+            txn = store.txn().when(*stands, *change.compares, *there).then(*change.puts, *beside)
+            txn = txn.then(
+                raftstate.Put(place.head_key(), draft.id.encode()),
+                raftstate.Delete(place.ended_key(draft.id)),
+                *expected.turn.change(draft.has_deltas),
+                *self.stamp(place.thread),
+            )
+            done = await txn.otherwise(*expected.reads()).commit()
+            if done.succeeded:
+                self._remember(place, change.made, change.pieces)
+                return True
+            if await self._is_there(expected, last, done.responses):
+                return False
+            await check_free(self.store, change.behind)
+            self._recent.pop(place, None)  # the checkpoint that it is a difference to may have been removed
+
+    async def _is_there(self, expected: Expected, last: Loaded | None, rows: Sequence[Any]) -> bool:
+        """Return whether a checkpoint is stored already. If not, expect what is there now.
+
+        Raises ConflictError if it can't be stored any more.
+
+        Args:
+            expected: what was expected.
+            last: the checkpoint that it follows.
+            rows: what `Expected.reads` has found.
+        """
+        place, draft = expected.place, expected.draft
+        same, head, worker, *others = rows
+        ends, around = others[: len(draft.within)], others[len(draft.within) :]
+        newest = None if head is None else head.value.decode()
+        if same is not None:
+            return True
+        if any(end is not None for end in ends):
+            raise await self._refuse(place, draft.id, _ended(place))
+        if draft.heads and newest not in draft.heads:
+            raise await self._refuse(place, draft.id, _gone_on(place, draft, last, newest))
+        if draft.heads and newest and expected.turn.is_over(worker):
+            raise await self._refuse(place, draft.id, _overtaken(place))
+        expected.head = newest
+        if not expected.is_early and None in around:
+            expected.is_early = True
+            early = EarlyCheckpoint(time.monotonic(), place, draft.id, draft.run)
+            for _, outer in draft.within:
+                _keep(self._early_inner, outer, early)
+        return False
+
+    async def _change(self, place: Namespace, draft: Draft, last: Loaded | None, secret: bytes) -> Change:
+        """Return what stores a checkpoint. `last`: the one that it follows."""
+        before = None if last is None else content_of(last)
+        known = () if before is None else set(names_in(before.values))
+        cutter = Cutter(known, secret=secret)
+        content = msgspec.structs.replace(draft.content, values=cutter.cut(draft.content.values))
+        pointers = {} if before is None else before.transcripts
+        added = await plan(self.store, place, draft.additions, pointers, cutter)
+        made = await chained(place, draft.id, draft.parent, msgspec.msgpack.encode(content), last)
+        # The parent, too, since it keeps the pieces that it names, and its transcripts.
+        bases = {*(link.id for link in made.chain[-2:-1]), *([] if last is None else [last.id])}
+        compares = [raftstate.where(place.checkpoint_key(each)).exists() for each in bases]
+        puts = [
+            raftstate.Put(place.checkpoint_key(draft.id), write_checkpoint(made.chain[-1])),
+            *(raftstate.Put(key, b"") for key in _index(draft.run, place)),
+            *added.puts,
+        ]
+        return Change([*compares, *added.compares], puts, added.behind, made, cutter.made)
+
+    async def _put_pieces(
+        self, store: Store, place: Namespace, change: Change, stands: Sequence[raftstate.Compare]
+    ) -> tuple[list[raftstate.Compare], list[raftstate.Put]]:
+        """Return the compares and puts that store the pieces of a checkpoint together with it.
+
+        What has no room there is stored now, if `stands` hold, and the checkpoint compares that it is there.
+        A sweep that takes it for unused either comes before the checkpoint, or is refused.
+        """
+        size_bytes = sum(put.size_bytes for put in change.puts)
+        beside: list[raftstate.Put] = []
+        before: list[raftstate.Put] = []
+        for name, piece in change.pieces.items():
+            put = raftstate.Put(place.piece_key(name), await in_thread(len(piece), shrink, piece))
+            size_bytes += put.size_bytes
+            (beside if size_bytes <= PART_BYTES else before).append(put)
+        for part in parts(before, lambda put: put.size_bytes):
+            await store.txn().when(*stands).then(*part).commit()
+        return [raftstate.where(put.key).exists() for put in before], beside
+
+    async def _refuse(self, place: Namespace, checkpoint_id: str, error: ConflictError) -> ConflictError:
+        """Delete what tasks wrote after a refused checkpoint, make sure that they write no more, and return
+        the error.
+        """
+        start, end = place.writes_span(checkpoint_id)
+        left = raftstate.Delete(start, range_end=end)
+        await self.store.txn().then(raftstate.Put(place.ended_key(checkpoint_id), b""), left).commit()
+        # If the thread was deleted, subgraphs may have stored checkpoints since.
+        for _, inner, inner_id, run in self._early_inner.pop(checkpoint_id, ()):
+            is_deleted = raftstate.where(Namespace(place.thread, "").head_key()).missing()
+            is_last = raftstate.where(inner.head_key()).value == inner_id.encode()
+            deletes = [raftstate.Delete(key) for key in (inner.head_key(), *_index(run, place))]
+            for kind in (CHECKPOINT, HEAD, PIECE, TRANSCRIPT, WRITE):
+                start, end = span(place.thread, kind, inner.namespace)
+                deletes.append(raftstate.Delete(start, range_end=end))
+            await self.store.txn().when(is_deleted, is_last).then(*deletes).commit()
+        return error
+
+    async def put_writes(self, written: Written) -> None:
+        """Store what a task wrote. Existing writes with numbers from 0 up are its result, and stay as they
+        are: if two workers run a task, their results are not mixed.
+
+        LangGraph stores a checkpoint while the tasks after it run, so a task may end first. Its writes are
+        then kept in memory, and stored together with the checkpoint. So a refused checkpoint leaves no writes
+        behind.
+
+        Raises ConflictError if the thread was deleted, or another worker has gone on.
+        """
+        with self.unfinished.storing(written.place):
+            await self._put_writes(written)
+
+    async def _put_writes(self, written: Written) -> None:
+        place, checkpoint_id, within, task, new, worker, owner = written
+        store = self._things.of(*self._named(place, owner))
+        key = place.write_key(checkpoint_id, task)
+        ends = [outer.ended_key(each) for outer, each in ((place, checkpoint_id), *within)]
+        checkpoint_key = place.checkpoint_key(checkpoint_id)
+        revision, stored = 0, TaskWrites(new.path, ())
+        turn = None
+        if worker is not None and any(write.number >= 0 for write in new.writes):  # else no channel has them
+            turn = Turn(place, worker, worker.has_deltas and checkpoint_id != worker.first)
+        while True:
+            stored_count = self._stored_count
+            merged = {write.number: write for write in stored.writes}
+            has_result = task != NO_TASK and any(number >= 0 for number in merged)
+            merged |= {
+                each.number: each
+                for each in new.writes
+                if each.number < 0 or not (has_result or each.number in merged)
+            }
+            cutter = Cutter(bytes_max=PART_BYTES, secret=await _secret(store, place))
+            cut = tuple(Write(each.number, each.channel, cutter.cut(each.value)) for each in merged.values())
+            pieces = [
+                raftstate.Put(place.piece_key(name), shrink(each)) for name, each in cutter.made.items()
+            ]
+            pieces_bytes = sum(put.size_bytes for put in pieces)
+            value = write_row(TaskWrites(stored.path, cut), "what a task wrote", pieces_bytes)
+            stands = [raftstate.where(end).missing() for end in ends]
+            stands += (
+                raftstate.where(checkpoint_key).exists(),
+                raftstate.where(key).mod_revision == revision,
+            )
+            txn = store.txn().when(*stands)
+            txn = txn.then(raftstate.Put(key, value), *pieces, *self.stamp(place.thread))
+            if turn is not None:
+                txn = txn.when(turn.compare()).then(*turn.change())
+            txn = txn.otherwise(*map(raftstate.Get, (key, checkpoint_key, place.worker_key(), *ends)))
+            done = await txn.commit()
+            if done.succeeded:
+                return
+            row, checkpoint, last, *ended = done.responses
+            if any(end is not None for end in ended):
+                raise _ended(place)
+            if checkpoint is None:
+                if self._stored_count == stored_count:  # else it may have been stored just now
+                    _keep(self._early, (place, checkpoint_id), EarlyWrites(time.monotonic(), written))
+                    return
+                continue
+            if turn is not None and turn.is_over(last):
+                raise _overtaken(place)
+            revision, stored = 0, TaskWrites(new.path, ())
+            if row is not None:
+                revision, stored = row.mod_revision, read_writes(row)[1]
+
+
+async def chained(
+    place: Namespace, checkpoint_id: str, parent: str | None, state: bytes, last: Loaded | None
+) -> Loaded:
+    """Return a checkpoint with this encoded content as it is to be stored: as a difference to `last`, to one
+    that `last` is stored on, or whole.
+    """
+    packed = await pack(state, last)
+    link = Link(
+        checkpoint_id,
+        place.thread,
+        parent,
+        packed.base,
+        packed.position,
+        len(state),
+        checksum(state),
+        packed.payload,
+    )
+    return Loaded(state, (*packed.chain, link), measured=packed.measured)
+
+
+async def _secret(store: Store, place: Namespace) -> bytes:
+    """Return the key for the names of a thread's pieces."""
+    key = await hash_key(store)
+    return key and key + digest(place.thread.encode())
+
+
+def _keep(kept: dict[Any, list[E]], key: Any, new: E) -> None:
+    """Keep something for a checkpoint that is not stored yet. Drop what has waited for too long: after one
+    refused checkpoint, LangGraph does not store the next ones.
+    """
+    while kept and kept[oldest := next(iter(kept))][-1].since_s < new.since_s - _EARLY_S_MAX:
+        del kept[oldest]
+    kept.setdefault(key, []).append(new)
+
+
+def _index(run: str | None, place: Namespace) -> tuple[bytes, ...]:
+    """Return the keys by which a run's threads are found."""
+    return () if run is None else run_keys(run_digest(run), place.thread)
+
+
+def _gone_on(place: Namespace, draft: Draft, last: Loaded | None, newest: str | None) -> ConflictError:
+    """Return the error for a checkpoint that does not follow the newest. `last`: the one that it follows."""
+    if newest is None:
+        return _ended(place)
+    if draft.parent is not None and last is None:
+        return ConflictError(
+            f"thread {place.thread!r} has no checkpoint {draft.parent}, or not any more, so this run can't"
+            " go on from there. Nothing was stored; run without checkpoint_id to go on from the newest"
+        )
+    return ConflictError(
+        f"another worker has gone on with thread {place.thread!r}: its newest checkpoint is {newest}, and"
+        f" this run follows {draft.parent or 'none'}. Nothing was stored; run again to go on from the newest"
+    )
+
+
+def _ended(place: Namespace) -> ConflictError:
+    return ConflictError(
+        f"thread {place.thread!r} was deleted while this run worked on it, or another worker has gone on."
+        " Nothing was stored; run again to go on from what is there"
+    )
+
+
+def _overtaken(place: Namespace) -> ConflictError:
+    return ConflictError(
+        f"another worker has gone on with thread {place.thread!r}: it has stored something since this run"
+        " began. Nothing was stored; run again to go on from there"
+    )

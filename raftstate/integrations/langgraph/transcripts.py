@@ -1,0 +1,285 @@
+"""Transcripts of LangGraph: lists of messages that checkpoints share.
+
+A checkpoint names a transcript, and how many of its entries are the list. The next one appends to it. To
+change an entry, LangGraph forks: it begins a transcript that shares the entries before that one.
+
+Each checkpoint that adds entries stores one row. Its key has the position of the last of them, so that one
+compare tells whether anybody has appended behind a position. The first row of a transcript says where it
+forks off. LangGraph's rules stand on its class `_TranscriptWrite`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any, NamedTuple, cast
+
+import msgspec
+from langgraph.checkpoint import base
+from langgraph.checkpoint.serde import types
+
+import raftstate
+from raftstate.errors import InvalidArgumentError
+from raftstate.integrations.langgraph.rows import (
+    TRANSCRIPT,
+    Namespace,
+    Pointer,
+    span,
+    transcript_name,
+    write_row,
+)
+from raftstate.integrations.langgraph.values import Cutter, Tree, grow, names_in, pack_leaf, unpack_tree
+from raftstate.models.base.scan import scan
+from raftstate.models.base.store import Row, Store
+from raftstate.models.base.tuples import unpack
+from raftstate.models.codec.codec import decode_row
+
+Entries = tuple[tuple[str, Tree], ...]
+"""Ids and values of messages."""
+
+
+class Addition(NamedTuple):
+    """What a checkpoint adds to a transcript, or its pointer to one that it leaves as it is.
+
+    Attributes:
+        channel: of the graph, whose value the transcript is.
+        is_written: whether the channel has changed since the checkpoint before.
+        base: how many entries there were.
+        pointer: the transcript, and how many entries there are.
+        entries: the new ones.
+        fork: the transcript that this one forks off, and how many entries they share; None: not said.
+    """
+
+    channel: str
+    is_written: bool
+    base: int
+    pointer: Pointer
+    entries: Entries
+    fork: Pointer | None
+
+
+class Part(msgspec.Struct, array_like=True, frozen=True, tag=1):
+    """The value of a row: the entries that one checkpoint added. `fork`: stands in the first row."""
+
+    fork: Pointer | None
+    entries: Entries
+
+
+class Plan(NamedTuple):
+    """What stores additions, if all compares hold. `behind`: [start, end) of keys that must not be there."""
+
+    compares: list[raftstate.Compare]
+    puts: list[raftstate.Put]
+    behind: list[tuple[bytes, bytes]]
+
+
+def additions_of(values: Mapping[str, Any], new_versions: Mapping[str, Any], serde: Any) -> list[Addition]:
+    """Return what the values of a checkpoint's channels say of transcripts.
+
+    Raises InvalidArgumentError when that breaks a rule, whatever is stored.
+    """
+    if not hasattr(types, "_TranscriptWrite"):  # older releases have no transcripts
+        return []
+    found: list[Addition] = []
+    for channel, value in values.items():
+        write = value
+        if isinstance(value, types._TranscriptRef):
+            write = types._TranscriptWrite(value.transcript_id, value.head, value.head)
+        if not isinstance(write, types._TranscriptWrite):
+            continue
+        name = write.transcript_id
+        if any(each.pointer[0] == name for each in found):
+            raise _wrong(name, "a checkpoint can write it once, and two channels do")
+        if write.entries and channel not in new_versions:
+            raise _wrong(name, f"there are new entries, but no new version of channel {channel!r}")
+        if (write.parent_transcript_id is None) != (write.fork_seq is None):
+            raise _wrong(name, "parent_transcript_id and fork_seq go together")
+        positions = [each.seq for each in write.entries]
+        if not 0 <= write.base <= write.head or positions != list(range(write.base + 1, write.head + 1)):
+            raise _wrong(name, f"new entries must be {write.base + 1} to {write.head}, got {positions}")
+        if not all(isinstance(each.message_id, str) and each.message_id for each in write.entries):
+            raise _wrong(name, "each entry needs a message_id")
+        fork = None if write.fork_seq is None else (write.parent_transcript_id, write.fork_seq)
+        entries = tuple((each.message_id, pack_leaf(each.value, serde)) for each in write.entries)
+        pointer = (name, write.head)
+        found.append(Addition(channel, channel in new_versions, write.base, pointer, entries, fork))
+    return found
+
+
+async def plan(
+    store: Store,
+    place: Namespace,
+    additions: Iterable[Addition],
+    before: Mapping[str, Pointer],
+    cutter: Cutter,
+) -> Plan:
+    """Return what stores additions.
+
+    Args:
+        store: where the transcripts stand.
+        place: theirs.
+        additions: of a checkpoint.
+        before: pointers of the checkpoint that it follows, by channels.
+        cutter: cuts the entries.
+
+    Raises:
+        InvalidArgumentError: they don't fit to what is stored.
+    """
+    made = Plan([], [], [])
+    heads = dict(before[each.channel] for each in additions if each.channel in before)
+    for each in additions:
+        name, head = each.pointer
+        pointed = heads.get(name)
+        first = await _first(store, place, name) if pointed is None or each.fork is not None else None
+        start, end = place.transcript_span(name)
+        is_new = pointed is None and first is None
+        if first is not None and each.fork not in (None, first.fork):
+            raise _wrong(name, f"it forks off {first.fork}, not {each.fork}")
+        if not each.is_written:
+            if head != pointed:
+                made.compares.append(await _is_stored(store, place, each.pointer))
+            continue
+        if is_new:
+            if each.fork is not None and heads.get(each.fork[0], -1) < each.fork[1]:
+                raise _wrong(name, f"the checkpoint before has no {each.fork}, where it forks off")
+            pointed = 0 if each.fork is None else each.fork[1]
+        elif pointed is None:
+            raise _wrong(name, "the checkpoint before does not have it, and it is there already")
+        if each.base != pointed:
+            raise _wrong(name, f"new entries must follow number {pointed}, got base {each.base}")
+        if not is_new:
+            if not each.entries:
+                continue
+            start = place.transcript_key(name, pointed + 1)
+            made.behind.append((start, end))
+        made.compares.append(raftstate.where(start, range_end=end).missing())
+        values = cutter.cut([value for _, value in each.entries])
+        ids = (message_id for message_id, _ in each.entries)
+        part = Part(each.fork if is_new else None, tuple(zip(ids, values, strict=True)))
+        made.puts.append(
+            raftstate.Put(
+                place.transcript_key(name, head), write_row(part, "what a checkpoint adds to a transcript")
+            )
+        )
+    return made
+
+
+async def check_free(store: Store, behind: Iterable[tuple[bytes, bytes]]) -> None:
+    """Raise LangGraph's TranscriptConflictError if there are keys. LangGraph then forks, and tries again."""
+    for start, end in behind:
+        rows = await store.range(start, end, limit=1, keys_only=True, skip_count=True)
+        if rows.kvs:
+            name = transcript_name(rows.kvs[0])
+            raise base.TranscriptConflictError(f"another run has appended to transcript {name}")
+
+
+async def check_again(
+    store: Store, place: Namespace, additions: Iterable[Addition], stored: Mapping[str, Pointer]
+) -> None:
+    """Check what is put again with a checkpoint that is there. `stored`: its pointers by channels.
+
+    Raises InvalidArgumentError when these are others, and TranscriptConflictError when messages are.
+    """
+    for each in additions:
+        name, _ = each.pointer
+        if stored.get(each.channel) != each.pointer:
+            raise _wrong(name, f"the checkpoint is stored already, with {stored.get(each.channel)}")
+        ids: dict[int, str] = {}
+        async for row in scan(store, *place.transcript_span(name)):
+            ids |= {position: message_id for position, (message_id, _) in _read(row)[1].items()}
+        for position, (message_id, _) in enumerate(each.entries, each.base + 1):
+            if ids.get(position) != message_id:
+                raise base.TranscriptConflictError(
+                    f"entry {position} of transcript {name} is another message"
+                )
+
+
+async def read(store: Store, place: Namespace, pointer: Pointer) -> tuple[Entries, bool]:
+    """Return the entries that a pointer stands for, and whether the transcript has later ones.
+
+    Raises InvalidArgumentError when they are not there.
+    """
+    found: dict[int, tuple[str, Tree]] = {}
+    has_later = False
+    following: Pointer | None = pointer
+    while following is not None:
+        name, head = following
+        following = None
+        async for row in scan(store, *place.transcript_span(name)):
+            part, entries = _read(row)
+            following = following or part.fork
+            found |= {position: entry for position, entry in entries.items() if position <= head}
+            if any(position > head for position in entries):
+                has_later = has_later or name == pointer[0]
+                break
+        if following is not None:
+            shared = min(head, following[1])
+            following = (following[0], shared) if shared else None
+    if len(found) != pointer[1]:
+        raise _wrong(pointer[0], f"{pointer[1]} entries are wanted, and {len(found)} are there")
+    return tuple(found[position] for position in sorted(found)), has_later
+
+
+async def unread(store: Store, place: Namespace, pointers: Iterable[Pointer]) -> tuple[list[Row], set[bytes]]:
+    """Return the rows that no pointer needs, and the names of pieces in those that one does."""
+    rows: dict[str, list[Row]] = {}
+    async for row in scan(store, *span(place.thread, TRANSCRIPT, place.namespace)):
+        rows.setdefault(transcript_name(row), []).append(row)
+    needed: dict[str, int] = {}
+    left = list(pointers)
+    while left:
+        name, head = left.pop()
+        if needed.get(name, -1) < head and name in rows:
+            needed[name] = head
+            fork = _read(rows[name][0])[0].fork
+            if fork is not None:
+                left.append((fork[0], min(head, fork[1])))
+    gone: list[Row] = []
+    used: set[bytes] = set()
+    for name, parts in rows.items():
+        for row in parts:
+            _, entries = _read(row)
+            is_first = row is parts[0]  # it says where the others are
+            if name not in needed or (not is_first and min(entries) > needed[name]):
+                gone.append(row)
+            else:
+                used.update(each for _, value in entries.values() for each in names_in(value))
+    return gone, used
+
+
+def transcript_of(pointer: Any, entries: Entries, has_later: bool, serde: Any) -> Any:
+    """Return a transcript as LangGraph reads it."""
+    found = [
+        types._TranscriptEntry(position, message_id, unpack_tree(value, serde))
+        for position, (message_id, value) in enumerate(entries, 1)
+    ]
+    return types._Transcript(pointer.transcript_id, found, has_later)
+
+
+def pointers_of(stored: Mapping[str, Pointer]) -> dict[str, Any]:
+    """Return the values of channels that are transcripts, as LangGraph reads them."""
+    return {channel: types._TranscriptRef(*pointer) for channel, pointer in stored.items()}
+
+
+async def _first(store: Store, place: Namespace, name: str) -> Part | None:
+    rows = await store.range(*place.transcript_span(name), limit=1, skip_count=True)
+    return _read(rows.kvs[0])[0] if rows.kvs else None
+
+
+async def _is_stored(store: Store, place: Namespace, pointer: Pointer) -> raftstate.Compare:
+    """Return a compare that holds while there are all entries that a pointer stands for."""
+    _, end = place.transcript_span(pointer[0])
+    rows = await store.range(place.transcript_key(*pointer), end, limit=1, keys_only=True, skip_count=True)
+    if not rows.kvs:
+        raise _wrong(pointer[0], f"there is no entry {pointer[1]}, and its channel has no new version")
+    return raftstate.where(rows.kvs[0].key).exists()
+
+
+def _read(row: Row) -> tuple[Part, dict[int, tuple[str, Tree]]]:
+    """Return what a row has, and its entries by their positions. Raises DataLossError."""
+    last = cast(int, unpack(row.key)[-1])
+    part = decode_row(grow(row.value), Part, f"the row of messages up to number {last}")
+    return part, dict(enumerate(part.entries, last - len(part.entries) + 1))
+
+
+def _wrong(name: str, why: str) -> InvalidArgumentError:
+    return InvalidArgumentError(f"transcript {name}: {why}", field="channel_values")

@@ -1,0 +1,154 @@
+"""Encodes LangGraph's values so that a part that many checkpoints share is stored only once.
+
+A list, such as the messages of a chat, is serialized item by item. An item that is not tiny becomes a piece:
+a row of its own, named by its digest. Checkpoints and writes that contain the item refer to it by that name.
+
+A value is a tree. Its nodes are serialized bytes, lists or dicts of trees, or names of pieces.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+from collections.abc import Container, Iterator, Mapping
+from typing import Any
+
+import msgspec
+
+from raftstate._util.compression import zstd
+from raftstate.errors import DataLossError
+
+Tree = Any
+Pieces = dict[bytes, bytes]
+"""Pieces by their names."""
+
+_PIECE_BYTES_MIN, _PIECE_BYTES_MAX = 64, 7_900_000
+"""Each piece must fit a transaction, even if it can't be compressed."""
+_PIECES_MAX = 100
+"""Pieces that are made in one step: an etcd takes 126 operations at once. The rest stays in the tree."""
+PART_BYTES = 1 << 20
+"""Bytes of pieces that are stored in one transaction: an etcd takes 1.5 MiB."""
+_NAME = 1
+"""The type of MessagePack's extension that names a piece."""
+_NAME_BYTES = 12
+_SMALL_BYTES_MAX = 64 << 10
+_SMALL: dict[int, int] = {zstd.CompressionParameter.compression_level: 9}
+_LARGE: dict[int, int] = {zstd.CompressionParameter.compression_level: 1}
+"""For content above that size. Level 9 would take 5 to 10 times as long, and save a quarter at most."""
+_WORDS = zstd.ZstdDict(
+    b"\x93\x01\xb9~__pregel_pull, __start__\x92\x93\x00\xa8messages\x91\xc7\x0c\x01"
+    b"\x93\x01\xabbranch:to:model\xc4\x05null\x00"
+    b"\x93\x01\xb5~__pregel_pull, agent\x91\x93\x00\xa8messages\x91"
+    b"\x00\xc8\x01\x00\x05\x94\xbdlangchain_core.messages.tool\xabToolMessage\x88\xa7content\xa0"
+    b"\xb1additional_kwargs\x80\xb1response_metadata\x80\xa4type\xa4tool\xa4name\xc0\xa2id\xd9$"
+    b"\xactool_call_id\xbdcall_\xa8artifact\xc0\xa6status\xa7success\xb3model_validate_json"
+    b"\x00\xc7\xe5\x05\x94\xbdlangchain_core.messages.human\xacHumanMessage\x86\xa7content\xd9"
+    b"\xb1additional_kwargs\x80\xb1response_metadata\x80\xa4type\xa5human\xa4name\xc0\xa2id\xd9'lc_"
+    b"\xb3model_validate_json"
+    b"\x00\xc7\xfa\x05\x94\xbalangchain_core.messages.ai\xa9AIMessage\x89\xa7content\xd9"
+    b"\xb1additional_kwargs\x80\xb1response_metadata\x80\xa4type\xa2ai\xa4name\xc0\xa2id\xd9'lc_"
+    b"\xaatool_calls\x90\xb2invalid_tool_calls\x90\xaeusage_metadata\xc0\xb3model_validate_json",
+    is_raw=True,
+).as_prefix
+"""A compression dictionary with frequent content, so that short rows can be compressed, too. It is part of
+the format and must not change.
+"""
+FRAME = b"\x28\xb5\x2f\xfd"
+"""The first bytes of everything that zstd compresses. Rows leave them out."""
+_DEPTH_MAX = 3
+_PLAIN = (int, float, bool, type(None))
+
+
+def pack_tree(value: Any, serde: Any, depth: int = _DEPTH_MAX) -> Tree:
+    """Return a value as a tree without pieces. `serde`: LangGraph's serializer."""
+    if depth and type(value) is list and not all(isinstance(item, _PLAIN) for item in value):
+        return [pack_leaf(item, serde) for item in value]
+    if depth and type(value) is dict and all(type(key) is str for key in value):
+        return {key: pack_tree(item, serde, depth - 1) for key, item in value.items()}
+    return pack_leaf(value, serde)
+
+
+def pack_leaf(value: Any, serde: Any) -> bytes:
+    """Return a value that is serialized as a whole."""
+    kind, data = serde.dumps_typed(value)
+    return ("" if kind == "msgpack" else kind).encode() + b"\x00" + bytes(data)
+
+
+def unpack_tree(tree: Tree, serde: Any) -> Any:
+    """Return the value of a tree without pieces."""
+    if isinstance(tree, list):
+        return [unpack_tree(item, serde) for item in tree]
+    if isinstance(tree, dict):
+        return {key: unpack_tree(item, serde) for key, item in tree.items()}
+    kind, _, data = tree.partition(b"\x00")
+    return serde.loads_typed((kind.decode() or "msgpack", data))
+
+
+class Cutter:
+    """Cuts trees into pieces.
+
+    Args:
+        known: names of pieces that are already stored.
+        bytes_max: the limit for all new pieces together; None: there is none.
+        secret: keys the hashes that name the pieces. Without one, a name confirms a guess of its piece.
+    """
+
+    def __init__(
+        self, known: Container[bytes] = (), bytes_max: int | None = None, secret: bytes = b""
+    ) -> None:
+        self._secret = secret
+        self._known = known
+        self._left_bytes = math.inf if bytes_max is None else bytes_max
+        self.made: Pieces = {}
+
+    def cut(self, tree: Tree) -> Tree:
+        """Return the tree with names in place of its pieces."""
+        if isinstance(tree, dict):
+            return {key: self.cut(item) for key, item in tree.items()}
+        return [self._named(item) for item in tree] if isinstance(tree, list) else tree
+
+    def _named(self, item: Tree) -> Tree:
+        if not isinstance(item, bytes) or not _PIECE_BYTES_MIN <= len(item) <= _PIECE_BYTES_MAX:
+            return item
+        name = hashlib.blake2b(item, digest_size=_NAME_BYTES, key=self._secret).digest()
+        if name not in self._known and name not in self.made:
+            if len(self.made) == _PIECES_MAX or len(item) > self._left_bytes:
+                return item
+            self.made[name] = item
+            self._left_bytes -= len(item)
+        return msgspec.msgpack.Ext(_NAME, name)
+
+
+def shrink(content: bytes) -> bytes:
+    """Return the value of a row with this content."""
+    options = _SMALL if len(content) <= _SMALL_BYTES_MAX else _LARGE
+    return zstd.compress(content, options=options, zstd_dict=_WORDS).removeprefix(FRAME)
+
+
+def grow(value: bytes) -> bytes:
+    """Return the content of a row. Raises DataLossError."""
+    try:
+        return zstd.decompress(FRAME + value, zstd_dict=_WORDS)
+    except zstd.ZstdError as error:
+        raise DataLossError(f"a part of a stored value is damaged: {error}") from error
+
+
+def names_in(tree: Tree) -> Iterator[bytes]:
+    """Yield the names of the pieces of a tree."""
+    if isinstance(tree, msgspec.msgpack.Ext):
+        yield bytes(tree.data)
+    elif isinstance(tree, list | dict):
+        for item in tree.values() if isinstance(tree, dict) else tree:
+            yield from names_in(item)
+
+
+def fill(tree: Tree, pieces: Mapping[bytes, bytes]) -> Tree:
+    """Return the tree with its pieces in place of their names. Raises DataLossError if one is missing."""
+    if isinstance(tree, msgspec.msgpack.Ext):
+        piece = pieces.get(bytes(tree.data))
+        if piece is None:
+            raise DataLossError(f"a part of a stored value is missing: {bytes(tree.data).hex()}")
+        return piece
+    if isinstance(tree, dict):
+        return {key: fill(item, pieces) for key, item in tree.items()}
+    return [fill(item, pieces) for item in tree] if isinstance(tree, list) else tree

@@ -1,0 +1,153 @@
+"""Serves the tools of `raftstate mcp`, and finds out who calls them.
+
+The server has no rights of its own to lend. Over HTTP, each call reaches a closed cluster through a new
+client with the caller's token. So the cluster decides, also about a token that was withdrawn.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import socket
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager
+from functools import partial
+from typing import Any
+
+from fastmcp import FastMCP
+from fastmcp.exceptions import ToolError
+from fastmcp.server.dependencies import get_http_request
+from starlette.datastructures import Headers
+from starlette.middleware import Middleware
+from starlette.responses import PlainTextResponse
+
+import raftstate
+from raftstate.client import AsyncClient
+from raftstate.client.connection.url import EMBEDDED, ETCD
+from raftstate.errors import InvalidArgumentError, RaftstateError, UnauthenticatedError
+from raftstate.integrations.mcp.tools import INSTRUCTIONS, Tools
+from raftstate.models import AsyncMemory
+
+DEFAULT_OWNER = "default"
+_CALLER = "raftstate.caller"
+"""Where a request's scope has its token and its user."""
+
+
+class Service:
+    """An MCP server.
+
+    Args:
+        client: for all calls, unless callers bring tokens.
+        connect: returns a new client for `token=`.
+        owner: whose memories to serve; None: those of the token's user, or else `DEFAULT_OWNER`.
+        embed: see `AsyncClient.memory`. A plain function runs on a thread.
+        keep: see `AsyncClient.memory`.
+    """
+
+    def __init__(
+        self,
+        client: AsyncClient,
+        connect: Callable[..., AsyncClient],
+        owner: str | None,
+        embed: Callable[..., Any] | None,
+        keep: float | None,
+    ) -> None:
+        self._how: dict[str, Any] = {
+            "embed": None if embed is None else partial(_on_thread, embed),
+            "keep": keep,
+        }
+        client.memory(DEFAULT_OWNER if owner is None else owner, **self._how)  # refuses bad arguments now
+        self._client = client
+        self._connect = connect
+        self._owner = owner
+        self._wants_tokens = False
+        self._server = FastMCP("raftstate", instructions=INSTRUCTIONS, version=raftstate.__version__)
+        Tools(self._opened).add_to(self._server)
+
+    async def wants_tokens(self) -> bool:
+        """Return whether the store is a cluster that has users."""
+        try:
+            return bool(await _user_of(self._client))
+        except UnauthenticatedError:
+            return True
+
+    async def serve_stdio(self) -> None:
+        """Serve on stdin and stdout, until stdin ends."""
+        await self._server.run_stdio_async(show_banner=False, log_level="WARNING")
+
+    async def serve_http(self, listener: socket.socket, wants_tokens: bool, *, is_local: bool) -> None:
+        """Serve until a signal comes. `is_local`: refuse requests for other hosts and from other sites. A web
+        page could otherwise reach a server on loopback through its visitor's browser.
+        """
+        self._wants_tokens = wants_tokens
+        host, port = listener.getsockname()[:2]
+        await self._server.run_http_async(
+            show_banner=False,  # it would also ask the package index for a newer version
+            log_level="WARNING",
+            host=host,
+            port=port,
+            path="/mcp",
+            sockets=[listener],
+            stateless_http=True,  # so no session can pass from one token to another
+            host_origin_protection=is_local,
+            middleware=[Middleware(_Gate, self._connect)] if wants_tokens else [],
+        )
+
+    @asynccontextmanager
+    async def _opened(self) -> AsyncIterator[AsyncMemory]:
+        try:
+            if self._wants_tokens:
+                token, user = get_http_request().scope[_CALLER]
+                async with self._connect(token=token) as client:
+                    yield client.memory(self._owner or user, **self._how)
+            else:
+                self._owner = self._owner or await _user_of(self._client) or DEFAULT_OWNER
+                yield self._client.memory(self._owner, **self._how)
+        except RaftstateError as error:
+            raise ToolError(error.message) from None
+
+
+class _Gate:
+    """ASGI middleware that lets only requests with a user's token pass."""
+
+    def __init__(self, app: Any, connect: Callable[..., AsyncClient]) -> None:
+        self._app = app
+        self._connect = connect
+
+    async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
+        app = self._app
+        if scope["type"] != "lifespan":
+            try:
+                scope[_CALLER] = await self._caller(Headers(scope=scope).get("authorization", ""))
+            except (UnauthenticatedError, InvalidArgumentError):
+                text = "send the token of one of the cluster's users, as `Authorization: Bearer TOKEN`"
+                app = PlainTextResponse(text, 401, {"WWW-Authenticate": "Bearer"})
+            except RaftstateError:  # its message would name the nodes to a stranger
+                app = PlainTextResponse("the cluster does not answer; try again", 503)
+        await app(scope, receive, send)
+
+    async def _caller(self, authorization: str) -> tuple[str, str]:
+        scheme, _, token = authorization.partition(" ")
+        if scheme.lower() == "bearer":
+            async with self._connect(token=token.strip()) as client:
+                if user := await _user_of(client):  # a cluster that was opened again takes any token
+                    return token.strip(), user
+        raise UnauthenticatedError("no user has this token")
+
+
+async def _on_thread(embed: Callable[..., Any], texts: list[str]) -> Any:
+    """Call `embed` on a thread. If it returns a coroutine, run that on the event loop."""
+
+    def call() -> Any:
+        result = embed(texts)
+        return list(result) if isinstance(result, Iterator) else result  # a generator does its work only now
+
+    result = await asyncio.to_thread(call)
+    return await result if inspect.isawaitable(result) else result
+
+
+async def _user_of(client: AsyncClient) -> str:
+    """Return the name of a client's user; empty: the store has no users. Raises `UnauthenticatedError`."""
+    if client.endpoints[0].startswith((EMBEDDED, ETCD)):
+        return ""
+    return max(node.user for node in await client.status())

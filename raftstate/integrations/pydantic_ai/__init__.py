@@ -1,0 +1,13 @@
+"""Durable runs and conversations for Pydantic AI. They need the extra `pydantic-ai`."""
+
+from raftstate.integrations.pydantic_ai.conversations import RaftConversationStore
+from raftstate.integrations.pydantic_ai.durability import RaftDurability, durable
+from raftstate.integrations.pydantic_ai.events import fail_external_event, resolve_external_event
+
+__all__ = [
+    "RaftConversationStore",
+    "RaftDurability",
+    "durable",
+    "fail_external_event",
+    "resolve_external_event",
+]

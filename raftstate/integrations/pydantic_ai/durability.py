@@ -1,0 +1,339 @@
+"""Durable runs of Pydantic AI's agents: requests and tool calls become steps of a workflow.
+
+    agent = Agent("openai:gpt-5", name="helper", capabilities=[RaftDurability()])
+    async with store.workflow("ticket-7").claim() as run:
+        with durable(run):
+            result = await agent.run("What does ticket 7 want?")
+
+If the worker dies, the next one runs the same code. Steps that have a result are not repeated.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
+from copy import copy
+from typing import Any, ClassVar, cast
+from weakref import WeakKeyDictionary
+
+from pydantic_ai.durable_exec import (
+    JSON_CODEC,
+    BaseDurabilityCapability,
+    CapabilityOperationId,
+    DurabilityEngineSpec,
+    JournalCallableOperationBackend,
+    ModelRequestId,
+    RoleBasedOperationConfig,
+    conversation_id_from_run_id,
+    is_non_retryable,
+)
+from pydantic_ai.messages import BinaryContent, FileUrl, TextContent, UserContent
+from pydantic_core import to_json
+from xxhash import xxh3_64, xxh3_64_hexdigest
+
+from raftstate.client import AsyncClient
+from raftstate.errors import FailedPreconditionError, InvalidArgumentError
+from raftstate.integrations._shared.retry import Patient, patience_s
+from raftstate.integrations.pydantic_ai.events import Waiter
+from raftstate.models import AsyncWorkflowRun
+from raftstate.models.base.claim import Claim
+from raftstate.models.workflow.rows import CheckpointRows
+from raftstate.models.workflow.run import last_step, step_depth
+
+_counts: WeakKeyDictionary[Claim, Counter[str]] = WeakKeyDictionary()
+"""For each claim, how often agents have used each name. Repeated names get a number."""
+
+
+class _Journal:
+    """Runs the operations of agents as steps, and names them.
+
+    After a crash, the same code runs again and must find its results. So each operation must get the same
+    name every time, even if tasks run in a different order.
+    """
+
+    def __init__(self, run: AsyncWorkflowRun, compare_prompts: bool) -> None:
+        self.run = copy(run)
+        wait_s = patience_s(cast(AsyncClient, run._unfenced).timeout_s)
+        self.run._store = Patient(run._store, wait_s)
+        self.run._rows = CheckpointRows(Patient(run._rows.store, wait_s), run.name)
+        self._compare_prompts = compare_prompts
+        self.depth = step_depth.get()
+        self._counts = _counts.setdefault(run._claim, Counter())
+        self._scopes: dict[str, str] = {}
+        self._failed: dict[str, str] = {}
+
+    def next_run_id(self, agent: str) -> str:
+        """Return the id of an agent's next run.
+
+        Several tasks may start runs in a different order each time. So in a task other than the claim's own,
+        runs are numbered separately after each step of the workflow. In a task that has not done a step yet,
+        they are numbered separately after the task's first run.
+        """
+        scope = _scope.get()
+        if last_step.get():
+            scope += f" after {last_step.get()}"
+        number = self._count(f"run of {agent}{scope}")
+        if not scope and asyncio.current_task() is not self.run.task:
+            last_step.set(f"{agent} {number}")
+        id = f"{self.run.name}:{agent}{scope}" + (f" #{number}" if number > 1 else "")
+        self._scopes[id] = scope + (f" of run {number}" if number > 1 else "")
+        return id
+
+    def scope(self, run_id: str) -> str:
+        """Return the text that the names of a run's steps contain. The user may have chosen the run's id."""
+        return self._scopes.get(run_id, f"{_scope.get()} of run {run_id}")
+
+    async def run_step(
+        self, id: Any, name: str, cache_key: tuple[Any, ...], body: Callable[[], Awaitable[Any]]
+    ) -> Any:
+        """Run an operation as a step, and return its result.
+
+        Agents and tools may run at the same time, so that their steps come in a different order each time. So
+        steps are numbered separately for each agent's run, each tool call and each set of arguments.
+
+        If the operation fails and the agent continues, the next attempt gets the same name. So after a crash,
+        the first attempt returns the stored result, even if that came from a fallback model.
+        """
+        if isinstance(id, CapabilityOperationId):
+            arguments = to_json(cache_key[1], fallback=lambda value: type(value).__qualname__)
+            name = f"{name} {xxh3_64_hexdigest(arguments)}"
+        scope = _scope.get()
+        for part in cache_key:  # a context or an event may belong to a tool call
+            if tool_call_id := getattr(part, "tool_call_id", None):
+                scope = _scope_of_call(scope, tool_call_id)
+        name += scope
+        purpose = f"request of {cache_key[-1].run_id}" if isinstance(id, ModelRequestId) else name
+        if purpose in self._failed:
+            name = self._failed.pop(purpose)
+        elif (number := self._count(name)) > 1:
+            name = f"{name} #{number}"
+        run = copy(self.run)
+        prompt = None
+        # A run whose id the user has chosen is not compared.
+        if isinstance(id, ModelRequestId) and cache_key[-1].run_id in self._scopes:
+            prompt = _digest(cache_key[-1].prompt)
+
+        async def attempt() -> Any:
+            try:
+                result = await body()
+            except Exception as error:
+                if is_non_retryable(error):
+                    run.options = run.options._replace(retries=0)
+                raise
+            return result if prompt is None else {**result, _PROMPT: prompt}
+
+        last = last_step.get()
+        try:
+            result = await run.step(name, attempt)
+            if prompt is not None and self._compare_prompts and result.get(_PROMPT, prompt) != prompt:
+                run.forget_step(name)  # so that another attempt gets the same error
+                raise FailedPreconditionError(
+                    f"workflow {run.name!r} has stored the answer to another prompt for this run of an agent."
+                    " Use a new workflow for each question, or give each run a run_id. If you have only"
+                    " changed the words of the prompt, durable(run, compare_prompts=False) uses the stored"
+                    " answer"
+                )
+            return result
+        except BaseException:
+            self._failed[purpose] = name
+            raise
+        finally:
+            last_step.set(last)
+
+    def unique(self, name: str) -> str:
+        """Return a name for a step that no other step of the agent's run has."""
+        name += _scope.get()
+        number = self._count(name)
+        return name if number == 1 else f"{name} #{number}"
+
+    async def record(self, name: str, body: Callable[[], Any]) -> Any:
+        """Run a step with exactly this name, and return its result."""
+        run = copy(self.run)
+        run._strict = False  # a workflow may have begun with a release that did not store these steps
+        last = last_step.get()
+        try:
+            return await run.step(name, body)
+        finally:
+            last_step.set(last)
+
+    def _count(self, name: str) -> int:
+        self._counts[name] += 1
+        return self._counts[name]
+
+
+_journal: ContextVar[_Journal | None] = ContextVar("raftstate_journal", default=None)
+_scope: ContextVar[str] = ContextVar("raftstate_scope", default="")
+"""The agent's run and the tool calls that the current code is part of, as text for the names of steps."""
+_PROMPT = "raftstate_prompt"
+"""The key of the prompt's digest in the stored result of a model request. Pydantic AI ignores it."""
+
+
+def _digest(prompt: str | Sequence[UserContent] | None) -> str:
+    """Return a digest of a prompt's text and files.
+
+    It leaves out the query of a URL, which often contains a signature that differs each time.
+    """
+    digest = xxh3_64()
+    for part in [prompt] if isinstance(prompt, str) else prompt or ():
+        match part:
+            case str(text) | TextContent(content=text):
+                digest.update(text.encode(errors="surrogatepass"))
+            case BinaryContent(data=data):
+                digest.update(data)
+            case FileUrl(url=url):
+                digest.update(url.partition("?")[0].encode())
+    return digest.hexdigest()
+
+
+def _scope_of_call(scope: str, tool_call_id: str) -> str:
+    call = f" for {tool_call_id}"
+    return scope if scope.endswith(call) else scope + call
+
+
+def _active_journal() -> _Journal | None:
+    """Return the journal of the `durable` block that contains the current code.
+
+    None: there is no such block, or the code runs within a step. The step is stored as a whole, so its parts
+    need no steps of their own.
+    """
+    journal = _journal.get()
+    return journal if journal is not None and journal.depth == step_depth.get() else None
+
+
+@contextmanager
+def durable(run: AsyncWorkflowRun, *, compare_prompts: bool = True) -> Iterator[None]:
+    """Within this block, store the results of agents that have `RaftDurability` as steps of a workflow.
+
+    The code in the block runs again after a crash, and must do the same each time. This includes output
+    functions, validators and hooks of agents. The code may also use other steps of the workflow.
+
+    If a step fails, the agent's run fails, too: with `ConflictError` if another worker has the workflow, or
+    with `InvalidArgumentError` if a result is too large. Errors are not stored, so the next worker tries the
+    step again. To retry failed steps, use `run.with_options(retries=3)`, not a loop around the agent's run.
+
+    Several tasks may run agents at the same time. Each task must begin with a step of the workflow, or the
+    tasks must always start their first runs in the same order. Otherwise give each run a `run_id`.
+
+    If the workflow has stored the answer to another prompt, the agent's run fails with
+    `FailedPreconditionError`. Runs that you give a `run_id` are not compared. If you have changed the words
+    of a prompt, use `compare_prompts=False` to finish the workflows that began before.
+
+    A tool call is one step, even if the tool runs other agents. With `Tool(ask, durable=False)`, the call is
+    no step, but the requests and tool calls of these agents are steps. Then their usage is also counted after
+    a crash.
+    """
+    if not isinstance(run, AsyncWorkflowRun):
+        raise InvalidArgumentError(
+            "durable takes a claimed workflow of a client for asyncio, as in `async with"
+            f" store.workflow(name).claim() as run`; got {run!r:.80}",
+            field="run",
+        )
+    outer = _journal.get()
+    is_same = outer is not None and outer.run._claim is run._claim
+    scope = _scope.set(_scope.get() if is_same else "")
+    journal = _journal.set(_Journal(run, compare_prompts))
+    try:
+        yield
+    finally:
+        _journal.reset(journal)
+        _scope.reset(scope)
+
+
+class _Backend(JournalCallableOperationBackend[None]):
+    async def execute(
+        self,
+        *,
+        operation_id: Any,
+        name: str,
+        body: Callable[[], Awaitable[Any]],
+        cache_key: tuple[object, ...],
+        config: None,
+    ) -> Any:
+        journal = _active_journal()
+        assert journal is not None  # Pydantic AI only calls this if `in_durable_context` is true
+        return await journal.run_step(operation_id, name, cache_key, body)
+
+
+class RaftDurability(BaseDurabilityCapability[Any]):
+    """Makes an agent's runs durable within a `durable` block. Elsewhere it has no effect.
+
+    The agent needs a name.
+    """
+
+    engine_spec: ClassVar[DurabilityEngineSpec] = DurabilityEngineSpec(
+        engine_name="raftstate",
+        durable_unit_noun="step",
+        durable_container_noun="workflow",
+        codec=JSON_CODEC,
+        toolset_lifecycles={
+            "function": "enter-always",
+            "mcp": "enter-in-durable-unit",
+            "dynamic": "enter-never",
+        },
+        nondeterminism_error_types=(FailedPreconditionError,),  # another prompt, or a strict claim
+        unsupported_runtime_toolset_kinds=frozenset({"function", "mcp", "dynamic"}),
+    )
+
+    @property
+    def in_durable_context(self) -> bool:
+        """Whether the current code runs in a `durable` block, but not within a step."""
+        return _active_journal() is not None
+
+    @property
+    def in_durable_unit(self) -> bool:
+        """Whether the current code runs within a step of a `durable` block."""
+        return _journal.get() is not None and not self.in_durable_context
+
+    def get_default_run_id(self) -> str | None:
+        """Return an id that is the same each time the workflow runs, or None outside of a `durable` block."""
+        journal = _active_journal()
+        return None if journal is None else journal.next_run_id(self.name)
+
+    def get_default_conversation_id(self, run_id: str) -> str | None:
+        """Return an id that is the same each time the workflow runs, or None outside of a `durable` block."""
+        return conversation_id_from_run_id(run_id) if self.in_durable_context else None
+
+    async def durable_sleep(self, seconds: float) -> None:
+        """Wait. If the worker dies meanwhile, the next one waits only for the rest of the time."""
+        journal = _active_journal()
+        if journal is None:
+            await super().durable_sleep(seconds)
+            return
+        now = journal.run._now
+        name = journal.unique(f"{self.name}__sleep")
+        until = await journal.record(name, lambda: now().timestamp() + seconds)
+        await asyncio.sleep(until - now().timestamp())
+
+    def external_event_waiter(self) -> Waiter | None:
+        """Return what waits for answers from outside, see `resolve_external_event`."""
+        journal = _active_journal()
+        return None if journal is None else Waiter(journal, self.name)
+
+    async def wrap_run(self, ctx: Any, *, handler: Any) -> Any:
+        """Run the agent. Its steps are numbered separately from those of other runs."""
+        journal = _active_journal()
+        if journal is None:
+            return await super().wrap_run(ctx, handler=handler)
+        token = _scope.set(journal.scope(ctx.run_id))
+        try:
+            return await super().wrap_run(ctx, handler=handler)
+        finally:
+            _scope.reset(token)
+
+    async def wrap_tool_execute(self, ctx: Any, *, call: Any, tool_def: Any, args: Any, handler: Any) -> Any:
+        """Call a tool. If the call is no step, the steps of agents in it are numbered separately."""
+        token = _scope.set(_scope_of_call(_scope.get(), call.tool_call_id))
+        try:
+            return await super().wrap_tool_execute(
+                ctx, call=call, tool_def=tool_def, args=args, handler=handler
+            )
+        finally:
+            _scope.reset(token)
+
+    def get_durable_operation_backend(self) -> JournalCallableOperationBackend[None]:
+        """Return the backend that runs the agent's operations as steps."""
+        config = RoleBasedOperationConfig(model=None, event=None, capability=None, tool=None)
+        return _Backend(agent_name=self.name, default_model_id=self.default_model_id, config=config)

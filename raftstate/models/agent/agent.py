@@ -1,0 +1,479 @@
+"""Agents: things with a state that follows a table, with data, and with a history.
+
+`rules` decides what an event does, and `rows` has the rows. A sender reads the agent, and writes
+the outcome in one transaction that compares all that it has read. If somebody was faster, it decides again.
+So the table holds with any number of senders, and needs no lock.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from datetime import timedelta
+from typing import Any, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from raftstate._util.sync_wrapper import SyncFace
+from raftstate.errors import ConflictError, FailedPreconditionError, InvalidArgumentError, OutOfRangeError
+from raftstate.models.agent.data import instance_of, is_class
+from raftstate.models.agent.rows import (
+    NO_DATA,
+    AgentRecord,
+    AgentRows,
+    AgentStatus,
+    Noted,
+    Transition,
+    status_of,
+    transition_of,
+)
+from raftstate.models.agent.rules import (
+    BACK,
+    HAND_OVER,
+    TAKE_OVER,
+    Outcome,
+    Rules,
+    Sending,
+    States,
+    first_state,
+    refused,
+)
+from raftstate.models.agent.stats import AgentStats, stats_of
+from raftstate.models.agent.undo import earlier, state_in
+from raftstate.models.base import records
+from raftstate.models.base.arguments import check_seconds, check_whole
+from raftstate.models.base.change import Change, commit
+from raftstate.models.base.follow import AsyncFollower
+from raftstate.models.base.log.follow import follow_log
+from raftstate.models.base.log.log import Append, Seen
+from raftstate.models.base.log.rows import OPEN
+from raftstate.models.base.ownership import with_owner
+from raftstate.models.base.store import Store, is_together
+from raftstate.models.base.ttl import Keep
+from raftstate.models.codec import codec
+from raftstate.models.conversation.conversation import AsyncConversation
+
+PAGE = 100
+_IDLE_S_MAX = 1e11
+
+
+class _Found(NamedTuple):
+    """An agent as a writer has read it. `old`: as stored. `record`: with what this program declares."""
+
+    old: AgentRecord | None
+    record: AgentRecord
+    history: Seen
+    now_ms: int
+
+    @property
+    def next_position(self) -> int:
+        return 1 if self.history.head is None else self.history.head.length + 1
+
+
+_Decide = Callable[[_Found], Awaitable[tuple[Outcome, Change]]]
+"""Returns what an event makes of an agent, and the writes to other things that go with it."""
+
+
+class AsyncAgent:
+    """An agent: a state that follows a table, data, and a history. `AsyncClient.agent` makes it.
+
+    Any number of programs may send events to it. See `AsyncClient.agent` for the arguments.
+
+    Attributes:
+        name: its name.
+        listed: the agent as `AsyncClient.agents` found it; None if it comes from `AsyncClient.agent`.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        name: str,
+        *,
+        states: States | None = None,
+        type: Any = None,
+        owner: str | None = None,
+        keep: Keep = None,
+    ) -> None:
+        self.name = name
+        self.listed: AgentStatus | None = None
+        self._store = store
+        self._rows = AgentRows(store)
+        self._log = self._rows.log(name)
+        self._rules = Rules(name, states, type, owner, keep)
+        self._owned = self._rows.owned(name, owner)
+        self._own_rows = AgentRows(self._owned)
+        """For reading its record. `_rows` also writes those of other agents."""
+        self._what = f"agent {name!r}"
+        self._lock = asyncio.Lock()
+        """Held during writes. Otherwise all but one of several concurrent ones would have to try again."""
+
+    # ---- writing
+
+    async def send(
+        self,
+        event: str,
+        data: object = None,
+        *,
+        id: str | None = None,
+        by: str | None = None,
+        why: str | None = None,
+        after: int | None = None,
+        timeout: float | None = None,
+    ) -> Transition:
+        """Send an event. The new state, the data and the entry in the history are stored in one commit.
+
+        Args:
+            event: the event's name in the table.
+            data: a dict, whose keys replace the same keys of the agent's data. Any other value, such as an
+                instance of the type, replaces all of it. None: the data stays.
+            id: makes it safe to send the event again. If the agent has accepted an event with this id,
+                nothing happens, and that one is returned with `new` False.
+            by: who sends it, for the history.
+            why: the reason, for the history.
+            after: refuse the event if the agent has accepted one after this position; see `AgentStatus`.
+            timeout: seconds for each request to the store.
+
+        Raises:
+            ConflictError: the state does not allow the event, or see `after`. The history notes this.
+            InvalidArgumentError: the data does not fit the type. The history notes this, too.
+            OutOfRangeError: there is no such agent, and this program declares no states.
+            FailedPreconditionError: the agent is in a state that this program's table lacks.
+        """
+        sending = self._rules.sending(event, data, id, by, why)
+        if after is not None:
+            check_whole(after, "after", 0)
+
+        async def decide(found: _Found) -> tuple[Outcome, Change]:
+            if after is not None and found.record.position > after:
+                raise ConflictError(
+                    f"{self._what} refuses {event!r}: it has accepted {found.record.event!r} at position"
+                    f" {found.record.position}, which is after {after}"
+                )
+            return self._outcome(found, sending), Change()
+
+        return await self._write(sending.noted, decide, timeout)
+
+    async def hand_over(
+        self,
+        to: str | AsyncAgent | SyncFace[AsyncAgent],
+        *,
+        context: str | AsyncConversation | SyncFace[AsyncConversation] | None = None,
+        data: object = None,
+        event: str | None = None,
+        id: str | None = None,
+        by: str | None = None,
+        why: str | None = None,
+        timeout: float | None = None,
+    ) -> Transition:
+        """Hand the work over to another agent. Both agents and the conversation change in one commit.
+
+        This agent gets the event "hand over", and the other one "take over". If a table has that event, the
+        agent's state must allow it. Otherwise the agent stays in its state.
+
+        Args:
+            to: the other agent, or its name. If no program has declared it yet, it is stored without a state,
+                and gets the event once it is declared.
+            context: a conversation, or its name. It must be assigned to this agent or to nobody. It keeps its
+                owner, and is then assigned to the other agent.
+            data: for the other agent, as in `send`.
+            event: what the other agent gets instead of "take over". Its state must allow that.
+            id, by, why, timeout: as in `send`.
+
+        Returns:
+            The entry in this agent's history.
+
+        Raises:
+            ConflictError: a state does not allow it, or somebody else has the conversation. Nothing has
+                changed, and this agent's history notes it.
+            InvalidArgumentError: the data does not fit the other agent's type. The history notes this, too.
+            OutOfRangeError: the conversation has no message yet.
+        """
+        other, chat = self._other(to), self._conversation(context)
+        about = {"context": chat and chat.name}
+        giving = self._rules.sending(HAND_OVER, None, id, by, why, other=other.name, **about)
+        taken = TAKE_OVER if event is None else event
+        taking = other._rules.sending(taken, data, None, by, why, other=self.name, **about)
+
+        async def decide(found: _Found) -> tuple[Outcome, Change]:
+            change = Change()
+            if chat is not None:
+                change = await self._passing(chat, other.name, timeout)
+            given = self._outcome(found, giving, is_optional=True)
+            if chat is not None and given.record.context == chat.name:
+                given = given._replace(record=replace(given.record, context=None))
+            there = await other._find(timeout)
+            got = other._outcome(there, taking, is_optional=event is None)
+            if chat is not None:
+                got = got._replace(record=replace(got.record, context=chat.name))
+            return given, change + (await other._prepare(there, got, timeout))[0]
+
+        return await self._write(giving.noted, decide, timeout)
+
+    async def _passing(self, chat: AsyncConversation, to: str, timeout: float | None) -> Change:
+        """Return the change that passes a conversation on. Raises ConflictError if another one has it."""
+        change = await chat.prepare_assign(to, timeout=timeout)  # first, so that it compares the next read
+        if (assigned := await chat.assigned(timeout=timeout)) not in (None, self.name):
+            raise ConflictError(
+                f"{self._what} can't hand over conversation {chat.name!r}: it is assigned to {assigned!r:.80}"
+            )
+        return change
+
+    def _other(self, to: Any) -> AsyncAgent:
+        given = to._async if isinstance(to, SyncFace) else to
+        # Opened again, because a function of `together` may be given an agent of the client.
+        other = AsyncAgent(self._store, given.name if isinstance(given, AsyncAgent) else given)
+        if isinstance(given, AsyncAgent):
+            other._rules = given._rules
+            other._owned = self._rows.owned(other.name, given._rules.owner)
+            other._own_rows = AgentRows(other._owned)
+        if other.name == self.name:
+            raise InvalidArgumentError(f"{self._what} can't hand over to itself", field="to")
+        return other
+
+    def _conversation(self, context: object) -> AsyncConversation | None:
+        given = context._async if isinstance(context, SyncFace) else context
+        if given is None:
+            return None
+        name = given.name if isinstance(given, AsyncConversation) else given
+        if not isinstance(name, str):
+            raise InvalidArgumentError(
+                f"context must be a conversation or its name, got {name!r:.80}; give other things as data=",
+                field="context",
+            )
+        return AsyncConversation(self._store, name)
+
+    async def back(
+        self,
+        to: int | str | None = None,
+        *,
+        id: str | None = None,
+        by: str | None = None,
+        why: str | None = None,
+        timeout: float | None = None,
+    ) -> Transition:
+        """Return to an earlier state, with the data of that time. The history stays, and gets an entry
+        "back". Other agents and conversations don't change.
+
+        Args:
+            to: a position in the history, where 0 is the beginning; or the name of a state, for the last
+                time that the agent was in it. None: undo the last event. The next call undoes the one before.
+            id, by, why, timeout: as in `send`.
+
+        Raises:
+            OutOfRangeError: the history has no such place.
+            ConflictError: the table no longer has that state. The history notes this.
+            InvalidArgumentError: the data of that time does not fit today's type. The history notes this.
+        """
+        noted = self._rules.sending(BACK, None, id, by, why).noted
+        if to is not None and not isinstance(to, str):
+            check_whole(to, "to", 0)
+
+        async def decide(found: _Found) -> tuple[Outcome, Change]:
+            record, head = found.record, found.history.head
+            if found.next_position <= record.position:  # the head was read before an event, the record after
+                head = await self._log.head(timeout=timeout)
+            then = await earlier(record, self._log, head, to, timeout)
+            state = state_in(record, then)
+            if state not in record.table:
+                raise ConflictError(f"{self._what} can't go back to {state!r}: its table no longer has that")
+            sending = Sending(replace(noted, sent=then.data))
+            data = self._rules.data_after(replace(record, data=NO_DATA), sending)
+            done = self._rules.accepted(record, noted, state, data, found.next_position, found.now_ms)
+            return done._replace(noted=replace(done.noted, previous=then.previous)), Change()
+
+        return await self._write(noted, decide, timeout)
+
+    async def declare(self, *, timeout: float | None = None) -> AgentStatus:
+        """Store the agent with this program's table and type now, without an event. An event does that, too.
+        Repeating it has no effect, except that `keep` begins anew.
+
+        Raises:
+            OutOfRangeError: there is no such agent, and this program declares no states.
+            FailedPreconditionError: the agent is in a state that this program's table lacks.
+        """
+        found: _Found
+
+        async def prepare() -> Change:
+            nonlocal found
+            found = self._with_table(await self._find(timeout))
+            found = found._replace(record=self._rules.kept(found.record, found.now_ms))
+            change = Change() if found.record == found.old else self._rows.change(found.old, found.record)
+            return await with_owner(self._owned, change, timeout)
+
+        await commit(self._store, prepare, timeout=timeout)
+        return status_of(found.record)
+
+    async def delete(self, *, timeout: float | None = None) -> bool:
+        """Delete the agent and its history. Return whether there was one. The next event begins a new agent,
+        if its sender declares states. If this call is interrupted, repeat it.
+        """
+        while (record := await self._rows.stored(self.name, timeout=timeout)) is not None:
+            if not record.has_expired:
+                self._rules.check_owner(record)
+            if await self._rows.remove(record, timeout):
+                return not record.has_expired
+        return False
+
+    def _outcome(self, found: _Found, sending: Sending, *, is_optional: bool = False) -> Outcome:
+        record, rules = found.record, self._rules
+        target = rules.target(record, sending.noted.event, is_optional=is_optional)
+        data = rules.data_after(record, sending)
+        return rules.accepted(record, sending.noted, target, data, found.next_position, found.now_ms)
+
+    async def _write(self, noted: Noted, decide: _Decide, timeout: float | None) -> Transition:
+        """Commit what `decide` returns. If it refuses the event, commit the note of that, and raise."""
+        done: Transition | tuple[Outcome, Append]
+
+        async def prepare() -> Change:
+            nonlocal done
+            found = self._with_table(await self._find(timeout))
+            # If the id arrives after this look, the record has moved, and the transaction is refused.
+            if noted.id is not None and (entry := await self._log.find(noted.id, timeout=timeout)):
+                done = transition_of(entry)
+                return Change()
+            try:
+                outcome, others = await decide(found)
+            except (ConflictError, InvalidArgumentError) as error:
+                outcome, others = refused(found.record, noted, error, found.now_ms), Change()
+            change, append = await self._prepare(found, outcome, timeout)
+            done = outcome, append
+            return change + others
+
+        async with self._lock:
+            await commit(self._store, prepare, timeout=timeout)
+        if isinstance(done, Transition):
+            return done
+        outcome, append = done
+        if outcome.refusal is not None:
+            raise outcome.refusal
+        return transition_of(append.entries[0]._replace(is_new=True))
+
+    async def _prepare(self, found: _Found, outcome: Outcome, timeout: float | None) -> tuple[Change, Append]:
+        # A refused event does not use up its id: the state may allow it later.
+        id = outcome.noted.id if outcome.refusal is None else None
+        items = [(id, msgspec.msgpack.encode(outcome.noted))]
+        append = await self._log.prepare_append(items, fresh=found.history, timeout=timeout)
+        change = self._rows.change(found.old, outcome.record) + append.change
+        return await with_owner(self._owned, change, timeout), append
+
+    async def _find(self, timeout: float | None) -> _Found:
+        """Read the agent for a write. An expired one is deleted first."""
+        while True:
+            old, history = await asyncio.gather(
+                self._own_rows.stored(self.name, timeout=timeout), self._log.stored(timeout)
+            )
+            if old is None or not old.has_expired:
+                break
+            await self._rows.remove(old, timeout)
+        if old is not None:
+            self._rules.check_owner(old)
+        elif self._rules.keep_ms and not is_together(self._store):
+            await self._rows.clear_some(timeout)
+        now_ms = records.now_ms()
+        return _Found(old, self._rules.declared(old, now_ms), history, now_ms)
+
+    def _with_table(self, found: _Found) -> _Found:
+        if found.record.table:
+            return found
+        if found.old is None:
+            raise self._unknown()
+        raise FailedPreconditionError(f"no program has declared {self._what} yet; open it with states=")
+
+    def _unknown(self) -> OutOfRangeError:
+        return OutOfRangeError(f"there is no {self._what}; to begin one, open it with states=")
+
+    # ---- reading
+
+    async def status(self, *, timeout: float | None = None) -> AgentStatus | None:
+        """Return the agent as it is stored, in one read. None: it is not stored yet."""
+        record = await self._stored(timeout)
+        return None if record is None else status_of(record)
+
+    async def state(self, *, timeout: float | None = None) -> str | None:
+        """Return the state. A new agent is in the first one of its table. None: nobody declares a table."""
+        record, table = await self._stored(timeout) or AgentRecord(self.name), self._rules.table
+        return record.state or (None if table is None else first_state(table, record.event))
+
+    async def data(self, *, timeout: float | None = None) -> Any:
+        """Return the data, as an instance of `type` if that is a class. None: no event has brought any.
+
+        Raises `InvalidArgumentError` if the data was written for another class, and does not fit.
+        """
+        record = await self._stored(timeout)
+        data = None if record is None else codec.decode(record.data)
+        return (
+            instance_of(data, self._rules.kind) if data is not None and is_class(self._rules.kind) else data
+        )
+
+    async def allows(self, event: str, *, timeout: float | None = None) -> bool:
+        """Return whether the state allows an event now. This writes nothing."""
+        record = self._rules.declared(await self._stored(timeout), records.now_ms())
+        return record.state is not None and event in record.table[record.state]
+
+    async def history(
+        self, *, after: int = 0, before: int | None = None, limit: int = PAGE, timeout: float | None = None
+    ) -> list[Transition]:
+        """Return up to `limit` events in order, refused ones included: the first ones after position `after`,
+        or with `before`, the last ones before that position.
+        """
+        check_whole(after, "after", 0)
+        check_whole(limit, "limit", 1)
+        if before is not None:
+            check_whole(before, "before", 1)
+        if await self._stored(timeout) is None:
+            return []
+        page = await self._log.page(after=after, before=before, limit=limit, timeout=timeout)
+        return [transition_of(entry) for entry in page]
+
+    async def latest(self, limit: int = PAGE, *, timeout: float | None = None) -> list[Transition]:
+        """Return the last `limit` events, in order."""
+        return await self.history(before=OPEN, limit=limit, timeout=timeout)
+
+    def follow(self, *, after: str | int | None = None) -> AsyncFollower:
+        """Return the history in order, and then each new entry as it is stored.
+
+        The kinds of updates: "transition" with a `Transition`, also for a refused event; and "deleted".
+
+        Args:
+            after: the id of the last update that you have, or a position; None: from the beginning.
+        """
+
+        async def has_expired() -> bool:
+            record = await self._rows.stored(self.name)
+            if record is not None and not record.has_expired:
+                self._rules.check_owner(record)
+            return record is not None and record.has_expired
+
+        return follow_log(
+            self._store, self._log, after, "transition", transition_of, has_expired, self._rules.owner
+        )
+
+    async def stats(self, *, timeout: float | None = None) -> AgentStats:
+        """Return how often it made each transition, how long it was in each state, and what it refused."""
+        record = await self._stored(timeout)
+        return stats_of(() if record is None else (record,))
+
+    async def _stored(self, timeout: float | None) -> AgentRecord | None:
+        record = await self._own_rows.get(self.name, timeout=timeout)
+        if record is not None:
+            self._rules.check_owner(record)
+        return record
+
+
+def agents(
+    store: Store, state: str | None, idle: float | timedelta | None, owner: str | None, timeout: float | None
+) -> AsyncIterator[AsyncAgent]:
+    """Return agents; see `AsyncClient.agents`. Raises InvalidArgumentError."""
+    seconds = idle.total_seconds() if isinstance(idle, timedelta) else idle
+    if seconds is not None:
+        check_seconds(seconds, "idle")
+    idle_ms = None if seconds is None else round(min(seconds, _IDLE_S_MAX) * 1000)
+    return _opened(store, AgentRows(store).living(owner, state, idle_ms, timeout))
+
+
+async def _opened(store: Store, found: AsyncIterator[AgentRecord]) -> AsyncIterator[AsyncAgent]:
+    async for record in found:
+        agent = AsyncAgent(store, record.id)
+        agent.listed = status_of(record)
+        yield agent

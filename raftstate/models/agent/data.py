@@ -1,0 +1,199 @@
+"""Checks an agent's data: by the program's class, or by a JSON Schema.
+
+A schema is stored with the agent, so that programs without the class check, too. For a class it is derived,
+and knows the fields and their types, but not the class's own validators.
+"""
+
+from __future__ import annotations
+
+import json
+import typing
+from collections.abc import Mapping
+from functools import lru_cache, partial
+from typing import Any
+
+import msgspec
+
+from raftstate.errors import FailedPreconditionError, InvalidArgumentError
+from raftstate.models.codec import codec
+from raftstate.models.codec.fields import fields, is_record
+from raftstate.models.codec.plain import DIRECT
+from raftstate.models.codec.pydantic_models import by_names, is_model, is_model_class
+from raftstate.models.codec.schemas import FORMATS, from_json, schema_of_class
+from raftstate.models.codec.typed import as_type
+
+DATA_BYTES_MAX = 256_000
+"""A hand-over writes data five times, and an etcd takes 1.5 MB at once."""
+
+
+def encode_data(data: object, *, has_class: bool) -> bytes:
+    """Encode data. Raises InvalidArgumentError. `has_class`: whether a class will restore it."""
+    raw = codec.encode(data, "data", as_fields=has_class)
+    if len(raw) > DATA_BYTES_MAX:
+        raise InvalidArgumentError(
+            f"the agent's data would take {len(raw):,} bytes; the limit is {DATA_BYTES_MAX:,}. Keep large"
+            " data in a file or a conversation, and its name here",
+            field="data",
+        )
+    return raw
+
+
+def is_class(kind: Any) -> bool:
+    """Return whether the argument `type` is a Python type, not a schema or None."""
+    return kind is not None and not isinstance(kind, Mapping)
+
+
+def instance_of(data: object, kind: Any) -> Any:
+    """Return plain data as an instance of a class. Raises InvalidArgumentError."""
+    try:
+        return as_type(from_json(data, kind), kind)
+    except (msgspec.ValidationError, TypeError, ValueError) as error:  # also from `__post_init__`
+        raise _invalid(kind, error) from error
+
+
+def _invalid(kind: Any, why: object) -> InvalidArgumentError:
+    name = kind.__name__ if isinstance(kind, type) else kind
+    return InvalidArgumentError(f"the data is not a valid {name}: {why}", field="data")
+
+
+def merged(old: object, sent: Any, given: object, kind: Any) -> object:
+    """Return the plain data that an event makes of the old data.
+
+    `given`: the event's data as the sender gave it. `sent`: the same as plain data. `kind`: the argument
+    `type`. Raises InvalidArgumentError for an instance that its own class would not restore.
+    """
+    if isinstance(given, dict) and isinstance(old, dict):
+        return old | (by_names(kind, sent) if is_class(kind) and is_model_class(kind) else sent)
+    if is_class(kind) and (is_record(given) or is_model(given)):
+        codec.encode(given, "data", is_typed=True)
+    return sent
+
+
+def checked(data: object, kind: Any, schema: bytes) -> bytes:
+    """Return plain data as it is to be stored. A class fills in its defaults.
+
+    Args:
+        data: all of the agent's data.
+        kind: the argument `type`. If it is a class, it alone decides.
+        schema: the agent's schema; empty: none.
+
+    Raises:
+        InvalidArgumentError: the data does not fit.
+        FailedPreconditionError: the package jsonschema is missing, or the schema has a bad `$ref`.
+    """
+    if is_class(kind):
+        return _checked_by_class(data, kind)
+    if schema:
+        _check_by_schema(data, schema)
+    return encode_data(data, has_class=False)
+
+
+def _checked_by_class(data: object, kind: Any) -> bytes:
+    instance = instance_of(data, kind)
+    try:
+        _run_attrs_validators(instance)
+    except (TypeError, ValueError) as error:
+        raise _invalid(kind, error.args[0] if error.args else error) from error
+    raw = encode_data(instance, has_class=True)
+    # The class reads the data again at each event, so a validator that changes a value would go on doing so.
+    again = encode_data(instance_of(codec.decode(raw), kind), has_class=True)
+    if again != raw:
+        raise InvalidArgumentError(
+            f"the data {codec.decode(raw)!r:.100} would come back as {codec.decode(again)!r:.100}. The"
+            " validators of its class must leave a valid value as it is",
+            field="data",
+        )
+    return raw
+
+
+def _run_attrs_validators(value: Any) -> None:
+    """The codec makes instances without their `__init__`, in which attrs runs these."""
+    for each in getattr(type(value), "__attrs_attrs__", ()):
+        if each.validator is not None and hasattr(value, each.name):
+            each.validator(value, each, getattr(value, each.name))
+    parts = dict(fields(value)) if is_record(value) else value
+    if isinstance(parts, dict | list | tuple | set | frozenset):
+        for part in parts.values() if isinstance(parts, dict) else parts:
+            if type(part) not in DIRECT:
+                _run_attrs_validators(part)
+
+
+def _check_by_schema(data: object, schema: bytes) -> None:
+    validator = _validator(schema)
+    from jsonschema.exceptions import best_match
+    from referencing.exceptions import Unresolvable
+
+    try:
+        error = best_match(validator.iter_errors(msgspec.to_builtins(data, str_keys=True)))
+    except Unresolvable as unknown:
+        raise FailedPreconditionError(
+            f"the agent's schema refers to {unknown.ref!r:.200}, which is not in it; put that under $defs"
+        ) from None
+    except RecursionError:
+        raise FailedPreconditionError(
+            "the agent's schema refers to itself without end, or the data is nested too deeply for it"
+        ) from None
+    if error is not None:
+        raise InvalidArgumentError(
+            f"the data does not fit the agent's schema: {error.message:.300} - at `{error.json_path}`",
+            field="data",
+        )
+
+
+@lru_cache(maxsize=128)
+def _validator(schema: bytes) -> Any:
+    try:
+        import jsonschema
+        import referencing
+    except ImportError:
+        raise FailedPreconditionError(
+            "checking data by a JSON Schema needs the package jsonschema, which is raftstate's extra"
+            " `schema`: run `pip install jsonschema`. A program can instead open the agent with its class as"
+            " type="
+        ) from None
+    parsed = json.loads(schema)
+    kind = jsonschema.Draft202012Validator
+    if isinstance(parsed.get("$schema"), str):
+        kind = jsonschema.validators.validator_for(parsed, kind)
+    try:
+        kind.check_schema(parsed)
+    except jsonschema.SchemaError as error:
+        raise InvalidArgumentError(f"type is no valid JSON Schema: {error.message}", field="type") from None
+    formats = jsonschema.FormatChecker(formats=())
+    for name, held in FORMATS.items():
+        formats.checks(name, raises=msgspec.ValidationError)(partial(_has_format, held))
+    # With a registry of its own, it never fetches what a schema refers to.
+    return kind(parsed, registry=referencing.Registry(), format_checker=formats)
+
+
+def _has_format(kind: Any, value: object) -> bool:
+    return not isinstance(value, str) or msgspec.convert(value, kind) is not None
+
+
+def schema_of(kind: Any) -> bytes | None:
+    """Return the schema for the argument `type`, as JSON. None: no type is given.
+
+    Raises InvalidArgumentError, or FailedPreconditionError for a schema without the package jsonschema.
+    """
+    if kind is None:
+        return None
+    if not isinstance(kind, Mapping):
+        if not isinstance(kind, type) and typing.get_origin(kind) is None:
+            raise InvalidArgumentError(
+                f"type must be a class, or a JSON Schema as a dict; got {kind!r:.80}", field="type"
+            )
+        return _derived(kind)
+    try:
+        schema = json.dumps(dict(kind), sort_keys=True).encode()
+    except (TypeError, ValueError) as error:
+        raise InvalidArgumentError(f"type is no valid JSON Schema: {error}", field="type") from None
+    _validator(schema)
+    return schema
+
+
+@lru_cache(maxsize=128)
+def _derived(kind: Any) -> bytes:
+    try:
+        return msgspec.json.encode(schema_of_class(kind), order="sorted")
+    except TypeError as error:
+        raise InvalidArgumentError(f"{kind} can't be the type of an agent: {error}", field="type") from None

@@ -1,0 +1,297 @@
+"""The rows of agents.
+
+    ("agent", "record", name)                   the agent: its table, state, data and counts
+    ("agent", "by", owner, state, time, name)   lists agents by their last event; None stands for any
+    ("agent", "until", deadline, name)          lists those that have a `keep`
+    ("agent", "history", name, ...)             its history, see `log`
+
+An event changes the record, its lists and the history in one transaction. A delete first leaves a record that
+has expired, and removes that last. So the next writer finishes a delete that was interrupted.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import AsyncIterator
+from datetime import datetime
+from functools import partial
+from typing import Any
+
+import msgspec
+
+from raftstate.models.base import records
+from raftstate.models.base.append_result import Shown
+from raftstate.models.base.arguments import name_component, owner_component
+from raftstate.models.base.filters import moment_of
+from raftstate.models.base.log.log import Entry, Log
+from raftstate.models.base.middleware import send
+from raftstate.models.base.ownership import owned
+from raftstate.models.base.records import ListRow, Record, Records, id_component
+from raftstate.models.base.store import Row, Store, is_moving, outside_together, refuse_missing_keys
+from raftstate.models.base.tuples import Element
+from raftstate.models.codec import codec
+
+Table = dict[str, dict[str, str]]
+"""For each state, the events that it allows and where they lead. An agent begins in the first state."""
+
+NO_DATA = codec.encode(None)
+_STATE_BYTES_MAX = 30
+"""In keys, a longer state is replaced by its hash, so that it fits beside an owner and a name."""
+_CLEARED_PER_NEW, _DRAWN_FROM = 2, 100
+_PAGE_ROWS = 100
+_ENDED_MS = 1
+"""The deadline of the record that a delete leaves while it works."""
+
+
+class AgentRecord(Record, frozen=True, omit_defaults=True):
+    """An agent. `id` is its name."""
+
+    table: Table = msgspec.field(default_factory=dict)
+    """Empty: it has taken something over, and no program has declared it yet."""
+    schema: bytes = b""
+    """The JSON Schema of its data, as JSON; empty: none."""
+    owner: str | None = None
+    keep_ms: int = 0
+    state: str | None = None
+    data: bytes = NO_DATA
+    context: str | None = None
+    event: str = ""
+    """The last event that it accepted, which is at `position` in its history."""
+    position: int = 0
+    created_ms: int = 0
+    changed_ms: int = 0
+    counts: dict[tuple[str, str, str], int] = msgspec.field(default_factory=dict)
+    """How often each transition was made, by source, event and target."""
+    spent_ms: dict[str, int] = msgspec.field(default_factory=dict)
+    """The time in each state until `changed_ms`."""
+    refused: int = 0
+    invalid: int = 0
+
+
+class Noted(msgspec.Struct, frozen=True, omit_defaults=True):
+    """An entry of a history; see `Transition`."""
+
+    event: str
+    at_ms: int = 0
+    source: str | None = None
+    target: str | None = None
+    sent: bytes = NO_DATA
+    data: bytes = NO_DATA
+    id: str | None = None
+    by: str | None = None
+    why: str | None = None
+    error: str | None = None
+    other: str | None = None
+    context: str | None = None
+    spent_ms: int = 0
+    previous: int = 0
+    """The position to which `back` leads from here."""
+
+
+class Transition(Shown, frozen=True):
+    """An entry in an agent's history: an event that it accepted or refused.
+
+    Attributes:
+        position: its place in the history, from 1.
+        event: the event's name.
+        source: the state before. None: no program had declared the agent yet.
+        target: the state after. If the event was refused, that is `source`.
+        sent: the data that came with the event, or None.
+        data: all of the agent's data after the event, as plain data. None if the event was refused.
+        error: why the event was refused. None: it was accepted.
+        id, by, why: as the sender gave them.
+        other, context: in a hand-over, the names of the other agent and of the conversation.
+        at: when, on the sender's clock.
+        seconds: how long the agent had been in `source` since its last accepted event.
+    """
+
+    position: int
+    event: str
+    source: str | None
+    target: str | None
+    sent: Any
+    data: Any
+    error: str | None
+    id: str | None
+    by: str | None
+    why: str | None
+    other: str | None
+    context: str | None
+    at: datetime
+    seconds: float
+
+
+class AgentStatus(msgspec.Struct, frozen=True):
+    """An agent at one moment.
+
+    Attributes:
+        name, owner: see `AsyncClient.agent`.
+        state: None if it has taken something over, and no program has declared it yet.
+        data: its data, as plain data.
+        states: its table.
+        context: the name of the conversation that it took over last, unless it has handed that on.
+        position: of the last event that it accepted; 0: none.
+        created_at: when it was first stored.
+        changed_at: when it last accepted an event, or else `created_at`.
+    """
+
+    name: str
+    owner: str | None
+    state: str | None
+    data: Any
+    states: Table
+    context: str | None
+    position: int
+    created_at: datetime
+    changed_at: datetime
+
+    @property
+    def events(self) -> list[str]:
+        """The events that its state allows."""
+        return [*self.states.get(self.state or "", ())]
+
+
+def status_of(record: AgentRecord) -> AgentStatus:
+    """Return what users see of a record."""
+    return AgentStatus(
+        name=record.id,
+        owner=record.owner,
+        state=record.state,
+        data=codec.decode(record.data),
+        states=record.table,
+        context=record.context,
+        position=record.position,
+        created_at=moment_of(record.created_ms * 1000),
+        changed_at=moment_of(record.changed_ms * 1000),
+    )
+
+
+def noted_in(entry: Entry) -> Noted:
+    """Decode an entry of a history. Raises DataLossError."""
+    return codec.decode_row(entry.data, Noted, f"entry {entry.position} of an agent's history")
+
+
+def transition_of(entry: Entry) -> Transition:
+    """Return what users see of an entry."""
+    noted = noted_in(entry)
+    same = ("event", "source", "target", "error", "id", "by", "why", "other", "context")
+    return Transition(
+        position=entry.position,
+        sent=codec.decode(noted.sent),
+        data=codec.decode(noted.data),
+        at=moment_of(noted.at_ms * 1000),
+        seconds=noted.spent_ms / 1000,
+        **{name: getattr(noted, name) for name in same},
+    ).noted(entry.is_new)
+
+
+def list_of(store: Store | None, owner: str | None, state: str | None) -> tuple[Element, ...]:
+    """Return the name of the list of an owner's agents in a state; None stands for any. See `owner_component`
+    for `store`.
+    """
+    return (
+        "by",
+        None if owner is None else owner_component(owner, "agent", store),
+        None if state is None else name_component(state, "agent", _STATE_BYTES_MAX, field="state"),
+    )
+
+
+def _lists(store: Store, record: AgentRecord) -> list[ListRow]:
+    owners, states = dict.fromkeys((None, record.owner)), dict.fromkeys((None, record.state))
+    rows = [(*list_of(store, owner, state), record.changed_ms) for owner in owners for state in states]
+    return [*rows, ("until", record.until_ms)] if record.until_ms else [*rows]
+
+
+class AgentRows(Records[AgentRecord]):
+    """All agents of a store."""
+
+    def __init__(self, store: Store) -> None:
+        super().__init__(store, ("agent",), AgentRecord, partial(_lists, store), what="agent")
+
+    def owned(self, name: str, owner: str | None) -> Store:
+        """Return the store that knows whose an agent is; see `base.ownership`."""
+        return owned(self._store, self.key_of(name), owner, what=f"agent {name!r}", named=self.owner_named_in)
+
+    def owner_named_in(self, row: Row) -> str | None:
+        """Return the owner in an agent's record."""
+        return self.decode(row.value, 0).owner
+
+    def log(self, name: str) -> Log:
+        """Return an agent's history. Raises InvalidArgumentError for a bad name."""
+        place = ("agent", "history", id_component(name, "agent", "name"))
+        return Log(self._store, place, what=f"the history of agent {name!r}", unit="event")
+
+    def living(
+        self, owner: str | None, state: str | None, idle_ms: int | None, timeout: float | None
+    ) -> AsyncIterator[AgentRecord]:
+        """Return agents, those first that have been idle longest. Raises InvalidArgumentError at once."""
+        list_of(None, owner, state)
+        return self._living(owner, state, idle_ms, timeout)
+
+    async def _living(
+        self, owner: str | None, state: str | None, idle_ms: int | None, timeout: float | None
+    ) -> AsyncIterator[AgentRecord]:
+        name = list_of(self._store, None if await is_moving(self._store, timeout) else owner, state)
+        start, end = self.span(*name)
+        if idle_ms is not None:
+            end = self.key(*name, max(0, records.now_ms() - idle_ms + 1))
+        seen: set[str] = set()  # an agent that gets an event meanwhile moves down the list
+        async for record in self.listed(start, end, timeout=timeout):
+            if not record.has_expired and record.id not in seen and owner in (None, record.owner):
+                seen.add(record.id)
+                yield record
+        if owner is not None and not seen:
+            await refuse_missing_keys(self._store, timeout)
+
+    async def listed(
+        self, start: bytes, end: bytes, *, timeout: float | None = None
+    ) -> AsyncIterator[AgentRecord]:
+        """Yield the agents that stand in [start, end) of a list, expired ones included.
+
+        Each event gives an agent a new row. `Records.listed` would miss the agent if that happens after it
+        has read the row.
+        """
+        after, more = start, True
+        while more:
+            page = await self._store.range(after, end, limit=_PAGE_ROWS, skip_count=True, timeout=timeout)
+            keys = [self.key("record", self.elements(row.key)[-1]) for row in page.kvs]
+            for record in await asyncio.gather(*(self._read(key, timeout) for key in keys)):
+                if record and any(start <= self.key(*row) < end for row in self._lists(record)):
+                    yield record
+            after, more = page.kvs[-1].key + b"\x00" if page.kvs else end, page.more
+
+    async def remove(self, record: AgentRecord, timeout: float | None) -> bool:
+        """Delete an agent with its history. Return False, and leave it, if it was written meanwhile."""
+        log = self.log(record.id)
+        # A long history does not fit into the one commit of `together`. So an expired agent is deleted
+        # outside of it. That changes the record which the function has read, and the function runs again.
+        outside = outside_together(self._store) if record.has_expired else None
+        if outside is not None:
+            await AgentRows(outside).remove(record, timeout)
+        if record.until_ms != _ENDED_MS:
+            ended = AgentRecord(record.id, until_ms=_ENDED_MS)
+            change = self.change(record, ended) + await log.prepare_delete(timeout=timeout)
+            if not (done := await send(self._store, change, timeout)).succeeded:
+                return False
+            record = msgspec.structs.replace(ended, revision=done.revision)
+        if outside is None:
+            await log.clean(timeout=timeout)
+        await send(self._store, self.change(record, None), timeout)  # refused if another one was faster
+        return True
+
+    async def clear_some(self, timeout: float | None) -> None:
+        """Delete a few expired agents. They are drawn at random, so that callers rarely meet."""
+        due = await self._store.range(*self.due(), limit=_DRAWN_FROM, skip_count=True, timeout=timeout)
+        some = await self.of(random.sample(due.kvs, min(len(due.kvs), _CLEARED_PER_NEW)), timeout=timeout)
+        await asyncio.gather(*(self.remove(record, timeout) for record in some))
+
+    def due(self) -> tuple[bytes, bytes]:
+        """Return [start, end) for the rows that list expired agents."""
+        return self.span("until")[0], self.key("until", records.now_ms() + 1)
+
+
+async def clear_agents(store: Store, timeout: float | None) -> int:
+    """Delete all expired agents, and return their number."""
+    rows = AgentRows(store)
+    return sum([await rows.remove(each, timeout) async for each in rows.listed(*rows.due(), timeout=timeout)])

@@ -1,0 +1,199 @@
+"""What a program declares of an agent, and what an event does to its record. Nothing here talks to a store.
+
+A program follows the table and the schema that it declares, and its writes store them for programs that
+declare none. Nothing tells which of two tables is newer, so the last write wins.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from raftstate.errors import ConflictError, FailedPreconditionError, InvalidArgumentError, RaftstateError
+from raftstate.models.agent.data import checked, encode_data, is_class, merged, schema_of
+from raftstate.models.agent.rows import NO_DATA, AgentRecord, Noted, Table
+from raftstate.models.base.arguments import name_component, owner_component, plain_owner
+from raftstate.models.base.ttl import FOR_EVER, Keep, keep_ms_of
+from raftstate.models.codec import codec
+
+States = Mapping[str, Mapping[str, str]]
+
+HAND_OVER, TAKE_OVER, BACK = "hand over", "take over", "back"
+NAME_LETTERS_MAX, TEXT_LETTERS_MAX = 200, 2_000
+TABLE_BYTES_MAX = 32_000
+"""Each event writes the table again."""
+
+
+class Sending(NamedTuple):
+    """An event on its way. `given`: its data as the sender gave it."""
+
+    noted: Noted
+    given: object = None
+
+
+class Outcome(NamedTuple):
+    """What an event makes of an agent, and the entry for its history. `refusal`: raised after the commit."""
+
+    record: AgentRecord
+    noted: Noted
+    refusal: RaftstateError | None = None
+
+
+def check_text(text: str, field: str, letters_max: int = NAME_LETTERS_MAX) -> None:
+    """Raise InvalidArgumentError unless this is a str that is neither empty nor too long."""
+    name_component(text, "agent", field=field)
+    if len(text) > letters_max:
+        raise InvalidArgumentError(
+            f"{field} has {len(text):,} letters; the limit is {letters_max:,}. Cut it", field=field
+        )
+
+
+def table_of(states: States) -> Table:
+    """Return a copy of the argument `states`. Raises InvalidArgumentError."""
+    if not (isinstance(states, Mapping) and states and all(isinstance(e, Mapping) for e in states.values())):
+        raise InvalidArgumentError(
+            'states must be a dict with the events of each state, as {"idle": {"start": "busy"}, "busy": {}};'
+            f" got {states!r:.80}",
+            field="states",
+        )
+    for state, events in states.items():
+        check_text(state, "state")
+        for event, target in events.items():
+            check_text(event, "event")
+            if not isinstance(target, str) or target not in states:
+                raise InvalidArgumentError(
+                    f"{event!r} leads from {state!r} to {target!r:.80}, which is not among the states. Add"
+                    f" it; a last state has no events, as in {target!r:.80}: {{}}",
+                    field="states",
+                )
+    table = {
+        plain_text(state): {plain_text(event): plain_text(target) for event, target in events.items()}
+        for state, events in states.items()
+    }
+    if (size := len(msgspec.msgpack.encode(table))) > TABLE_BYTES_MAX:
+        raise InvalidArgumentError(
+            f"the table takes {size:,} bytes; the limit is {TABLE_BYTES_MAX:,}. Keep details in the agent's"
+            " data",
+            field="states",
+        )
+    return table
+
+
+def plain_text(text: str) -> str:
+    """Return a str, also for a member of a `StrEnum`."""
+    return str.__str__(text)
+
+
+def first_state(table: Table, event: str = "") -> str:
+    """Return the state in which an agent begins. `event`: what it got before it had a table."""
+    first = next(iter(table))
+    return table[first].get(event, first)
+
+
+class Rules:
+    """What a program declares of an agent; see `AsyncClient.agent`. Raises InvalidArgumentError."""
+
+    def __init__(self, name: str, states: States | None, kind: Any, owner: str | None, keep: Keep) -> None:
+        self.table = None if states is None else table_of(states)
+        self.kind = kind
+        self.keep_ms = keep_ms_of(keep)
+        self._name = name
+        self._what = f"agent {name!r}"
+        self._schema = schema_of(kind)
+        self.owner = plain_owner(owner)
+        if owner is not None:
+            owner_component(owner, "agent")
+
+    def sending(
+        self, event: str, data: object, id: str | None, by: str | None, why: str | None, **others: Any
+    ) -> Sending:
+        """Return an event with what came with it. Raises InvalidArgumentError."""
+        check_text(event, "event")
+        for field, text in (("id", id), ("by", by), ("why", why)):
+            if text is not None:
+                check_text(text, field, TEXT_LETTERS_MAX)
+        sent = encode_data(data, has_class=is_class(self.kind))
+        noted = Noted(plain_text(event), sent=sent, id=id, by=by, why=why, **others)
+        return Sending(noted, data)
+
+    def check_owner(self, record: AgentRecord) -> None:
+        """Raise InvalidArgumentError if the agent belongs to somebody else."""
+        if self.owner not in (None, record.owner) and (record.table or record.owner is not None):
+            whose = "nobody" if record.owner is None else f"{record.owner!r:.80}"
+            raise InvalidArgumentError(
+                f"{self._what} belongs to {whose}, not to {self.owner!r:.80}; choose another name, or open"
+                " it without an owner",
+                field="owner",
+            )
+
+    def declared(self, old: AgentRecord | None, now_ms: int) -> AgentRecord:
+        """Return the record with what this program declares.
+
+        Raises FailedPreconditionError if this program's table lacks the agent's state.
+        """
+        record = old or AgentRecord(self._name, created_ms=now_ms, changed_ms=now_ms)
+        table, schema = self.table or record.table, self._schema or record.schema
+        state = record.state or (first_state(table, record.event) if table else None)
+        if state is not None and state not in table:
+            raise FailedPreconditionError(
+                f"{self._what} is in state {state!r}, which this program's table lacks. Keep that state in"
+                " the table, with an event that leads out of it"
+            )
+        owner = record.owner if self.owner is None else self.owner
+        record = replace(record, table=table, schema=schema, state=state, owner=owner)
+        return record if old is not None else self.kept(record, now_ms)
+
+    def kept(self, record: AgentRecord, now_ms: int) -> AgentRecord:
+        """Return the record with a deadline that counts from now."""
+        keep_ms = record.keep_ms if self.keep_ms is None else self.keep_ms
+        return replace(record, keep_ms=keep_ms, until_ms=0 if keep_ms == FOR_EVER else now_ms + keep_ms)
+
+    def target(self, record: AgentRecord, event: str, *, is_optional: bool = False) -> str | None:
+        """Return the state to which an event leads. Raises ConflictError if the state does not allow it.
+
+        `is_optional`: if no state has this event, all allow it, and it leads nowhere.
+        """
+        if record.state is None or (is_optional and not any(event in e for e in record.table.values())):
+            return record.state
+        events = record.table[record.state]
+        if event in events:
+            return events[event]
+        allowed = f"only {', '.join(map(repr, events))}" if events else "no event"
+        raise ConflictError(f"{self._what} refuses {event!r}: its state {record.state!r} allows {allowed}")
+
+    def data_after(self, record: AgentRecord, sending: Sending) -> bytes:
+        """Return the agent's data after an event. Raises InvalidArgumentError if it does not fit the type."""
+        if sending.noted.sent == NO_DATA:
+            return record.data
+        data = merged(codec.decode(record.data), codec.decode(sending.noted.sent), sending.given, self.kind)
+        return checked(data, self.kind, record.schema)
+
+    def accepted(
+        self, record: AgentRecord, noted: Noted, target: str | None, data: bytes, position: int, now_ms: int
+    ) -> Outcome:
+        """Return the outcome of an event that the agent takes, at this position of its history."""
+        noted = replace(_timed(record, noted, now_ms), target=target, data=data, previous=record.position)
+        counts, spent = dict(record.counts), dict(record.spent_ms)
+        if record.state is not None and target is not None:
+            way = record.state, noted.event, target
+            counts[way] = counts.get(way, 0) + 1
+            spent[record.state] = spent.get(record.state, 0) + noted.spent_ms
+        record = replace(record, state=target, data=data, event=noted.event, position=position)
+        record = replace(record, changed_ms=now_ms, counts=counts, spent_ms=spent)
+        return Outcome(self.kept(record, now_ms), noted)
+
+
+def refused(record: AgentRecord, noted: Noted, error: RaftstateError, now_ms: int) -> Outcome:
+    """Return the outcome of an event that the agent does not take. It stays as idle as it was."""
+    noted = replace(_timed(record, noted, now_ms), target=record.state, error=str(error)[:TEXT_LETTERS_MAX])
+    if isinstance(error, InvalidArgumentError):
+        return Outcome(replace(record, invalid=record.invalid + 1), noted, error)
+    return Outcome(replace(record, refused=record.refused + 1), noted, error)
+
+
+def _timed(record: AgentRecord, noted: Noted, now_ms: int) -> Noted:
+    # Another sender's clock may be ahead of ours.
+    return replace(noted, at_ms=now_ms, source=record.state, spent_ms=max(0, now_ms - record.changed_ms))

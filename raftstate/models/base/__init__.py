@@ -1,0 +1,1 @@
+"""What all models build on: the store's interface, keys, records, logs, claims, owners and TTLs."""

@@ -1,0 +1,104 @@
+"""Checks of the models' arguments: names, numbers, and which checkpoint is meant."""
+
+from __future__ import annotations
+
+import hashlib
+from datetime import datetime
+from typing import NamedTuple, TypeVar, cast
+
+from raftstate.errors import InvalidArgumentError
+from raftstate.models.base.store import Store, encryption_of
+from raftstate.models.base.tuples import Element, pack
+from raftstate.models.codec.datetimes import is_datetime
+from raftstate.protocol.sealed import Owner
+
+T = TypeVar("T")
+
+NAME_BYTES_MAX = 256
+"""In keys, a longer name is replaced by its hash. The row holds the full name."""
+OWNER_BYTES_MAX = 100
+
+
+def name_component(
+    name: str, what: str = "workflow", bytes_max: int = NAME_BYTES_MAX, *, field: str = "name"
+) -> Element:
+    """Return a name as it appears in keys: a long one is hashed. Raises InvalidArgumentError with `field`;
+    `what` says what is named.
+    """
+    if not isinstance(name, str) or not name:
+        raise InvalidArgumentError(
+            f"the {what}'s {field} must be a str that is not empty, got {name!r:.80}", field=field
+        )
+    try:
+        raw = name.encode()
+    except UnicodeEncodeError:
+        raise InvalidArgumentError(
+            f"the {what}'s {field} must be text that UTF-8 can hold, got {name!r:.80}", field=field
+        ) from None
+    return name if len(raw) <= bytes_max else hashlib.blake2b(raw, digest_size=20).digest()
+
+
+def owner_component(owner: str, what: str, store: Store | None = None) -> Element:
+    """Return an owner as it appears in the keys of a store; None: of one without encryption. All models use
+    this one function. See `Encryption.hashed` for what must come before it.
+    """
+    in_clear = name_component(owner, what, OWNER_BYTES_MAX, field="owner")
+    encryption = None if store is None else encryption_of(store)
+    return (encryption and encryption.hashed(owner)) or in_clear
+
+
+def plain_owner(owner: T) -> T:
+    """Return an owner's name as it can be stored. `KeyValue.owner` is of a subclass of str."""
+    return cast(T, str(owner)) if isinstance(owner, Owner) else owner
+
+
+def text_component(text: str, owner: str, secret: bytes = b"") -> Element:
+    """Return what stands for a text of an owner in keys. All models use this one function."""
+    return hashlib.blake2b(pack((owner, text)), digest_size=20, key=secret).digest()
+
+
+def check_whole(number: int, field: str, least: int) -> None:
+    """Raise InvalidArgumentError unless this is a whole number from `least` up."""
+    if not isinstance(number, int) or isinstance(number, bool) or number < least:
+        raise InvalidArgumentError(
+            f"{field} must be a whole number from {least} up, got {number!r:.80}", field=field
+        )
+
+
+def check_seconds(seconds: float, field: str) -> None:
+    """Raise InvalidArgumentError unless this is a number of seconds from 0 up."""
+    if not isinstance(seconds, int | float) or not seconds >= 0:
+        raise InvalidArgumentError(
+            f"{field} must be a number of seconds from 0 up, got {seconds!r:.80}", field=field
+        )
+
+
+class Choice(NamedTuple):
+    """Says which checkpoint of a workflow is meant, by one of these; all None: the newest."""
+
+    id: str | None = None
+    revision: int | None = None
+    tag: str | None = None
+    at: datetime | None = None
+
+    def checked(self) -> Choice:
+        """Return this. Raises InvalidArgumentError if more than one is given, or if it is malformed."""
+        given = {name: value for name, value in self._asdict().items() if value is not None}
+        if len(given) > 1:
+            raise InvalidArgumentError(
+                f"give one of id, revision, tag and at, not {' and '.join(given)} together",
+                field=list(given)[-1],
+            )
+        if self.id is not None and not isinstance(self.id, str):
+            raise InvalidArgumentError(
+                f"id must be the str of a Checkpoint.id, got {self.id!r:.80}; give revision= by its name",
+                field="id",
+            )
+        if self.revision is not None:
+            check_whole(self.revision, "revision", 0)
+        if self.at is not None and not (is_datetime(self.at) and self.at.tzinfo is not None):
+            raise InvalidArgumentError(
+                f"at must be a datetime with a time zone, as datetime.now(UTC), got {self.at!r:.80}",
+                field="at",
+            )
+        return self

@@ -1,0 +1,208 @@
+"""Chains of differences, as which workflows and LangGraph's threads store their checkpoints.
+
+A checkpoint is stored whole, or as the difference to an earlier one, which may itself be a difference. If
+each were the difference to the one just before it, storage would be small, but a restore would read the whole
+past. So checkpoints are numbered from the last whole one, and number n is the difference to n - 16^k, for the
+largest power that divides n:
+
+    0 <- 1 <- 2 ... <- 15
+    0 <- 16 <- 17 ... <- 31
+         16 <- 32 <- 33 ...
+
+So number 10,000 depends on only about thirty others, and each change is stored about once per digit.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+import xxhash
+
+from raftstate.errors import DataLossError
+from raftstate.models.base.delta import compress, decompress, in_thread
+
+FAN_OUT = 16
+WHOLES_READ_MAX = 3
+"""The limit for what a restore reads, as a multiple of the size of the whole state."""
+_DIFFERENCE_SPEED = 16
+"""Roughly how much faster identical data is processed than other data, because it is skipped."""
+
+
+class Link(NamedTuple):
+    """A stored checkpoint.
+
+    Attributes:
+        id: its id.
+        owner: the name of its workflow or thread.
+        parent: the id of the one before it; None: it is the first.
+        base: the id of the one that `payload` is a difference to; None: the payload is the whole state.
+        position: its number in the chain.
+        size: bytes of the encoded state.
+        checksum: of the encoded state, by `checksum`.
+        payload: the compressed state; see `delta`.
+        bases: the ids of all checkpoints that it was stored on, if they are noted.
+    """
+
+    id: str
+    owner: str
+    parent: str | None
+    base: str | None
+    position: int
+    size: int
+    checksum: bytes
+    payload: bytes
+    bases: tuple[str, ...] = ()
+
+
+Chain = tuple[Link, ...]
+"""A checkpoint stored whole, followed by differences, each to the one before it."""
+Read = Callable[[tuple[str, ...]], Awaitable[dict[str, Link]]]
+"""Returns the checkpoints with these ids that exist, and others if they come along."""
+
+
+class Measured(NamedTuple):
+    """The size of a state, and of its payload when it is stored whole. The defaults settle nothing."""
+
+    size: int = 1
+    whole_bytes: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Loaded:
+    """An encoded state, and the chain that it is stored on. `measured`: the last state that was compressed
+    whole.
+    """
+
+    state: bytes
+    chain: Chain
+    measured: Measured = field(default=Measured(), kw_only=True)
+
+    @property
+    def id(self) -> str:
+        """The id of the checkpoint."""
+        return self.chain[-1].id
+
+
+class Packed(NamedTuple):
+    """A state as it is to be stored. `chain`: it is the difference to the end of this; (): it is whole.
+    `measured`: see `Loaded`.
+    """
+
+    payload: bytes
+    position: int
+    chain: Chain
+    measured: Measured
+
+    @property
+    def base(self) -> str | None:
+        """See `Link.base`."""
+        return self.chain[-1].id if self.chain else None
+
+    def pays(self, whole_bytes: float) -> bool:
+        """Return whether the difference takes less room than the whole state, and restores about as fast."""
+        read_bytes = stored_bytes(self.chain) + len(self.payload)
+        return len(self.payload) < whole_bytes and read_bytes <= WHOLES_READ_MAX * whole_bytes
+
+
+def checksum(state: bytes) -> bytes:
+    """Return the checksum that is stored with an encoded state."""
+    return xxhash.xxh3_128_digest(state)
+
+
+def reach(chain: Chain) -> Chain:
+    """Return the part of a chain that the next checkpoint builds on, if it continues from the end."""
+    position = chain[-1].position + 1
+    span = 1
+    while position % (span * FAN_OUT) == 0:
+        span *= FAN_OUT
+    while len(chain) > 1 and chain[-1].position > position - span:
+        chain = chain[:-1]
+    return chain
+
+
+def stored_bytes(chain: Chain) -> int:
+    """Return how many bytes a restore of the chain's end reads."""
+    return sum(len(link.payload) for link in chain)
+
+
+async def pack(state: bytes, last: Loaded | None) -> Packed:
+    """Return a state as the difference to `last`, or to one that `last` is stored on. If that does not pay,
+    or there is none, return it whole.
+    """
+    difference = None
+    if last is not None:
+        chain, base = reach(last.chain), last.state
+        if len(chain) < len(last.chain):
+            base = await _state_of(chain)
+        payload = await in_thread(len(state) // _DIFFERENCE_SPEED, compress, state, base)
+        measured = last.measured
+        difference = Packed(payload, last.chain[-1].position + 1, chain, measured)
+        # That mostly settles the question. A larger state may still take no more room than the measured one.
+        if difference.pays(measured.whole_bytes * min(1.0, len(state) / measured.size)):
+            return difference
+    whole = await in_thread(len(state), compress, state)
+    measured = Measured(len(state), len(whole))
+    if difference is not None and difference.pays(len(whole)):
+        return difference._replace(measured=measured)
+    return Packed(whole, 0, (), measured)
+
+
+async def load(id: str, read: Read, known: dict[str, Link], last: Loaded | None = None) -> Loaded | None:
+    """Return a checkpoint's state, verified; None: there is no such checkpoint.
+
+    Args:
+        id: of the checkpoint.
+        read: reads checkpoints from the store.
+        known: checkpoints that need not be read.
+        last: a checkpoint that was loaded before. If it is still stored as it was, it is returned.
+
+    Raises:
+        DataLossError: the checkpoint is damaged, or one that it depends on was deleted.
+    """
+    missing: str | None = None
+    while True:
+        links = known if id in known else known | await read((id,))
+        if id not in links:
+            return None
+        link = links[id]
+        if last is not None and last.chain[-1] == link:
+            return last
+        found = {id: link}
+        while (base := link.base) is not None:
+            if base not in links:
+                links = links | await read((base, *link.bases))
+            if base not in links or base in found:
+                break
+            link = found[base] = links[base]
+        if base is None:
+            chain = (*reversed(found.values()),)
+            return Loaded(await _state_of(chain), chain)
+        if base == missing:
+            raise DataLossError(
+                f"checkpoint {id} of {link.owner!r} can't be restored: it is the difference to {base}, which"
+                " was deleted; list() shows the others"
+            )
+        missing, known = base, {}  # it may have been deleted just now, and this one stored again before that
+
+
+async def _state_of(chain: Chain) -> bytes:
+    """Return the encoded state at the end of a chain, verified. Raises DataLossError."""
+    return await in_thread(chain[-1].size, _decompressed, chain)
+
+
+def _decompressed(chain: Chain) -> bytes:
+    state = b""
+    for link in chain:
+        what = f"checkpoint {link.id} of {link.owner!r}"
+        try:
+            state = decompress(link.payload, link.size, state)
+        except DataLossError as error:
+            raise DataLossError(f"{what}: {error}") from error
+        found = checksum(state)
+        if found != link.checksum:
+            raise DataLossError(
+                f"{what} has checksum {found.hex()}, not {link.checksum.hex()} as when it was saved"
+            )
+    return state

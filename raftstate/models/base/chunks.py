@@ -1,0 +1,206 @@
+"""Contents that are too large for one row, in pieces. One row, the holder, names a content by its random id.
+
+    (*place, "piece", id, end)        the bytes before the offset `end`
+    (*place, "note", id)              the key of the holder; empty: the content is being deleted
+    (*place, "note", id, "writer")    there while the writer lives: it is under a lease
+
+The pieces are written first and the holder last, so nobody sees half of a content. The bytes at an offset
+never change.
+
+A content with a note is garbage if its writer is gone and its holder doesn't name it. To delete it, one first
+empties the note. The writer compares the note in every transaction. So a writer that was only paused gets an
+error, and never commits a content with holes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import secrets
+from collections.abc import Awaitable
+from contextlib import suppress
+from typing import cast
+
+from raftstate.errors import ConflictError, RaftstateError
+from raftstate.models.base.change import Change, commit_all, unmoved
+from raftstate.models.base.ownership import fits
+from raftstate.models.base.scan import delete_in_portions, scan
+from raftstate.models.base.store import Lease, Row, Store, is_together
+from raftstate.models.base.tuples import Element, pack, prefix_range, unpack
+from raftstate.protocol.compare import where
+from raftstate.protocol.operations import Delete, Put
+
+PIECE_BYTES = 1 << 20
+"""The size of the largest piece. It fits into a transaction of an etcd, and leaves room for the holder."""
+ID_BYTES = 16
+WRITER_S = 60.0
+"""How long the pieces of a writer that is dead or cut off are safe."""
+_FEW_PIECES = 100
+"""So many can be deleted in the transaction that changes their holder."""
+_PAGE_ROWS = 1_000
+_CLEARED_AT_ONCE = 16
+
+
+class Pieces:
+    """The contents in one place of a store."""
+
+    def __init__(self, store: Store, place: tuple[Element, ...]) -> None:
+        self.store = store
+        self._place = place
+
+    def key(self, *elements: Element) -> bytes:
+        """Return a key within the place."""
+        return pack((*self._place, *elements))
+
+    def _span(self, *elements: Element) -> tuple[bytes, bytes]:
+        return prefix_range((*self._place, *elements))
+
+    def _between(self, id: bytes, start: int, end: int) -> tuple[bytes, bytes]:
+        """Return the interval of the pieces that end after `start`, up to `end`."""
+        return self.key("piece", id, start + 1), self.key("piece", id, end + 1)
+
+    def put(self, id: bytes, start: int, data: bytes) -> Change:
+        """Return the change that stores a piece at an offset."""
+        return Change((), (Put(self.key("piece", id, start + len(data)), data),) if data else ())
+
+    def cut(self, id: bytes, start: int, end: int) -> Change:
+        """Return the change that deletes the pieces between two offsets."""
+        first, last = self._between(id, start, end)
+        return Change((), (Delete(first, range_end=last),))
+
+    def release(self, id: bytes, size: int, count: int) -> Change:
+        """Return the change that gives up a content of `count` pieces. Many are left to `clear`."""
+        if count <= _FEW_PIECES and not is_together(self.store):
+            return self.cut(id, 0, size) if size else Change()
+        return Change((), (Put(self.key("note", id), b""),))
+
+    async def read(
+        self, id: bytes, start: int, end: int, timeout: float | None, revision: int | None = None
+    ) -> bytes:
+        """Return some of the bytes of [start, end), from `start` on; empty: the piece there is missing."""
+        # The interval limits the size of the reply, whatever the sizes of the pieces are.
+        span = self._between(id, start, start + 2 * PIECE_BYTES)
+        page = await self.store.range(
+            *span, limit=_PAGE_ROWS, revision=revision, skip_count=True, timeout=timeout
+        )
+        parts, at = [], start
+        for row in page.kvs:
+            begins = cast(int, unpack(row.key)[-1]) - len(row.value)
+            if begins > at or at >= end:
+                break
+            parts.append(row.value[at - begins : end - begins])
+            at += len(parts[-1])
+        return b"".join(parts)
+
+    async def read_all(self, id: bytes, start: int, end: int, timeout: float | None) -> bytes | None:
+        """Return the bytes of [start, end); None: a piece is missing."""
+        parts = []
+        while start < end:
+            parts.append(await self.read(id, start, end, timeout))
+            if not parts[-1]:
+                return None
+            start += len(parts[-1])
+        return b"".join(parts)
+
+    async def clear(self, timeout: float | None) -> None:
+        """Delete the contents that are garbage."""
+        if is_together(self.store):
+            return  # each piece would count as a part of the one commit
+        rows = {row.key: row async for row in scan(self.store, *self._span("note"), timeout=timeout)}
+        writer = pack(("writer",))
+        notes = [row for key, row in rows.items() if unpack(key)[-1] != "writer" and key + writer not in rows]
+        for first in range(0, len(notes), _CLEARED_AT_ONCE):
+            few = notes[first : first + _CLEARED_AT_ONCE]
+            await asyncio.gather(*(self._clear_one(note, timeout) for note in few))
+
+    async def _clear_one(self, note: Row, timeout: float | None) -> None:
+        id = cast(bytes, unpack(note.key)[-1])
+        if note.value:
+            holder = await self.store.get(note.value, timeout=timeout)
+            if holder is not None and id in holder.value:
+                return
+            no_writer = where(self.key("note", id, "writer")).missing()
+            compares = no_writer, unmoved(note.key, note), unmoved(note.value, holder)
+            if not await commit_all(self.store, [Change(compares, (Put(note.key, b""),))], timeout=timeout):
+                return
+        await delete_in_portions(self.store, *self._span("piece", id), timeout)
+        await self.store.txn().then(Delete(note.key)).commit(timeout=timeout)
+
+
+async def tidy_up(clearing: Awaitable[object]) -> None:
+    """Await the deletion of garbage. Only log its error, which says nothing about the write before it."""
+    try:
+        await clearing
+    except RaftstateError as error:
+        logging.getLogger("raftstate.models.pieces").warning(
+            "unused pieces stay in the store until later: %s", error
+        )
+
+
+class Draft:
+    """A content that is being written. Call `end` in any case.
+
+    Args:
+        pieces: where it is stored.
+        holder: the key of the row that will name it.
+        what: its name in messages.
+        timeout: seconds for each request to the store.
+    """
+
+    def __init__(self, pieces: Pieces, holder: bytes, what: str, timeout: float | None) -> None:
+        self.id = secrets.token_bytes(ID_BYTES)
+        self.size = 0
+        self.count = 0
+        self.note = pieces.key("note", self.id)
+        self._pieces = pieces
+        self._holder = holder
+        self._what = what
+        self._timeout = timeout
+        self._lease: Lease | None = None
+
+    async def add(self, data: bytes) -> None:
+        """Store the next piece. Raises ConflictError if the earlier ones were deleted."""
+        change = self._intact() if self.count else await self._begin()
+        change += self._pieces.put(self.id, self.size, data)
+        if not await commit_all(self._pieces.store, [change], timeout=self._timeout):
+            raise self._lost()
+        self.size += len(data)
+        self.count += 1
+
+    async def _begin(self) -> Change:
+        puts = [Put(self.note, self._holder)]
+        if not is_together(self._pieces.store):
+            self._lease = await self._pieces.store.lease(WRITER_S).__aenter__()
+            puts.append(Put(self._pieces.key("note", self.id, "writer"), b"", lease=self._lease.id))
+        return Change((), tuple(puts))
+
+    def _intact(self) -> Change:
+        return Change((where(self.note).value == self._holder,))
+
+    async def intact(self) -> Change:
+        """Return the compare for the transaction that writes the holder. Raises ConflictError if the pieces
+        were deleted, or are under another key than the holder would be.
+        """
+        if not self.count:
+            return Change()
+        note = await self._pieces.store.get(self.note, timeout=self._timeout)
+        if note is None or not note.value:
+            raise self._lost()
+        if not await fits(self._pieces.store, note, self._timeout):
+            raise ConflictError(
+                f"{self._what} was not stored: it has got another owner meanwhile. Write it again"
+            )
+        return self._intact()
+
+    def _lost(self) -> ConflictError:
+        return ConflictError(
+            f"{self._what} was not stored: its writer was paused or cut off for too long and taken for dead,"
+            " or its workflow was deleted. Write it again"
+        )
+
+    async def end(self) -> None:
+        """Say that the writer is gone. Unless the holder names the content by now, it is garbage."""
+        lease, self._lease = self._lease, None
+        if lease is not None:
+            with suppress(RaftstateError):  # without renewals, the lease ends by itself
+                await lease.__aexit__(None, None, None)

@@ -1,0 +1,195 @@
+"""An exclusive claim, with one owner at a time.
+
+A claim is a row under a lease. Whoever puts the row owns the claim until the row is deleted or the lease
+ends. The owner writes everything through `FencedStore`, which compares that row in the same transaction. So
+an owner that was paused for longer than its lease can do no harm when it wakes up.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import socket
+from typing import Any
+
+from raftstate.errors import (
+    ConflictError,
+    DeadlineError,
+    FailedPreconditionError,
+    LeaseNotFoundError,
+    OutOfRangeError,
+    RaftstateError,
+)
+from raftstate.models.base.store import Lease, Row, Store, Txn, encryption_of
+from raftstate.protocol.compare import where
+from raftstate.protocol.operations import Get, Put
+from raftstate.protocol.types import PutResult
+
+
+class _Pulse:
+    """Notices when an event loop stands still, because something in it blocks."""
+
+    def __init__(self, every_s: float) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._every_s = every_s
+        self._longest_s = 0.0
+        self._begin()
+
+    def _begin(self) -> None:
+        self._due_s = self._loop.time() + self._every_s
+        self._next = self._loop.call_at(self._due_s, self._beat)
+
+    def _beat(self) -> None:
+        self._longest_s = self.longest_s()
+        self._begin()
+
+    def longest_s(self) -> float:
+        """Return for how long it has stood still at most."""
+        return max(self._longest_s, self._loop.time() - self._due_s)
+
+    def stop(self) -> None:
+        """Stop watching the loop."""
+        self._next.cancel()
+
+
+class Claim:
+    """A claim that can be taken.
+
+    Args:
+        store: the store that holds it.
+        key: the key of its row.
+        what: the name of the claimed thing, for messages.
+        ttl_s: how long the claim survives an owner that has died or lost its connection, in seconds.
+    """
+
+    def __init__(self, store: Store, key: bytes, what: str, ttl_s: float) -> None:
+        self._store = store
+        self._key = key
+        self._what = what
+        self._ttl_s = ttl_s
+        self._lease: Lease | None = None
+        self._pulse: _Pulse | None = None
+        self._is_lost = False
+        self.token = 0
+        """The fencing token, which grows from owner to owner; 0: never taken."""
+
+    async def take(self, timeout_s: float | None) -> None:
+        """Wait until the claim is free, and take it. Raises `DeadlineError` and the store's errors."""
+        if self.token:
+            raise FailedPreconditionError(f"this object already claimed {self._what}; make a new claim")
+        end = None if timeout_s is None else asyncio.get_running_loop().time() + timeout_s
+        while (found := await self._try()) is not None:
+            row, revision = found
+            limit = asyncio.timeout_at(end)
+            try:
+                async with limit:
+                    await self._until_free(revision)
+            except TimeoutError:
+                if not limit.expired():
+                    raise  # the store's
+                owner = row.value.decode(errors="replace") or "another worker"
+                raise DeadlineError(
+                    f"{self._what} is still claimed by {owner} after {timeout_s:g} s"
+                ) from None
+
+    async def _try(self) -> tuple[Row, int] | None:
+        """Take the claim if it is free. Otherwise return the current owner's row, and the revision of the
+        read.
+        """
+        lease = self._store.lease(self._ttl_s)
+        await lease.__aenter__()
+        is_taken = False
+        try:
+            owner = f"process {os.getpid()} on {socket.gethostname()}"
+            put = Put(self._key, owner.encode(), lease=lease.id)
+            txn = self._store.txn().when(where(self._key).missing()).then(put)
+            done = await txn.otherwise(Get(self._key)).commit()
+            is_taken = done.succeeded
+            if not is_taken:
+                [row] = done.responses
+                return row, done.revision
+        finally:
+            if not is_taken:
+                with contextlib.suppress(RaftstateError):  # without renewals, the lease ends by itself
+                    await lease.__aexit__(None, None, None)
+        self._lease, self._is_lost, self.token = lease, False, done.revision
+        self._pulse = _Pulse(self._ttl_s / 10)
+        return None
+
+    async def _until_free(self, revision: int) -> None:
+        """Wait for a change after this revision. The row's own revision may be compacted long ago."""
+        try:
+            async with self._store.watch(prefix=self._key, start_revision=revision + 1) as watch:
+                async for event in watch:
+                    if event.key == self._key:
+                        return
+        except OutOfRangeError:
+            return  # compacted: the next attempt finds out whether it is free
+
+    async def give_back(self) -> None:
+        """Release the claim now. If the store can't be reached, it is released when the lease ends."""
+        lease, self._lease = self._lease, None
+        if self._pulse is not None:
+            self._pulse.stop()
+        if lease is not None:
+            with contextlib.suppress(RaftstateError):  # all results are already stored
+                await lease.__aexit__(None, None, None)
+
+    def held(self) -> Any:
+        """Return a compare that holds while this owner has the claim. Raises `ConflictError` if the claim is
+        known to be lost.
+        """
+        if self._lease is None:
+            raise ConflictError(f"{self._what} is not claimed; work on it within `with ...claim() as run`")
+        if self._is_lost:
+            raise ConflictError(self._lost())
+        try:
+            self._lease.check()
+        except LeaseNotFoundError as error:
+            raise ConflictError(f"{self._lost()}: {error.message}") from error
+        return where(self._key).create_revision == self.token
+
+    def lost(self) -> ConflictError:
+        """Record that a write was refused, and return the error for it."""
+        self._is_lost = True
+        return ConflictError(f"{self._lost()}: nothing was written")
+
+    def _lost(self) -> str:
+        why = ""
+        still_s = 0.0 if self._pulse is None else self._pulse.longest_s()
+        if still_s > self._ttl_s / 2:
+            why = (
+                f", because the event loop stood still for {still_s:.1f} s, and a claim must be renewed"
+                f" within {self._ttl_s:g} s. Call what blocks by asyncio.to_thread(), or claim it for longer"
+            )
+        return f"this worker has lost {self._what}: its claim has ended, and another worker may have it{why}"
+
+
+class FencedStore:
+    """A `Store` that writes only while a claim is held, and otherwise raises `ConflictError`. A transaction
+    whose own compares fail raises it, too.
+    """
+
+    def __init__(self, store: Store, claim: Claim) -> None:
+        self._store = store
+        self._claim = claim
+        self.get, self.range = store.get, store.range
+        self.watch, self.lease = store.watch, store.lease
+        self.lost = claim.lost
+        self.encryption = encryption_of(store)
+
+    async def put(self, key: bytes, value: bytes, /, *, timeout: float | None = None) -> PutResult:
+        """See `Store.put`."""
+        done = await self.txn().then(Put(key, value)).commit(timeout=timeout)
+        if not done.succeeded:
+            raise self._claim.lost()
+        return PutResult(done.revision)
+
+    def txn(self) -> Txn:
+        """See `Store.txn`."""
+        return self._store.txn().when(self._claim.held())
+
+    async def erase(self, key: bytes, /, *, timeout: float | None = None) -> object:
+        """Raise `ConflictError`: a transaction can't both compare the claim and erase."""
+        raise ConflictError(f"can't erase {key!r} under a claim: erase it without one")

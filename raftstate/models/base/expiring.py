@@ -1,0 +1,79 @@
+"""Records that are deleted some time after their deadline."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Callable, Collection, Sequence
+
+from raftstate.models.base import records
+from raftstate.models.base.change import Change
+from raftstate.models.base.records import ListRow, R, Records
+from raftstate.models.base.store import Row, Store
+
+_CLEARED_PER_NEW = 2
+"""More than one, so that expired records go faster than new ones come."""
+_AT_ONCE = 100
+
+
+class Expiring(Records[R]):
+    """Records that stand in the list ("until", deadline) if they have a deadline.
+
+    Args:
+        store: the store that holds them.
+        what: their name, in messages and at the start of their keys.
+        kind: their type.
+        timeout: seconds for each request to the store.
+        lists: returns the rows of a record's other lists.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        what: str,
+        kind: type[R],
+        timeout: float | None,
+        lists: Callable[[R], Collection[ListRow]] = lambda _: (),
+    ) -> None:
+        def all_lists(record: R) -> list[ListRow]:
+            return [*lists(record), *([("until", record.until_ms)] if record.until_ms else [])]
+
+        super().__init__(store, (what,), kind, all_lists, what=what)
+        self.store = store
+        self.timeout = timeout
+
+    def removal(self, record: R) -> Change:
+        """Return the change that deletes a record with all that belongs to it."""
+        return self.change(record, None)
+
+    async def clear_some(self) -> None:
+        """Delete a few expired records. Call this for each new one. They are drawn at random, so that callers
+        rarely meet.
+        """
+        due = await self.store.range(*self._due(), limit=_AT_ONCE, skip_count=True, timeout=self.timeout)
+        await self._remove(random.sample(due.kvs, min(len(due.kvs), _CLEARED_PER_NEW)))
+
+    async def clear_expired(self) -> int:
+        """Delete all expired records, and return their number."""
+        return await self.clear(*self._due())
+
+    async def clear(self, start: bytes, end: bytes) -> int:
+        """Delete the records of the rows in [start, end), except those that are written meanwhile. Return
+        their number.
+        """
+        count = 0
+        while True:
+            page = await self.store.range(start, end, limit=_AT_ONCE, skip_count=True, timeout=self.timeout)
+            count += await self._remove(page.kvs)
+            if not page.more:
+                return count
+            start = page.kvs[-1].key + b"\x00"
+
+    def _due(self) -> tuple[bytes, bytes]:
+        return self.span("until")[0], self.key("until", records.now_ms() + 1)
+
+    async def _remove(self, rows: Sequence[Row]) -> int:
+        changes = map(self.removal, await self.of(rows, timeout=self.timeout))
+        txns = (self.store.txn().when(*each.compares).then(*each.operations) for each in changes)
+        done = await asyncio.gather(*(txn.commit(timeout=self.timeout) for txn in txns))
+        return sum(each.succeeded for each in done)

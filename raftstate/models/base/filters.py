@@ -1,0 +1,91 @@
+"""What lists are filtered by: a period of time, and metadata."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from datetime import UTC, datetime, timedelta
+from typing import Any, NamedTuple
+
+from raftstate.errors import InvalidArgumentError
+from raftstate.models.codec import codec
+from raftstate.models.codec.datetimes import is_datetime
+
+MICROSECOND = timedelta(microseconds=1)
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+MOMENT_FORMS = "a time such as 2026-01-12T09:30 (UTC, unless it names a zone), or an age such as 90m or 7d"
+_UNITS_S = {"s": 1, "m": 60, "h": 3_600, "d": 86_400}
+
+
+class Period(NamedTuple):
+    """The moments from `since` on, and before `until`. None: no limit on that side."""
+
+    since: datetime | None = None
+    until: datetime | None = None
+
+    def checked(self) -> Period:
+        """Return this. Raises InvalidArgumentError if a limit is no datetime with a time zone."""
+        for field, moment in self._asdict().items():
+            if moment is not None and not (is_datetime(moment) and moment.tzinfo is not None):
+                raise InvalidArgumentError(
+                    f"{field} must be a datetime with a time zone, as datetime.now(UTC), got {moment!r:.80}",
+                    field=field,
+                )
+        return self
+
+    @property
+    def is_open(self) -> bool:
+        """Whether it has no limit."""
+        return self.since is None and self.until is None
+
+    def has(self, moment: datetime) -> bool:
+        """Return whether a moment is in the period."""
+        return (self.since is None or self.since <= moment) and (self.until is None or moment < self.until)
+
+
+def seconds_of(text: str) -> float | None:
+    """Return an age such as 90m in seconds; None: this is no age."""
+    age = re.fullmatch(r"(\d+(?:\.\d+)?)([smhd])", text)
+    return None if age is None else float(age[1]) * _UNITS_S[age[2]]
+
+
+def parse_moment(text: str | None, option: str) -> datetime | None:
+    """Return the moment that somebody has typed for an option. Raises InvalidArgumentError."""
+    if text is None:
+        return None
+    try:
+        if (seconds := seconds_of(text)) is not None:
+            return datetime.now(UTC) - timedelta(seconds=seconds)
+        moment = datetime.fromisoformat(text)
+        return moment.astimezone(UTC) if moment.tzinfo else moment.replace(tzinfo=UTC)
+    except (ValueError, OverflowError):
+        raise InvalidArgumentError(
+            f"{option} takes {MOMENT_FORMS}; got {text!r:.80}", field=option.lstrip("-")
+        ) from None
+
+
+def microseconds(moment: datetime) -> int:
+    """Return a moment in microseconds since 1970."""
+    return (moment.astimezone(UTC) - _EPOCH) // MICROSECOND
+
+
+def moment_of(time_us: int) -> datetime:
+    """Return what was given to `microseconds`."""
+    return _EPOCH + time_us * MICROSECOND
+
+
+def wanted_metadata(metadata: Mapping[Any, Any] | None) -> dict[Any, Any]:
+    """Return a filter as plain data, which is how metadata comes back. Raises InvalidArgumentError."""
+    if metadata is not None and not isinstance(metadata, Mapping):
+        raise InvalidArgumentError(
+            f'metadata must be a dict of what to look for, as {{"user": "ann"}}; got {metadata!r:.80}',
+            field="metadata",
+        )
+    wanted: dict[Any, Any] = codec.decode(codec.encode(dict(metadata or {}), "metadata"))
+    return wanted
+
+
+def has_metadata(metadata: object, wanted: Mapping[Any, Any]) -> bool:
+    """Return whether metadata has all these keys with these values."""
+    given = metadata if isinstance(metadata, dict) else {}
+    return all(key in given and given[key] == value for key, value in wanted.items())

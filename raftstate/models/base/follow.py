@@ -1,0 +1,352 @@
+"""Follows a model: tells its changes in order, from any position on.
+
+A reader never takes changes from a watch. It reads what lies behind its position in the model's own rows, and
+a watch only tells it when to read again. So a position stays valid after the store has forgotten its history,
+and a reader that is slow or was away needs no buffer.
+
+All readers of one thing in a process share one watch. Those at the same position share each read, too.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import os
+import time
+from collections import deque
+from collections.abc import Awaitable, Callable, Hashable, Sequence
+from types import TracebackType
+from typing import Any, NamedTuple, Self, cast
+from weakref import WeakValueDictionary
+
+import msgspec
+
+from raftstate._util.sync_wrapper import SyncIterator, UntilClosed, blocking
+from raftstate.errors import (
+    ClosedError,
+    ConflictError,
+    DeadlineError,
+    FailedPreconditionError,
+    InvalidArgumentError,
+    NoLeaderError,
+    OutOfRangeError,
+    RaftstateError,
+    ResourceExhaustedError,
+)
+from raftstate.models.base.arguments import check_seconds
+from raftstate.models.base.store import Store, Watch, is_together
+
+PASSING = (NoLeaderError, DeadlineError, ResourceExhaustedError)
+"""The errors that end by themselves, when the cluster is back."""
+_PAUSE_S = 0.1
+_WARNINGS_EVERY_S = 60.0
+
+log = logging.getLogger("raftstate.models.following")
+
+
+class Update(msgspec.Struct, frozen=True):
+    """A change that `follow` tells.
+
+    Attributes:
+        id: the position behind this change. Pass it as `after=` to go on from there, also in another process.
+        kind: what has happened. Each `follow` lists its kinds.
+        data: depends on the kind.
+    """
+
+    id: str
+    kind: str
+    data: Any = None
+
+    def sse(self) -> str:
+        """Return this as a server-sent event. Its data is this object as JSON, with bytes in Base64."""
+        return f"id: {self.id}\ndata: {msgspec.json.encode(self, enc_hook=str).decode()}\n\n"
+
+
+class Found(NamedTuple):
+    """An update that readers share. Each gets data of its own from `load`, so that it may change them."""
+
+    id: str
+    kind: str
+    load: Callable[[], Any] = lambda: None
+
+
+class News(NamedTuple):
+    """What lies behind a position.
+
+    Attributes:
+        found: the next updates.
+        more: whether others may follow at once.
+        is_over: whether there will be no others.
+        again_s: read again after this time, even if no key has changed.
+    """
+
+    found: Sequence[Found] = ()
+    more: bool = False
+    is_over: bool = False
+    again_s: float | None = None
+
+
+Look = Callable[[str, int], Awaitable[News]]
+"""Reads the news behind a position; "": the beginning. It also gets a current revision of the store, at which
+it may read. It raises `ConflictError` or `OutOfRangeError` to be called again.
+"""
+
+
+def position_of(after: str | int | None, check: Callable[[str], object]) -> str:
+    """Return the argument `after` as a position. `check` raises ValueError for one that it can't read."""
+    position = "" if after in (None, 0, "0") else str(after)
+    try:
+        if not isinstance(after, str | int | None) or isinstance(after, bool):
+            raise ValueError(after)
+        check(position)
+    except ValueError:
+        raise InvalidArgumentError(
+            f"after must be the id of an update that this `follow` has given, got {after!r:.80}",
+            field="after",
+        ) from None
+    return position
+
+
+def numbers_in(position: str, count: int) -> list[int]:
+    """Return the numbers of a position such as "7-12"; missing ones are 0. Raises ValueError."""
+    parts = position.split("-") if position else []
+    if len(parts) > count or not all(part.isascii() and part.isdigit() for part in parts):
+        raise ValueError(position)
+    numbers = [*map(int, parts)]
+    if any(number >= 1 << 62 for number in numbers):
+        raise ValueError(position)
+    return numbers + [0] * (count - len(numbers))
+
+
+class _Bell:
+    """The watch of one prefix, which all its readers share. It ends with the last of them."""
+
+    def __init__(self, store: Store, prefix: bytes) -> None:
+        self._store = store
+        self._prefix = prefix
+        self._watch: Watch | None = None
+        self.revision = 0
+        """Changes after this revision are still to come from the watch."""
+        self._listening: asyncio.Task[None] | None = None
+        self._listeners = 0
+        self._warned_at = -math.inf
+        self.reads: dict[Hashable, asyncio.Task[tuple[News, int]]] = {}
+
+    async def now(self) -> int:
+        """Return the store's revision."""
+        if is_together(self._store):
+            raise FailedPreconditionError("a function of together() can't read updates; do that after it")
+        end = self._prefix + b"\x00"
+        page = await self._store.range(self._prefix, end, limit=1, keys_only=True, skip_count=True)
+        return page.revision
+
+    def listen(self, revision: int) -> asyncio.Task[None]:
+        """Return a task that ends with the next change. Call `leave` after waiting for it."""
+        self.revision = self.revision or revision
+        if self._listening is None or self._listening.done():
+            self._listening = _task(self._next())
+        self._listeners += 1
+        return self._listening
+
+    def leave(self) -> None:
+        """Stop waiting. No task outlives the last listener, so a reader needs no `close`."""
+        self._listeners -= 1
+        if not self._listeners and self._listening is not None:
+            self._listening.cancel()
+            self._listening = None
+
+    def warn(self, error: RaftstateError) -> None:
+        """Log why readers wait: once for all of them, and at most once a minute."""
+        if time.monotonic() >= self._warned_at + _WARNINGS_EVERY_S:
+            self._warned_at = time.monotonic()
+            log.warning("a follower waits for the store: %s", error)
+
+    async def _next(self) -> None:
+        try:
+            if self._watch is None:
+                self._watch = self._store.watch(prefix=self._prefix, start_revision=self.revision + 1)
+            self.revision = (await anext(self._watch)).revision
+        except OutOfRangeError as error:
+            # The history is gone, so anything may have changed up to there.
+            self._watch, self.revision = None, cast(int, error.detail["compacted_revision"])
+        except RaftstateError:
+            self._watch = None
+            raise
+
+
+_bells: WeakValueDictionary[Hashable, _Bell] = WeakValueDictionary()
+
+
+def _task(work: Any) -> asyncio.Task[Any]:
+    """Start a task whose readers may all leave before it fails."""
+    task = asyncio.create_task(work)
+    task.add_done_callback(lambda done: done.cancelled() or done.exception())
+    return task
+
+
+class AsyncFollower:
+    """The changes of a model: `async for update in ...`. Each `follow` returns one; see `Update`.
+
+    It waits while the cluster can't be reached, and then goes on without a gap or a repeat. Other errors are
+    raised, and the next step tries again. It needs no `close`.
+
+    Args:
+        store: the store that holds the model.
+        prefixes: each change writes a key with one of these.
+        look: reads the model.
+        position: where to begin.
+        kind: readers of the same prefixes share reads only if this is equal.
+    """
+
+    def __init__(
+        self, store: Store, prefixes: Sequence[bytes], look: Look, position: str, kind: Hashable = None
+    ) -> None:
+        # Models wrap their store. Its method `watch` is the same for all of them.
+        self._bells = [
+            _bells.setdefault((os.getpid(), store.watch, prefix), _Bell(store, prefix)) for prefix in prefixes
+        ]
+        self._look = look
+        self._position = position
+        self._kind = kind
+        self._found: deque[Found] = deque()
+        self._news = News(more=True)
+        self._revision = 0
+        """The revision of the last read."""
+        self._again_at: float | None = None
+        self._reading: asyncio.Task[tuple[News, int]] | None = None
+        self._is_failing = False
+        self._is_closed = False
+        self._closing: asyncio.Future[None] | None = None
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Update:
+        update = await self._next(None)
+        if update is None:
+            raise StopAsyncIteration
+        return update
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await self.close()
+
+    async def next(self, timeout: float | None = None) -> Update:
+        """Return the next update. If cancelled, none is lost.
+
+        Args:
+            timeout: in seconds; None: wait for ever.
+
+        Raises:
+            DeadlineError: none came in time; you can ask again.
+            ClosedError: there will be no more, or this or its client was closed.
+        """
+        if timeout is not None:
+            check_seconds(timeout, "timeout")
+        update = await self._next(None if timeout is None else time.monotonic() + timeout)
+        if update is None:
+            raise ClosedError("there will be no more updates")
+        return update
+
+    async def close(self) -> None:
+        """End the iteration, also for a task or thread that waits in it."""
+        self._is_closed, self._bells = True, []
+        if self._closing is not None and not self._closing.done():
+            self._closing.set_result(None)
+
+    async def _next(self, end: float | None) -> Update | None:
+        while not self._is_closed:
+            if self._found:
+                id, kind, load = self._found[0]
+                update = Update(id, kind, load())  # if this raises, the update stays
+                self._found.popleft()
+                return update
+            if self._news.is_over:
+                break
+            try:
+                await (self._read(end) if self._is_due() else self._listen(end))
+            except PASSING as error:
+                self._note(error)
+            if not self._found and not self._news.is_over and end is not None and time.monotonic() >= end:
+                raise DeadlineError("no update came in time")
+        return None
+
+    def _is_due(self) -> bool:
+        if self._again_at is not None and time.monotonic() >= self._again_at:
+            return True
+        return not self._is_failing and (
+            self._news.more or any(bell.revision > self._revision for bell in self._bells)
+        )
+
+    def _note(self, error: RaftstateError) -> None:
+        for bell in self._bells[:1]:  # there is none after `close`
+            bell.warn(error)
+        self._is_failing, self._again_at = True, time.monotonic() + _PAUSE_S
+
+    async def _read(self, end: float | None) -> None:
+        if self._reading is None:
+            self._reading = self._shared_read()
+        reading = self._reading
+        await self._wait([reading], end)
+        if self._reading is not reading or not reading.done():
+            return  # another task that uses this object has taken the result, or the time is over
+        self._reading = None
+        try:
+            self._news, self._revision = reading.result()
+        except (ConflictError, OutOfRangeError):
+            self._news = News(more=True)  # it was deleted or compacted while it was read
+        self._found.extend(self._news.found)
+        self._position = self._found[-1].id if self._found else self._position
+        self._again_at = None if self._news.again_s is None else time.monotonic() + self._news.again_s
+        self._is_failing = False
+
+    def _shared_read(self) -> asyncio.Task[tuple[News, int]]:
+        bell, look, position = self._bells[0], self._look, self._position
+
+        async def read() -> tuple[News, int]:
+            revision = await bell.now()
+            return await look(position, revision), revision
+
+        if not self._revision:
+            return _task(read())  # the first read must show what the caller has just written
+        key = self._kind, position
+        if key not in bell.reads:
+            bell.reads[key] = _task(read())
+            bell.reads[key].add_done_callback(lambda _: bell.reads.pop(key))
+        return bell.reads[key]
+
+    async def _listen(self, end: float | None) -> None:
+        bells = [] if self._is_failing else self._bells
+        tasks = [bell.listen(self._revision) for bell in bells]
+        try:
+            await self._wait(tasks, min((at for at in (end, self._again_at) if at is not None), default=None))
+        finally:
+            for bell in bells:
+                bell.leave()
+        for task in tasks:
+            if task.done():
+                task.result()
+
+    async def _wait(self, tasks: Sequence[asyncio.Task[Any]], end: float | None) -> None:
+        """Wait for one of the tasks, for a time, or for `close`."""
+        if self._closing is None:
+            self._closing = asyncio.get_running_loop().create_future()
+        left_s = None if end is None else max(0.0, end - time.monotonic())
+        await asyncio.wait([*tasks, self._closing], timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
+
+
+class Follower(UntilClosed[AsyncFollower]):
+    """The changes of a model, for threads: `for update in ...`; see `AsyncFollower`."""
+
+    next = blocking(AsyncFollower.next)
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Update:
+        return next(SyncIterator(self._async, self._run))

@@ -1,0 +1,1 @@
+"""Logs of entries, each stored once. Conversations and events are kept in them."""

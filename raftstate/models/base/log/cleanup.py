@@ -1,0 +1,49 @@
+"""Deletes entries that no log reads any more; see `log`."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+
+from raftstate.models.base.change import Change, commit
+from raftstate.models.base.log.rows import Head, Span
+from raftstate.models.base.store import Row, Store
+from raftstate.models.base.tuples import unpack
+from raftstate.protocol.compare import where
+from raftstate.protocol.operations import Delete
+
+_DELETED_AT_ONCE, _DELETED_TOGETHER = 50, 1_000
+"""Entries that are deleted in one transaction, and in transactions that are under way together."""
+
+
+async def delete_entries(store: Store, head: Head, span: Span, timeout: float | None) -> None:
+    """Delete entries together with their ids. Others may do the same at the same time, and an id may be
+    used again once its entry is gone.
+    """
+    start, end = head.interval(span)
+
+    async def delete(part: Sequence[Row]) -> None:
+        async def prepare() -> Change:
+            rows = await store.range(
+                part[0].key,
+                part[-1].key + b"\x00",
+                limit=_DELETED_AT_ONCE,
+                keys_only=True,
+                skip_count=True,
+                timeout=timeout,
+            )
+            keys = [row.key for row in rows.kvs]
+            ids = [head.key("id", span.branch, unpack(key)[-1]) for key in keys]
+            there = tuple(where(key).exists() for key in keys)
+            return Change(there, tuple(map(Delete, keys + ids)))
+
+        await commit(store, prepare, timeout=timeout)
+
+    while True:
+        found = await store.range(
+            start, end, limit=_DELETED_TOGETHER, keys_only=True, skip_count=True, timeout=timeout
+        )
+        if not found.kvs:
+            return
+        parts = range(0, len(found.kvs), _DELETED_AT_ONCE)
+        await asyncio.gather(*(delete(found.kvs[each : each + _DELETED_AT_ONCE]) for each in parts))

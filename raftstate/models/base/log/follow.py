@@ -1,0 +1,75 @@
+"""Follows a log; see `base.follow`. A position is that of an entry, and a mark of the log's branch."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any
+
+from raftstate.models.base.follow import AsyncFollower, Found, News, numbers_in, position_of
+from raftstate.models.base.log.log import Entry, Log
+from raftstate.models.base.log.rows import Head
+from raftstate.models.base.store import Store
+
+PAGE = 100
+DELETED = News([Found("0", "deleted")], more=True)
+"""The reader's position belongs to something that is gone. It goes on with whatever gets the same name."""
+
+
+def mark_of(branch: bytes) -> int:
+    """Return a short number that tells a thing from an earlier one of the same name. It is never 0."""
+    return int.from_bytes(branch[:4]) + 1
+
+
+def is_gone(head: Head | None, position: int, mark: int) -> bool:
+    """Return whether a reader has seen another log than this one. `mark` 0: unknown."""
+    if head is None:
+        return bool(position or mark)
+    return position > head.length or mark not in (0, mark_of(head.branch))
+
+
+async def entries_after(log: Log, head: Head, position: int) -> tuple[list[Entry], bool]:
+    """Return the next entries that the log still has, and whether there are more."""
+    first = max(position + 1, head.first)
+    while True:
+        last = min(head.length, first + PAGE - 1)
+        entries = await log.read(head, first, last, None)
+        if entries or last >= head.length:
+            return entries, last < head.length
+        first = last + 1  # their owner was forgotten
+
+
+def follow_log(
+    store: Store,
+    log: Log,
+    after: str | int | None,
+    kind: str,
+    shown: Callable[[Entry], Any],
+    has_expired: Callable[[], Awaitable[bool]],
+    owner: str | None = None,
+) -> AsyncFollower:
+    """Return a follower of a log's entries.
+
+    Args:
+        store: the store that holds the log.
+        log: the log.
+        after: the id of an update, or the position of an entry; None: from the first entry.
+        kind: the kind of the updates.
+        shown: makes their data of an entry.
+        has_expired: returns whether readers must take the log for deleted.
+        owner: the owner that `has_expired` insists on. Readers that name another one share no reads.
+    """
+
+    async def look(at: str, revision: int) -> News:
+        position, mark = numbers_in(at, 2)
+        head = None if await has_expired() else await log.head()
+        if is_gone(head, position, mark):
+            return DELETED
+        if head is None:
+            return News()
+        entries, more = await entries_after(log, head, position)
+        mark = mark_of(head.branch)
+        return News([Found(f"{each.position}-{mark}", kind, partial(shown, each)) for each in entries], more)
+
+    position = position_of(after, partial(numbers_in, count=2))
+    return AsyncFollower(store, [log.head_key], look, position, owner)

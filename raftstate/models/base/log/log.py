@@ -1,0 +1,529 @@
+"""Logs: ordered entries, each stored once. Conversations and events are kept in them.
+
+    (*place, "head")                                the log's length, and which branches hold its entries
+    (*place, "left", branch, position)              entries that the log no longer reads, still to be deleted
+    ("log", family, "reads", branch)                which entries the log that writes to this branch reads
+    ("log", family, "entry", branch, position, id)  an entry; the first of a log has position 1
+    ("log", family, "id", branch, id)               the position of the entry with this id
+
+Each log writes to its own branch. A fork reads its parent's branches up to a position; nothing is copied.
+Logs that are forks of one another form a family, named after its first branch.
+
+**An entry and its id live as long as some log reads them.** A log that is deleted or pruned first records, in
+one transaction, which entries it no longer reads. Then it deletes those that no other log of the family
+reads. A fork compares what its parent reads, so it never starts to read an entry that nobody reads any more.
+So no needed entry is deleted, and no deleted entry comes back. If a delete or prune is interrupted, its
+record stays, and the log's next delete or prune finishes the work.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
+from secrets import token_bytes, token_hex
+from typing import Any, NamedTuple, TypeVar
+
+import msgspec
+
+from raftstate.errors import ConflictError, DataLossError, InvalidArgumentError, OutOfRangeError
+from raftstate.models.base.arguments import name_component
+from raftstate.models.base.change import Change, claim_ended, commit
+from raftstate.models.base.log.cleanup import delete_entries
+from raftstate.models.base.log.rows import OPEN, Head, overlap, unread
+from raftstate.models.base.scan import scan
+from raftstate.models.base.store import Row, Store, encryption_of
+from raftstate.models.base.tuples import Element, pack, prefix_range, unpack
+from raftstate.models.codec.codec import decode_row
+from raftstate.protocol.compare import where
+from raftstate.protocol.operations import Delete, Put
+from raftstate.protocol.sealed import Owner
+
+T = TypeVar("T")
+
+APPEND_MAX = 50
+"""The maximum number of entries in one transaction. Each takes two operations, and a store may allow only
+120.
+"""
+ENTRY_BYTES_MAX = 8_000_000
+"""A transaction has at most 8 MiB and may write more than the entry."""
+ID_BYTES_MAX = 100
+"""In keys, a longer id is replaced by its hash."""
+_BACK_FIRST, _BACK_BYTES = 8, 256 << 10
+"""For reading backwards: the number of entries in the first page, and roughly the size of later pages."""
+
+
+class Entry(NamedTuple):
+    """An entry of a log. `key` and `revision` are those of its row in the store. `is_new`: whether the append
+    that returned it has stored it. `created`: the create revision. `owner`: known if the row was read.
+    """
+
+    id: str
+    position: int
+    data: bytes
+    key: bytes
+    revision: int
+    is_new: bool = False
+    created: int = 0
+    owner: str | None = None
+
+
+class Append(NamedTuple):
+    """Entries to be added to a log; see `Log.prepare_append`.
+
+    `change`: stores them. `length`: the log's length before. `begins`: whether this creates the log.
+    `entries`, `head`: their values after the change.
+    """
+
+    change: Change
+    length: int
+    begins: bool
+    entries: tuple[Entry, ...]
+    head: Head
+
+
+class Seen(NamedTuple):
+    """A log's head as it was read. `revision` 0: the log does not exist."""
+
+    head: Head | None
+    revision: int
+
+
+class _Row(msgspec.Struct, array_like=True, frozen=True, tag=1):
+    id: str
+    data: bytes
+
+
+class Log:
+    """A log in a store. Its first entry creates it.
+
+    Args:
+        store: the store that holds it.
+        place: the prefix of the log's own keys, which are of two kinds: "head" and "left".
+        label: data stored with the log when it is created.
+        check: called with the head each time it is read; may raise.
+        what: the name of the log in messages.
+        unit: the name of an entry in messages.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        place: tuple[Element, ...],
+        *,
+        label: bytes = b"",
+        check: Callable[[Head], None] = lambda _: None,
+        what: str = "the log",
+        unit: str = "entry",
+    ) -> None:
+        self._store = store
+        self._place = place
+        self._label = label
+        self._check = check
+        self._what = what
+        self._unit = unit
+        self.head_key = pack((*place, "head"))
+        self._seen: Seen | None = None
+        self._lock = asyncio.Lock()
+        """Held during appends. Otherwise all but one of several concurrent appends would have to retry."""
+
+    async def append(
+        self,
+        items: Sequence[tuple[str | None, bytes]],
+        *,
+        after: int | None = None,
+        beside: Callable[[Append], Awaitable[Change]] | None = None,
+        refresh: Callable[[], Awaitable[bool]] | None = None,
+        timeout: float | None = None,
+    ) -> tuple[Entry, ...]:
+        """Add entries at the end in one step. Return them in the given order.
+
+        Args:
+            items: see `prepare_append`, also for `after`, `timeout` and errors.
+            beside: returns further operations for the same transaction, if there are new entries to store.
+            refresh: runs whenever the head is read, and at the same time, to read what `beside` needs. It
+                returns whether it has changed the log.
+        """
+        append: Append
+
+        async def prepare() -> Change:
+            nonlocal append
+            fresh = None
+            if refresh is not None and self._seen is None:
+                seen, is_changed = await asyncio.gather(self.stored(timeout), refresh())
+                fresh = None if is_changed else self._checked(seen)
+            append = await self.prepare_append(items, after=after, fresh=fresh, timeout=timeout)
+            if beside is None or not append.change.operations:
+                return append.change
+            return append.change + await beside(append)
+
+        async with self._lock:
+            revision = await commit(self._store, prepare, timeout=timeout)
+            return self.appended(append, revision)
+
+    async def prepare_append(
+        self,
+        items: Sequence[tuple[str | None, bytes]],
+        *,
+        after: int | None = None,
+        fresh: Seen | None = None,
+        timeout: float | None = None,
+    ) -> Append:
+        """Return the change that adds entries at the end, to be combined with others in one transaction.
+
+        Call `appended` after it has succeeded.
+
+        Args:
+            items: up to `APPEND_MAX` pairs of id and data. If an entry with that id exists, the new one is
+                not stored, and the existing one is returned instead. None: a new id.
+            after: the position that the caller expects the last entry to have; None: any.
+            fresh: the head, if the caller has just read it.
+            timeout: seconds for each request to the store.
+
+        Raises:
+            ConflictError: there are new entries to store, but the last entry is not at `after`.
+        """
+        if len(items) > APPEND_MAX:
+            raise InvalidArgumentError(
+                f"one transaction can store {APPEND_MAX} entries, got {len(items)}; split them", field="items"
+            )
+        # Use the cached head for one attempt only. If that is refused, read it again.
+        seen, self._seen = self._seen, None
+        is_fresh = seen is None
+        seen = seen or fresh or await self._look(timeout)
+        head = seen.head or Head(self._label, 1, 0, token_bytes(8))
+        asked = [id for id, _ in items if id is not None]
+        entries = await self._find(asked, head, head.branches if is_fresh else head.past, timeout)
+        # If nothing has changed, the next attempt has the same compares, which tells `commit` why it fails.
+        ids_compared = () if is_fresh else asked
+        missing = (where(self._id_key(head, head.branch, id)).missing() for id in ids_compared)
+        change = Change((self.unmoved(seen), *missing))
+        ids = [token_hex(8) if id is None else id for id, _ in items]
+        length = head.length
+        for id, (_, data) in zip(ids, items, strict=True):
+            if id not in entries:
+                length += 1
+                entries[id] = Entry(id, length, data, self._entry_key(head, head.branch, length, id), 0)
+                place = Put(self._id_key(head, head.branch, id), msgspec.msgpack.encode(length))
+                change += Change((), (place, self._put(entries[id])))
+        longer = msgspec.structs.replace(head, length=length)
+        if length > head.length:
+            if after not in (None, head.length):
+                if not is_fresh:
+                    return await self.prepare_append(items, after=after, timeout=timeout)
+                raise ConflictError(
+                    f"the last {self._unit} of {self._what} is now number {head.length}, not {after}; nothing"
+                    " was stored"
+                )
+            change += Change((), (Put(self.head_key, msgspec.msgpack.encode(longer)),))
+            if seen.head is None:
+                change += Change((), (Put(*head.reads()),))
+        return Append(change, head.length, seen.head is None, tuple(entries[id] for id in ids), longer)
+
+    def appended(self, append: Append, revision: int) -> tuple[Entry, ...]:
+        """Return the appended entries, in the given order.
+
+        Args:
+            append: the append that has succeeded.
+            revision: the revision of its transaction.
+        """
+        if append.head.length > append.length:
+            self._seen = Seen(append.head, revision)
+        return tuple(
+            entry if entry.revision else entry._replace(revision=revision, created=revision, is_new=True)
+            for entry in append.entries
+        )
+
+    def prepare_rewrite(self, entry: Entry, data: bytes) -> Change:
+        """Return the change that replaces an entry's data, if nobody has changed it since it was read. All
+        forks that share the entry see the new data.
+        """
+        unmoved = where(entry.key).mod_revision == entry.revision
+        change = Change((unmoved,), (self._put(entry._replace(data=data)),))
+        return change.owned_by(entry.owner or Owner(""))  # a fork may have another owner than its entry
+
+    def prepare_relabel(self, seen: Seen, label: bytes) -> Change:
+        """Return the change that writes the head of an existing log again, with this label."""
+        assert seen.head is not None
+        self._check(seen.head)
+        self._seen = None
+        head = msgspec.structs.replace(seen.head, label=label)
+        reads = () if label == seen.head.label else (Put(*head.reads()),)
+        return Change((self.unmoved(seen),), (Put(self.head_key, msgspec.msgpack.encode(head)), *reads))
+
+    async def head(self, *, revision: int | None = None, timeout: float | None = None) -> Head | None:
+        """Return the log's head, at a revision of the store or now; None: the log does not exist."""
+        return self._checked(await self.stored(timeout, revision)).head
+
+    async def head_now(self, *, timeout: float | None = None) -> tuple[Head | None, int]:
+        """Return the log's head, and the store's revision at which it was read."""
+        rows = await self._store.range(
+            self.head_key, self.head_key + b"\x00", limit=1, skip_count=True, timeout=timeout
+        )
+        head = None
+        for row in rows.kvs:
+            head = self._decode(row, Head, "the head")
+            self._check(head)
+        return head, rows.revision
+
+    async def page(
+        self, *, after: int = 0, before: int | None = None, limit: int, timeout: float | None = None
+    ) -> list[Entry]:
+        """Return up to `limit` entries between two positions, in order: the first ones after `after`, or with
+        `before`, the last ones before that.
+        """
+        while True:
+            head = await self.head(timeout=timeout)
+            if head is None:
+                return []
+            first, last = max(after + 1, head.first), head.length
+            if before is None:
+                last = min(last, first + limit - 1)
+            else:
+                last = min(last, before - 1)
+                first = max(first, last - limit + 1)
+            try:
+                page = await self.read(head, first, last, timeout)
+                if len(page) > last - first:
+                    return page
+                return await self._fill(head, after, before, limit, timeout)
+            except ConflictError:
+                continue  # the log has changed meanwhile, or was deleted
+
+    async def _fill(
+        self, head: Head, after: int, before: int | None, limit: int, timeout: float | None
+    ) -> list[Entry]:
+        """Return a page of a fork from which a forgotten owner's entries are missing."""
+        found: list[Entry] = []
+        spans = [*head.spans(after + 1, OPEN if before is None else before - 1)]
+        for _, first, last in spans if before is None else reversed(spans):
+            if (left := limit - len(found)) and before is None:
+                found += await self.read(head, first, min(last, first + left - 1), timeout)
+            elif left:
+                found[:0] = await self.read(head, max(first, last - left + 1), last, timeout)
+        return found
+
+    async def backwards(
+        self, head: Head | None = None, *, timeout: float | None = None
+    ) -> AsyncGenerator[Entry]:
+        """Yield the entries from last to first. Pages are limited by size.
+
+        Args:
+            head: the log's head, if the caller has read it; later entries are left out.
+            timeout: seconds for each request to the store.
+
+        Raises:
+            ConflictError: entries were deleted meanwhile.
+        """
+        head = head or await self.head(timeout=timeout)
+        last, limit = (head.length if head else 0), _BACK_FIRST
+        while head is not None and last >= head.first:
+            first = max(head.first, last - limit + 1)
+            page = await self.read(head, first, last, timeout)
+            for entry in reversed(page):
+                yield entry
+            last = first - 1
+            size_bytes = 1 + sum(len(entry.data) for entry in page)
+            limit = max(1, min(4 * limit, (len(page) or limit) * _BACK_BYTES // size_bytes))
+
+    async def find(self, id: str, *, timeout: float | None = None) -> Entry | None:
+        """Return the entry with this id, or None."""
+        head = await self.head(timeout=timeout)
+        entries = {} if head is None else await self._find([id], head, head.branches, timeout)
+        entry = entries.get(id)
+        return entry if entry and head and entry.position >= head.first else None
+
+    async def prepare_fork(
+        self,
+        fork: Log,
+        position: int,
+        *,
+        beside: Callable[[Head], Change] = lambda _: Change(),
+        timeout: float | None = None,
+    ) -> Change:
+        """Return the change that creates another log, beginning with this one's entries up to a position.
+
+        If the fork exists already, the change is empty. Otherwise `beside` adds to it, given the fork's head.
+
+        Raises:
+            OutOfRangeError: this log has no such position.
+            ConflictError: another log exists in the fork's place.
+        """
+        head = await self.head(timeout=timeout)
+        if head is None or not head.first <= position <= head.length:
+            there = "it is empty" if head is None else f"it has {head.first} to {head.length}"
+            raise OutOfRangeError(f"{self._what} has no {self._unit} {position}: {there}", field="after")
+        made = Head(fork._label, head.first, position, token_bytes(8), head.past_until(position))
+        seen = await fork.stored(timeout)
+        if seen.head is not None:
+            if seen.head.past == made.past:
+                fork._check(seen.head)
+                return Change()
+            raise ConflictError(f"{fork._what} exists, but is not a fork of {self._what} after {position}")
+        key, reads = head.reads()
+        return beside(made) + Change(
+            (where(key).value == reads, fork.unmoved(seen)),
+            (Put(fork.head_key, msgspec.msgpack.encode(made)), Put(*made.reads())),
+        )
+
+    async def forks(self, *, timeout: float | None = None) -> list[bytes]:
+        """Return the labels of the logs that read entries first written to this one."""
+        head = await self.head(timeout=timeout)
+        readers = [] if head is None else await self._readers(head, timeout)
+        return [each.label for each in readers if head and head.branch in dict(each.past)]
+
+    async def delete(self, *, timeout: float | None = None) -> list[bytes]:
+        """Delete the log, and all entries that no other log reads. Returns the result of `clean`."""
+        await commit(self._store, lambda: self.prepare_delete(timeout=timeout), timeout=timeout)
+        return await self.clean(timeout=timeout)
+
+    async def prepare_delete(self, *, of: Log | None = None, timeout: float | None = None) -> Change:
+        """Return the change that ends the log. After it is done, call `clean` to delete the entries.
+
+        Args:
+            of: the log must be a fork of this one, whose `clean` then deletes the entries. If it is not, the
+                change is empty.
+            timeout: seconds for each request to the store.
+        """
+        head = await self.head(timeout=timeout)
+        parent = head if of is None else await of.head(timeout=timeout)
+        if head is None or parent is None or parent.branch not in dict(head.branches):
+            return Change()
+        key, reads = head.reads()
+        left = msgspec.structs.replace(head, label=parent.label, length=OPEN)
+        place = pack((*(of or self)._place, "left", head.branch, head.first))
+        note = Put(place, msgspec.msgpack.encode(left))
+        deletes = (Delete(self.head_key), Delete(key))
+        return Change((where(key).value == reads,), (*deletes, note))
+
+    async def prune(self, before: int, *, timeout: float | None = None) -> None:
+        """Delete the entries before a position, except those that other logs read. The rest keep their
+        positions.
+        """
+
+        async def prepare() -> Change:
+            seen = await self._look(timeout)
+            first = 0 if seen.head is None else min(before, seen.head.length + 1)
+            if seen.head is None or first <= seen.head.first:
+                return Change()
+            left = msgspec.structs.replace(seen.head, length=first - 1)
+            head = msgspec.structs.replace(seen.head, first=first)
+            note = pack((*self._place, "left", left.branch, left.first)), msgspec.msgpack.encode(left)
+            rows = (self.head_key, msgspec.msgpack.encode(head)), head.reads(), note
+            return Change((self.unmoved(seen),), tuple(Put(*row) for row in rows))
+
+        await commit(self._store, prepare, timeout=timeout)
+        await self.clean(timeout=timeout)
+
+    async def clean(self, *, timeout: float | None = None) -> list[bytes]:
+        """Finish all deletes and prunes of this log, and of forks that were deleted with it: delete the
+        entries that they recorded, unless another log reads them.
+
+        Returns:
+            The labels of the other logs that still read some of these entries.
+        """
+        labels: set[bytes] = set()
+        start, end = prefix_range((*self._place, "left"))
+        async for note in scan(self._store, start, end, timeout=timeout):
+            left = self._decode(note, Head, "a note")
+            readers = await self._readers(left, timeout)
+            for part in (part for span in left.spans() for part in unread(span, readers)):
+                await delete_entries(self._store, left, part, timeout)
+            labels |= {reader.label for reader in readers if overlap(left, reader)}
+            done = await self._store.txn().then(Delete(note.key)).commit(timeout=timeout)
+            if not done.succeeded:
+                raise claim_ended()
+        return sorted(labels)
+
+    async def _look(self, timeout: float | None) -> Seen:
+        return self._checked(await self.stored(timeout))
+
+    def _checked(self, seen: Seen) -> Seen:
+        if seen.head is not None:
+            self._check(seen.head)
+        return seen
+
+    async def stored(self, timeout: float | None, revision: int | None = None) -> Seen:
+        """Return the head with its revision, unchecked."""
+        row = await self._store.get(self.head_key, revision=revision, timeout=timeout)
+        if row is None:
+            return Seen(None, 0)
+        return Seen(self._decode(row, Head, "the head"), row.mod_revision)
+
+    def unmoved(self, seen: Seen) -> Any:
+        """Return a compare that holds while the head is as it was read."""
+        return where(self.head_key).mod_revision == seen.revision
+
+    async def read(self, head: Head, first: int, last: int, timeout: float | None) -> list[Entry]:
+        """Return all entries at these positions. A fork lacks those of forgotten owners.
+
+        Raises ConflictError if the log no longer reads them.
+        """
+        found: list[Entry] = []
+        for span in head.spans(first, last):
+            rows = scan(self._store, *head.interval(span), timeout=timeout)
+            found += [self._entry(row) async for row in rows]
+        wanted = range(first, last + 1)
+        missing = set(wanted) - {entry.position for entry in found}
+        if not missing:
+            return found
+        keys = encryption_of(self._store)
+        is_forgotten = keys and keys.has_forgotten and head.past and max(missing) <= head.past[-1][1]
+        now = await self.head(timeout=timeout)
+        if now is not None and (now.branch, now.first) == (head.branch, head.first):
+            if is_forgotten:
+                return found
+            raise DataLossError(f"{self._unit} {min(missing)} of {self._what} was deleted")
+        raise ConflictError(f"{self._what} was deleted while it was read")
+
+    async def _find(
+        self, ids: Iterable[str], head: Head, branches: Iterable[tuple[bytes, int]], timeout: float | None
+    ) -> dict[str, Entry]:
+        """Return the entries with these ids, from these branches up to their last positions."""
+
+        async def find(id: str, branch: bytes, last: int) -> Entry | None:
+            row = await self._store.get(self._id_key(head, branch, id), timeout=timeout)
+            position = (
+                None if row is None else self._decode(row, int, f"the place of {self._unit} {id!r:.80}")
+            )
+            if position is None or position > last:
+                return None
+            row = await self._store.get(self._entry_key(head, branch, position, id), timeout=timeout)
+            return None if row is None else self._entry(row)
+
+        found = await asyncio.gather(*(find(id, *branch) for branch in branches for id in ids))
+        return {entry.id: entry for entry in found if entry is not None}
+
+    async def _readers(self, head: Head, timeout: float | None) -> list[Head]:
+        """Return the heads of all logs of a family, at one revision."""
+        start, end = prefix_range(("log", head.branches[0][0], "reads"))
+        while True:
+            try:
+                rows = scan(self._store, start, end, at_once=True, timeout=timeout)
+                return [self._decode(row, Head, "what a fork reads") async for row in rows]
+            except OutOfRangeError:
+                continue  # the first page's revision was compacted meanwhile
+
+    def _put(self, entry: Entry) -> Any:
+        if len(entry.data) > ENTRY_BYTES_MAX:
+            raise InvalidArgumentError(
+                f"this {self._unit} takes {len(entry.data):,} bytes; the limit is {ENTRY_BYTES_MAX:,}. Keep"
+                f" large data elsewhere and its address in the {self._unit}"
+            )
+        return Put(entry.key, msgspec.msgpack.encode(_Row(entry.id, entry.data)))
+
+    def _entry(self, row: Row) -> Entry:
+        position = unpack(row.key)[-2]
+        assert isinstance(position, int)
+        entry = self._decode(row, _Row, f"{self._unit} {position}")
+        return Entry(
+            entry.id, position, entry.data, row.key, row.mod_revision, False, row.create_revision, row.owner
+        )
+
+    def _entry_key(self, head: Head, branch: bytes, position: int, id: str) -> bytes:
+        return head.key("entry", branch, position, name_component(id, self._unit, ID_BYTES_MAX, field="id"))
+
+    def _id_key(self, head: Head, branch: bytes, id: str) -> bytes:
+        return head.key("id", branch, name_component(id, self._unit, ID_BYTES_MAX, field="id"))
+
+    def _decode(self, row: Row, kind: type[T], what: str) -> T:
+        return decode_row(row.value, kind, f"{what} of {self._what}")

@@ -1,0 +1,91 @@
+"""Describes which entries of which branches a log reads; see `log`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
+
+import msgspec
+
+from raftstate.models.base.tuples import Element, pack
+
+OPEN = (1 << 63) - 1
+"""The last position of a branch that can still grow."""
+
+
+class Span(NamedTuple):
+    """A run of entries in a branch, from first to last."""
+
+    branch: bytes
+    first: int
+    last: int
+
+
+class Head(msgspec.Struct, array_like=True, frozen=True, tag=1):
+    """The description of what a log reads.
+
+    `label`: see `Log`. `first`, `length`: the positions of its first and last entry. `branch`:
+    the branch that it writes to. `past`: the branches that it reads before its own, each with its last
+    position.
+    """
+
+    label: bytes
+    first: int
+    length: int
+    branch: bytes
+    past: tuple[tuple[bytes, int], ...] = ()
+
+    @property
+    def branches(self) -> tuple[tuple[bytes, int], ...]:
+        """All branches that it reads, each with its last position."""
+        return (*self.past, (self.branch, OPEN))
+
+    def key(self, *elements: Element) -> bytes:
+        """Return a key that belongs to the family."""
+        return pack(("log", self.branches[0][0], *elements))
+
+    def reads(self) -> tuple[bytes, bytes]:
+        """Return the row that tells the family what this log reads. It includes everything ever written to
+        its branch.
+        """
+        return self.key("reads", self.branch), msgspec.msgpack.encode(
+            msgspec.structs.replace(self, length=OPEN)
+        )
+
+    def spans(self, first: int = 1, last: int = OPEN) -> Iterator[Span]:
+        """Yield the spans that hold the entries from one position to another, in order."""
+        begin, last = max(first, self.first), min(last, self.length)
+        for branch, end in self.branches:
+            if begin <= min(end, last):
+                yield Span(branch, begin, min(end, last))
+            begin = max(begin, end + 1)
+
+    def interval(self, span: Span) -> tuple[bytes, bytes]:
+        """Return [start, end) for the keys of a span's entries."""
+        return self.key("entry", span.branch, span.first), self.key("entry", span.branch, span.last + 1)
+
+    def past_until(self, position: int) -> tuple[tuple[bytes, int], ...]:
+        """Return `past` for a fork that reads up to a position."""
+        begins = (0, *(end for _, end in self.past))
+        return tuple(
+            (branch, min(end, position))
+            for begin, (branch, end) in zip(begins, self.branches, strict=True)
+            if begin < position
+        )
+
+
+def unread(span: Span, readers: Iterable[Head]) -> Iterator[Span]:
+    """Yield the parts of a span that none of these readers reads."""
+    read = sorted(each for reader in readers for each in reader.spans() if each.branch == span.branch)
+    begin = span.first
+    for _, first, last in read:
+        if begin < first and begin <= span.last:
+            yield Span(span.branch, begin, min(first - 1, span.last))
+        begin = max(begin, last + 1)
+    if begin <= span.last:
+        yield Span(span.branch, begin, span.last)
+
+
+def overlap(one: Head, other: Head) -> bool:
+    """Return whether two logs share an entry."""
+    return any(list(unread(span, [other])) != [span] for span in one.spans())

@@ -1,0 +1,260 @@
+"""Says whose the rows of a thing are, so that a client with keys seals them under that owner's key.
+
+All rows of a thing have one owner, so a forget takes the whole thing or none of it. Any of its rows therefore
+tells the owner to a program that has not named one. Each write compares that row, or that the thing has none
+yet. So nobody adds a row to another owner's thing, even in a race.
+
+An object keeps to the key that it has met. After a forget its writes are refused. Otherwise a worker that is
+still running would store again what it has in memory.
+
+On a store without keys, nothing here has any effect.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable, Sequence
+from typing import Any, cast
+
+from raftstate.errors import InvalidArgumentError
+from raftstate.models.base.change import Change
+from raftstate.models.base.middleware import HookedStore, send
+from raftstate.models.base.store import Committed, Encryption, Row, Store, encryption_of
+from raftstate.models.base.tuples import Element, prefix_range
+from raftstate.protocol.compare import where
+from raftstate.protocol.operations import Get, Put
+from raftstate.protocol.sealed import checked_owner, owner_needs_keys
+from raftstate.protocol.types import RangeResult, TxnResult
+
+Named = Callable[[Row], str | None]
+"""Returns the owner that a thing's row names in its value."""
+Prefix = tuple[Element, ...]
+
+_THINGS_KEPT = 10_000
+
+
+def owned(
+    store: Store,
+    span: tuple[bytes, bytes] | bytes,
+    owner: str | None = None,
+    *,
+    what: str = "it",
+    named: Named | None = None,
+    has_expired: Callable[[Row], bool] | None = None,
+    follows: bool = False,
+) -> Store:
+    """Return the store through which a thing is written.
+
+    Args:
+        store: the store that holds it.
+        span: [start, end) of rows of which the thing has some while it exists; or the key of one such row.
+        owner: the owner of a new thing. A write to another owner's thing raises `InvalidArgumentError`.
+        what: the thing's name in messages.
+        named: for a model that has owners also without keys, and stores their names.
+        has_expired: for a model whose writes replace the row of an expired thing. That row names no owner.
+        follows: don't keep to an owner. This is for those who only clean up.
+    """
+    encryption = encryption_of(store)
+    if encryption is None:
+        if owner is not None and named is None:
+            raise owner_needs_keys(checked_owner(owner))
+        return store
+    span = (span, b"") if isinstance(span, bytes) else span
+    given = None if owner is None else checked_owner(owner)
+    return cast(Store, Owned(unowned(store), encryption, span, given, what, named, has_expired, follows))
+
+
+def unowned(store: Store) -> Store:
+    """Return the store below that of a thing."""
+    return store._store if isinstance(store, Owned) else store
+
+
+def owner_in(store: Store) -> str | None:
+    """Return the owner of the rows that the store of a thing has last seen; None: they have none."""
+    return store._found if isinstance(store, Owned) else None
+
+
+async def fits(store: Store, row: Row, timeout: float | None) -> bool:
+    """Return whether a row has the owner that the next write of a thing would get."""
+    return not isinstance(store, Owned) or row.owner == (await store.owner(timeout) or None)
+
+
+async def hash_key(store: Store) -> bytes:
+    """Return a key for hashing the texts of a thing; empty: they are written in clear."""
+    if not isinstance(store, Owned) or (owner := await store.owner(None)) is None:
+        return b""
+    return await store.encryption.hash_key(owner, None)
+
+
+async def with_owner(store: Store, change: Change, timeout: float | None) -> Change:
+    """Return the change of a thing so that it can be committed through any store, with those of others."""
+    return await store.with_owner(change, timeout) if isinstance(store, Owned) else change
+
+
+class Owned(HookedStore):
+    """The store of one thing; see `owned`. It leaves alone the puts that have an owner."""
+
+    def __init__(
+        self,
+        store: Store,
+        encryption: Encryption,
+        span: tuple[bytes, bytes],
+        given: str | None,
+        what: str,
+        named: Named | None,
+        has_expired: Callable[[Row], bool] | None,
+        follows: bool,
+    ) -> None:
+        super().__init__(store, self.commit)
+        self.encryption = encryption
+        self._start, self._end = span
+        self.given = given
+        self._what = what
+        self._named = named
+        self._has_expired = has_expired
+        self._follows = follows
+        self.met: str | None = None
+        """The `Owner` whose rows this has read or written; empty: the store; None: there were none."""
+        self._has_looked = False
+        self._row: tuple[bytes, int] | None = None
+        """The key and the create revision of the row that writes compare; None: the thing has no row."""
+        self._exists = False
+        self._found: str | None = None
+        """Whose the thing is."""
+
+    async def get(self, key: bytes, /, **named: Any) -> Row | None:
+        """See `Store.get`."""
+        row = await self._store.get(key, **named)
+        if named.get("revision") is None and self._covers(key):
+            if row is not None or not self._end:
+                self._saw(row)
+            elif self._row is not None and self._row[0] == key:
+                self._has_looked = False
+        return row
+
+    async def range(self, start: bytes, end: bytes, /, **named: Any) -> RangeResult:
+        """See `Store.range`."""
+        page = await self._store.range(start, end, **named)
+        if page.kvs and not named.get("keys_only") and self._covers(page.kvs[0].key):
+            self._saw(page.kvs[0])
+        return page
+
+    def _covers(self, key: bytes) -> bool:
+        return self._start <= key < self._end if self._end else key == self._start
+
+    def _saw(self, row: Row | None) -> None:
+        if self._end and self._has_looked and self._exists and row is not None and row.owner == self._found:
+            return  # one row is as good as another
+        self._take(row)
+
+    def _take(self, row: Row | None) -> None:
+        self._has_looked = True
+        self._row = None if row is None else (row.key, row.create_revision)
+        if row is not None and self._has_expired is not None and self._has_expired(row):
+            row = None
+        self._exists = row is not None
+        # While a store moves to encryption, a row can name an owner under whose key it is not yet.
+        self._found = None if row is None else row.owner or (self._named(row) if self._named else None)
+        if row is not None and row.owner and not self.met and self.given in (None, row.owner):
+            self.met = None if self._follows else row.owner
+
+    async def owner(self, timeout: float | None) -> str | None:
+        """Return the `Owner` for a write. None: the store still writes in clear."""
+        if await self.encryption.phase(timeout) == "announced" and (self._named or not self.given):
+            return None
+        if not self._has_looked or (self._exists and self.given not in (None, self._found)):
+            await self._look(timeout)
+        of_new = self.given if self._named else self.met or self.given
+        row, name = self._row, self._found if self._exists else of_new
+        if self.met and (not self._exists or name is not self.met):
+            await self.encryption.owner(self.met, timeout)  # raises after a forget
+        if self.given not in (None, name):
+            whose = "nobody" if name is None else f"{name!r:.80}"
+            raise InvalidArgumentError(
+                f"{self._what} belongs to {whose}, not to {self.given!r:.80}; choose another name, or open it"
+                " without an owner",
+                field="owner",
+            )
+        owner = await self.encryption.owner(name, timeout)
+        if self._row != row:  # another task has seen the thing meanwhile, and the write will compare that row
+            return await self.owner(timeout)
+        self.met = None if self._follows else owner
+        return owner
+
+    async def _look(self, timeout: float | None) -> None:
+        end = self._end or self._start + b"\x00"
+        page = await self._store.range(self._start, end, limit=1, skip_count=True, timeout=timeout)
+        self._take(page.kvs[0] if page.kvs else None)
+
+    async def with_owner(self, change: Change, timeout: float | None) -> Change:
+        """Return a change whose puts have the thing's owner. It is refused if the owner changes."""
+        if not any(type(each) is Put and each.owner is None for each in change.operations):
+            return change
+        owner = await self.owner(timeout)
+        if owner is None:
+            return change
+        if self._row is None:
+            same = where(self._start, range_end=self._end or None).missing()
+        else:
+            same = where(self._row[0]).create_revision == self._row[1]
+        return Change((same,)) + change.owned_by(owner)
+
+    async def commit(self, change: Change, otherwise: Sequence[Any], timeout: float | None) -> Committed:
+        """Commit a change of the thing; see `middleware.Hook`."""
+        while True:
+            sent = await self.with_owner(change, timeout)
+            if sent is change:
+                return await send(self._store, change, timeout, otherwise)
+            compared = self._row
+            key = compared[0] if compared else None if self._end else self._start
+            done = await send(self._store, sent, timeout, (*otherwise, *([] if key is None else [Get(key)])))
+            if done.succeeded:
+                if compared is None:
+                    self._made(sent, done.revision)
+                return done
+            if key is None:
+                await self._look(timeout)
+            else:
+                *responses, row = done.responses
+                done = TxnResult(done.revision, False, tuple(responses))
+                self._take(row)
+                self._has_looked = row is not None or not self._end
+            if self._has_looked and self._row == compared:
+                return done  # the owner was not the reason
+
+    def _made(self, change: Change, revision: int) -> None:
+        for each in change.operations:
+            if type(each) is Put and self._covers(each.key):
+                self._row, self._exists, self._found = (each.key, revision), True, each.owner or None
+
+
+class OwnedThings:
+    """The stores of recently used things, for an object that serves many. So each keeps to the key it met.
+
+    Args:
+        store: the store that holds them.
+        what: the name of such a thing in messages.
+    """
+
+    def __init__(self, store: Store, what: str) -> None:
+        self._store = store
+        self._what = what
+        self._recent: OrderedDict[tuple[Prefix, str | None], Store] = OrderedDict()
+
+    def new(self, prefix: Prefix, owner: str | None) -> Store:
+        """Return a store for the thing whose keys have this prefix. It has met no key yet."""
+        return owned(self._store, prefix_range(prefix), owner, what=f"{self._what} {prefix[-1]!r:.80}")
+
+    def of(self, prefix: Prefix, owner: str | None) -> Store:
+        """Return the kept store of a thing, or else keep a new one."""
+        return self.keep(prefix, owner, self._recent.get((prefix, owner)))
+
+    def keep(self, prefix: Prefix, owner: str | None, thing: Store | None = None) -> Store:
+        """Keep this store for a thing, and return it. None: a new one, so that the thing may begin anew."""
+        thing = thing or self.new(prefix, owner)
+        if isinstance(thing, Owned):
+            self._recent[prefix, owner] = thing
+            self._recent.move_to_end((prefix, owner))
+            if len(self._recent) > _THINGS_KEPT:
+                self._recent.popitem(last=False)
+        return thing

@@ -1,0 +1,181 @@
+"""Records: named things with a state of their own, and the lists in which they stand.
+
+    (*place, "record", id)    a record
+    (*place, *row, id)        one for each `row` that the model's function `lists` returns for the record
+
+A list is a function of the record, and changes in the same transaction. So no writer can forget one, and
+reading a list reads only what it returns.
+
+A record can have a deadline, after which no reader sees it. Its rows stay until somebody clears them: the
+model as it works, or `upkeep`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
+from typing import Generic, TypeVar
+
+import msgspec
+
+from raftstate.models.base.arguments import name_component
+from raftstate.models.base.change import Change
+from raftstate.models.base.store import Row, Store
+from raftstate.models.base.tuples import Element, pack, unpack
+from raftstate.models.codec.codec import decode_row
+from raftstate.protocol.compare import where
+from raftstate.protocol.operations import Delete, Put
+
+ListRow = tuple[Element, ...]
+"""The name of a list, and then whatever orders it."""
+
+ID_BYTES_MAX = 70
+"""In keys, a longer name or id is replaced by its hash. So three of them fit into a key, even if they consist
+of zeros, which take two bytes each.
+"""
+_PAGE_ROWS = 100
+
+_encode = msgspec.msgpack.Encoder().encode
+
+
+class Record(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The fields of all records. Fields are stored by name, so a later release can add some."""
+
+    id: str
+    until_ms: int = 0
+    """The deadline, in ms since 1970; 0: none."""
+    revision: int = 0
+    """The revision at which the record was last written; 0: never. It is not stored."""
+
+    @property
+    def has_expired(self) -> bool:
+        """Whether the deadline has passed, by this machine's clock."""
+        return 0 < self.until_ms <= now_ms()
+
+
+R = TypeVar("R", bound=Record)
+
+
+def now_ms() -> int:
+    """Return the time of day in ms since 1970."""
+    return time.time_ns() // 1_000_000
+
+
+def id_component(id: str, what: str, field: str = "id") -> Element:
+    """Return a name or an id as it appears in the keys of records. Raises InvalidArgumentError."""
+    return name_component(id, what, ID_BYTES_MAX, field=field)
+
+
+class Records(Generic[R]):
+    """The records of one type in one place.
+
+    Args:
+        store: the store that holds them.
+        place: the prefix of all their keys.
+        kind: their type.
+        lists: returns the rows of all lists in which a record stands.
+        what: the name of a record in messages.
+        copied: the lists whose rows hold a copy of the record, so that one read returns both.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        place: tuple[Element, ...],
+        kind: type[R],
+        lists: Callable[[R], Collection[ListRow]],
+        *,
+        what: str,
+        copied: Collection[str] = (),
+    ) -> None:
+        self._store = store
+        self._kind = kind
+        self._lists = lists
+        self._what = what
+        self._copied = copied
+        self.move_to(place)
+
+    def move_to(self, place: tuple[Element, ...]) -> None:
+        """Use another place from now on."""
+        self._place = pack(place)
+        self._records = self.key("record")
+
+    def key(self, *elements: Element) -> bytes:
+        """Return a key within the place."""
+        return self._place + pack(elements)
+
+    def span(self, *elements: Element) -> tuple[bytes, bytes]:
+        """Return [start, end) for the keys within the place that begin with these elements."""
+        prefix = self.key(*elements)
+        return prefix + b"\x01", prefix + b"\xff"
+
+    def elements(self, key: bytes) -> tuple[Element, ...]:
+        """Return the elements of a key within the place. This is the inverse of `key`."""
+        return unpack(key[len(self._place) :])
+
+    def key_of(self, id: str) -> bytes:
+        """Return the key of a record. Raises InvalidArgumentError."""
+        return self._records + pack((id_component(id, self._what),))
+
+    def decode(self, raw: bytes, revision: int) -> R:
+        """Return the record in a row, or in a copy. Raises DataLossError."""
+        record = decode_row(raw, self._kind, f"a {self._what}")
+        msgspec.structs.force_setattr(record, "revision", revision)
+        return record
+
+    async def get(self, id: str, *, timeout: float | None = None) -> R | None:
+        """Return a record; None: there is none, or it has expired."""
+        record = await self.stored(id, timeout=timeout)
+        return None if record is None or record.has_expired else record
+
+    async def stored(self, id: str, *, timeout: float | None = None) -> R | None:
+        """Return a record, even if it has expired; None: there is none."""
+        return await self._read(self.key_of(id), timeout)
+
+    async def _read(self, key: bytes, timeout: float | None) -> R | None:
+        row = await self._store.get(key, timeout=timeout)
+        return None if row is None else self.decode(row.value, row.mod_revision)
+
+    def change(self, old: R | None, new: R | None) -> Change:
+        """Return the change that makes `old` into `new`; None: no record. It is refused if the record was
+        written since `old` was read.
+        """
+        either = old or new
+        assert either is not None
+        last = pack((id_component(either.id, self._what),))
+        key = self._records + last
+        before = () if old is None else self._lists(old)
+        after = () if new is None else self._lists(new)
+        operations: list[Put | Delete] = [Delete(self.key(*row) + last) for row in before if row not in after]
+        if new is None:
+            operations.append(Delete(key))
+        else:
+            raw = _encode(msgspec.structs.replace(new, revision=0))
+            operations.append(Put(key, raw))
+            for row in after:
+                is_copied = row[0] in self._copied
+                if is_copied or row not in before:
+                    operations.append(Put(self.key(*row) + last, raw if is_copied else b""))
+        return Change((where(key).mod_revision == (0 if old is None else old.revision),), tuple(operations))
+
+    async def of(self, rows: Sequence[Row], *, timeout: float | None = None) -> list[R]:
+        """Return the records that rows of a list stand for, expired ones included. Those that have left their
+        row since it was read are left out.
+        """
+        if all(row.value for row in rows):
+            return [self.decode(row.value, row.mod_revision) for row in rows]
+        listed = [self.elements(row.key) for row in rows]
+        found = await asyncio.gather(*(self._read(self.key("record", row[-1]), timeout) for row in listed))
+        pairs = zip(listed, found, strict=True)
+        return [record for row, record in pairs if record is not None and row[:-1] in self._lists(record)]
+
+    async def listed(self, start: bytes, end: bytes, *, timeout: float | None = None) -> AsyncIterator[R]:
+        """Yield the records of the rows in [start, end) of a list, in order, expired ones included."""
+        while True:
+            page = await self._store.range(start, end, limit=_PAGE_ROWS, skip_count=True, timeout=timeout)
+            for record in await self.of(page.kvs, timeout=timeout):
+                yield record
+            if not page.more:
+                return
+            start = page.kvs[-1].key + b"\x00"

@@ -1,0 +1,79 @@
+"""Reads or deletes all rows of an interval, however many, page by page.
+
+While the store deletes, everybody else waits. So it deletes many rows in portions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+
+from raftstate.models.base.change import claim_ended
+from raftstate.models.base.store import Row, Store
+from raftstate.protocol.operations import Delete
+
+_ROWS_PER_PAGE = 1_000
+PART_KEYS = 1_000
+"""How many keys to delete in one step. They take up to 25 ms."""
+
+
+async def scan(
+    store: Store,
+    start: bytes,
+    end: bytes,
+    *,
+    limit: int | None = None,
+    keys_only: bool = False,
+    at_once: bool = False,
+    revision: int | None = None,
+    timeout: float | None = None,
+) -> AsyncGenerator[Row]:
+    """Yield the rows of [start, end).
+
+    Args:
+        store: the store to read.
+        start: the first key.
+        end: the first key after the interval.
+        limit: the maximum number of rows.
+        keys_only: leave the values out.
+        at_once: read everything at one revision. Raises `OutOfRangeError` if that is compacted meanwhile.
+        revision: read everything at this revision; see `at_once`.
+        timeout: seconds for each request to the store.
+    """
+    more = True
+    while more and limit != 0:
+        page = _ROWS_PER_PAGE if limit is None else min(limit, _ROWS_PER_PAGE)
+        rows = await store.range(
+            start, end, limit=page, revision=revision, keys_only=keys_only, skip_count=True, timeout=timeout
+        )
+        for row in rows.kvs:
+            yield row
+        more = rows.more
+        if at_once and revision is None:
+            revision = rows.revision
+        start = rows.kvs[-1].key + b"\x00" if rows.kvs else end
+        limit = None if limit is None else limit - len(rows.kvs)
+
+
+async def has_many(store: Store, start: bytes, end: bytes, timeout: float | None) -> bool:
+    """Return whether [start, end) has too many keys for one step of a delete."""
+    rows = await store.range(start, end, limit=PART_KEYS, keys_only=True, skip_count=True, timeout=timeout)
+    return rows.more
+
+
+async def delete_in_portions(store: Store, start: bytes, end: bytes, timeout: float | None = None) -> bool:
+    """Delete the keys of [start, end), in key order. Return whether there were any.
+
+    Raises ConflictError if a claim has ended.
+    """
+    found, more = False, True
+    while more:
+        rows = await store.range(
+            start, end, limit=PART_KEYS, keys_only=True, skip_count=True, timeout=timeout
+        )
+        if rows.kvs:
+            found, start = True, rows.kvs[-1].key + b"\x00"
+            part = Delete(rows.kvs[0].key, range_end=start)
+            if not (await store.txn().then(part).commit(timeout=timeout)).succeeded:
+                raise claim_ended()
+        more = rows.more
+    return found

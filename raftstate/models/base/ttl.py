@@ -1,0 +1,251 @@
+"""`keep=` for things that have all their rows under one prefix: workflows, and threads of LangGraph.
+
+    (kind, name, "written")    the stamp: when the thing was last written, and how long it is kept from then
+
+A writer puts the stamp in the transaction of each write. It is the only row that `keep` adds, and it stands
+among the thing's own. So it takes no other right, and a delete takes it along, also that of an older release.
+
+Older releases don't move the stamp. So a thing has expired only if its stamp is due *and* none of its rows is
+newer than the stamp. Each step of the delete compares that again. If a row is newer, nobody knows when it was
+written, so whoever came to delete the thing stamps it with the present time instead.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import aclosing
+from datetime import timedelta
+from typing import Any
+
+import msgspec
+
+from raftstate.errors import ConflictError, DataLossError, InvalidArgumentError, PermissionDeniedError
+from raftstate.models.base import records
+from raftstate.models.base.change import Change, unmoved
+from raftstate.models.base.middleware import HookedStore, send
+from raftstate.models.base.names import asked, names_in
+from raftstate.models.base.ownership import owned
+from raftstate.models.base.scan import scan
+from raftstate.models.base.store import Committed, Row, Store, is_together
+from raftstate.models.base.tuples import Element, pack, prefix_range
+from raftstate.models.codec.codec import decode_row
+from raftstate.protocol.compare import where
+from raftstate.protocol.operations import Delete, Put
+
+Keep = float | timedelta | None
+Interval = tuple[bytes, bytes]
+Clear = Callable[[str], Awaitable[bool]]
+"""Deletes the thing of this name if it has expired, and returns whether it did."""
+
+WRITTEN = "written"
+"""It sorts behind a thing's other rows, so a delete in portions takes the stamp last."""
+FOR_EVER = 0
+GUARDED_KEYS_MAX = 10_000
+"""How many keys of a thing a step of its delete compares, beside those that it deletes. Everybody waits while
+the store compares. New checkpoints sort first, so they are always among these.
+"""
+_KEEP_S_MAX = 1e11
+_FEW = 8
+"""How many things are looked at for each new one. Then about one in eight has expired, without any upkeep."""
+_ATTEMPTS_MAX = 10
+
+_cursors: dict[str, bytes] = {}
+"""For each kind, where `clear_few` goes on. Any key will do, so all clients of a process share them."""
+
+
+class Stamp(msgspec.Struct, array_like=True, frozen=True, tag=1):
+    """When a thing was last written, and how long it is kept. In the copy of a thread that an older release
+    has made, `name` is that of the original, and the stamp does not count.
+    """
+
+    name: str
+    keep_ms: int
+    written_ms: int
+
+    @property
+    def is_due(self) -> bool:
+        """Whether its time is over, by this machine's clock."""
+        return self.keep_ms != FOR_EVER and self.written_ms + self.keep_ms <= records.now_ms()
+
+
+def keep_ms_of(keep: Keep) -> int | None:
+    """Return the argument `keep` in ms, or `FOR_EVER`, or None. Raises InvalidArgumentError."""
+    if keep is None:
+        return None
+    seconds = keep.total_seconds() if isinstance(keep, timedelta) else keep
+    if not isinstance(seconds, int | float) or isinstance(seconds, bool) or not seconds > 0:
+        raise InvalidArgumentError(
+            f"keep must be a number of seconds above 0, a timedelta, or math.inf; got {keep!r:.80}",
+            field="keep",
+        )
+    return FOR_EVER if seconds > _KEEP_S_MAX else math.ceil(seconds * 1000)
+
+
+class Life:
+    """The stamp of one thing. Subclasses say how to delete it.
+
+    Args:
+        store: the store that holds it.
+        prefix: of all its keys: its kind, and its name as it appears in keys.
+        name: its full name.
+    """
+
+    def __init__(self, store: Store, prefix: tuple[Element, ...], name: str) -> None:
+        self._store = owned(store, prefix_range(prefix), follows=True)
+        self._prefix = prefix
+        self._name = name
+        self._key = pack((*prefix, WRITTEN))
+        self.seen: Stamp | None = None
+        """The stamp as it was last read."""
+
+    async def _delete(self, store: Store, timeout: float | None) -> None:
+        """Delete the thing through this store, which raises ConflictError once somebody writes to it."""
+        raise NotImplementedError
+
+    async def _intervals(self, timeout: float | None) -> list[Interval] | None:
+        """Return where the thing's rows are; None: it is in use, and can't expire."""
+        return [prefix_range(self._prefix)]
+
+    def _unused(self) -> tuple[Any, ...]:
+        """Return compares that hold while the thing is not in use."""
+        return ()
+
+    def stamp(self, keep_ms: int) -> Put:
+        """Return the operation that goes with a write."""
+        return Put(self._key, msgspec.msgpack.encode(Stamp(self._name, keep_ms, records.now_ms())))
+
+    async def has_expired(self, timeout: float | None) -> bool:
+        """Return whether readers must take the thing for deleted."""
+        row = await self._due(timeout)
+        intervals = None if row is None else await self._intervals(timeout)
+        if row is None or intervals is None:
+            return False
+        return await untouched(self._store, intervals, row.mod_revision, timeout) is not None
+
+    async def clear(self, timeout: float | None) -> bool:
+        """Delete the thing if it has expired, and return whether it had."""
+        attempts = 0
+        while (row := await self._due(timeout)) is not None:
+            keep_ms = decode_row(row.value, Stamp, self._what()).keep_ms
+            if (intervals := await self._intervals(timeout)) is None:
+                break
+            if (guarded := await untouched(self._store, intervals, row.mod_revision, timeout)) is None:
+                renewal = Change((unmoved(self._key, row),), (self.stamp(keep_ms),))
+                await send(self._store, renewal, timeout)
+                break
+            try:
+                await self._delete(self._guarded(row, guarded), timeout)
+            except ConflictError:  # somebody has written to it, or deletes it, too
+                if (attempts := attempts + 1) == _ATTEMPTS_MAX:
+                    raise
+                continue
+            self.seen = None
+            return True
+        return False
+
+    async def look(self, timeout: float | None) -> Row | None:
+        """Read the stamp into `seen`, and return its row."""
+        row = await self._store.get(self._key, timeout=timeout)
+        stamp = None if row is None else decode_row(row.value, Stamp, self._what())
+        self.seen = stamp if stamp is not None and stamp.name == self._name else None
+        return row
+
+    async def _due(self, timeout: float | None) -> Row | None:
+        row = await self.look(timeout)
+        return row if self.seen is not None and self.seen.is_due else None
+
+    def _guarded(self, stamp: Row, intervals: Sequence[Interval]) -> Store:
+        """Return a store that writes only while nobody else has written to the thing."""
+        revision, one_at_a_time = stamp.mod_revision, asyncio.Lock()
+
+        async def commit(change: Change, otherwise: Sequence[Any], timeout: float | None) -> Committed:
+            async with one_at_a_time:  # each may move the stamp that the next one compares
+                return await guarded(change, otherwise, timeout)
+
+        async def guarded(change: Change, otherwise: Sequence[Any], timeout: float | None) -> Committed:
+            nonlocal revision
+            deleted = [(each.key, each.range_end) for each in change.operations if _is_range(each)]
+            compares = (where(self._key).mod_revision == revision, *self._unused())
+            change += Change((*compares, *not_after(revision, [*intervals, *deleted])))
+            # Otherwise the notes that a delete leaves on its way would look like somebody's writes.
+            is_stamped = self.takes_stamp(change)
+            if is_stamped:
+                change += Change((), (Put(self._key, stamp.value),))
+            done = await send(self._store, change, timeout, otherwise)
+            if not done.succeeded:
+                raise ConflictError(f"{self._name!r} was written to while it was deleted for its age")
+            if is_stamped:
+                revision = done.revision
+            return done
+
+        return HookedStore(self._store, commit)
+
+    def takes_stamp(self, change: Change) -> bool:
+        """Return whether a change writes to the thing, and leaves its stamp in place."""
+        return any(isinstance(each, Put) for each in change.operations) and not any(
+            _is_range(each) and each.key <= self._key < each.range_end for each in change.operations
+        )
+
+    def _what(self) -> str:
+        return f"the time to keep {self._name!r}"
+
+
+def _is_range(operation: object) -> bool:
+    return isinstance(operation, Delete) and bool(operation.range_end)
+
+
+async def untouched(
+    store: Store, intervals: Sequence[Interval], revision: int, timeout: float | None
+) -> list[Interval] | None:
+    """Return None if a row in these intervals was written after a revision. Otherwise return the intervals,
+    each cut to `GUARDED_KEYS_MAX` keys.
+    """
+    guarded = []
+    for start, end in intervals:
+        count, cut = 0, end
+        async with aclosing(scan(store, start, end, keys_only=True, timeout=timeout)) as rows:
+            async for row in rows:
+                if row.mod_revision > revision:
+                    return None
+                cut = row.key if count == GUARDED_KEYS_MAX else cut
+                count += 1
+        guarded.append((start, cut))
+    return guarded
+
+
+def not_after(revision: int, intervals: Sequence[Interval]) -> list[Any]:
+    """Return compares that hold while no row in these intervals was written after a revision."""
+    return [where(start, range_end=end).mod_revision <= revision for start, end in dict.fromkeys(intervals)]
+
+
+async def clear_all(named: AsyncIterator[str], clear: Clear) -> int:
+    """Delete those of these things that have expired, and return how many there were."""
+    return sum([is_cleared async for _, is_cleared in asked(named, clear)])
+
+
+async def clear_few(store: Store, prefix: tuple[Element, ...], clear: Clear, timeout: float | None) -> None:
+    """Look at the next few things of a kind, and delete those that have expired. `prefix`: of a new thing of
+    that kind. A process begins there, so that short-lived ones don't all look at the same.
+    """
+    if is_together(store):
+        return  # other things have no place in that commit
+    kind = str(prefix[0])
+    first, last = prefix_range((kind,))
+    cursor = _cursors.get(kind, pack(prefix))
+    few: list[str] = []
+    try:
+        for start, end in ((cursor, last), (first, cursor)):
+            async with aclosing(names_in(store, start, end, timeout)) as found:
+                while len(few) < _FEW and (each := await anext(found, None)) is not None:
+                    few.append(each[0])
+                    _cursors[kind] = each[1]
+        await asyncio.gather(*map(clear, few))
+    except PermissionDeniedError:
+        return  # a role for one thing leaves the others to those who may see them
+    except DataLossError as error:  # the damage of another thing is no reason to refuse this write
+        logging.getLogger("raftstate.models.keeping").warning(
+            "something that may have expired was not deleted: %s", error
+        )

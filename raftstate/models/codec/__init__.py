@@ -1,0 +1,1 @@
+"""Turns a program's values into bytes, and back."""

@@ -1,0 +1,130 @@
+"""Encodes states as MessagePack, and only if they can be restored faithfully.
+
+These are saved as they are: None, bool, int (64 bits), float, str, bytes, list, dict (with str, int or bytes
+as keys), UUID and datetime. An aware datetime is restored as the same instant in UTC, a naive one unchanged.
+A tuple is restored as a list, as in JSON. A dataclass, attrs class or msgspec Struct is saved as a dict of
+its fields. It is restored as a dict, or as an instance if `decode` is given the type. Its fields may also
+hold types that msgspec can convert (enums, sets, dates, Decimals). So is a Pydantic model; see
+`pydantic_models`.
+
+Everything else is refused when it is saved, with the path to it. That includes sets outside of typed fields,
+because their order is undefined and they would be restored as lists. Nothing is silently turned into None.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from datetime import datetime
+from typing import Any, TypeVar, overload
+from uuid import UUID
+
+import msgspec
+
+from raftstate.errors import DataLossError, InvalidArgumentError
+from raftstate.models.codec.datetimes import DATETIMES
+from raftstate.models.codec.plain import EXT_NAIVE_DATETIME, EXT_UUID, Record, UnsupportedError, encode_plain
+from raftstate.models.codec.restorable import check
+from raftstate.models.codec.typed import as_type
+
+T = TypeVar("T")
+
+Key = str | int | bytes
+"""Types for the keys of a saved dict."""
+
+
+def encode(state: object, field: str = "state", *, is_typed: bool = False, as_fields: bool = False) -> bytes:
+    """Return `state` as MessagePack. The same state gives the same bytes; dicts keep their order.
+
+    Args:
+        state: what to save.
+        field: the name of the state in errors.
+        is_typed: also refuse instances of classes with fields that `decode` could not restore by their class.
+        as_fields: the state holds fields of a class, so it may have all that these may have.
+
+    Raises:
+        InvalidArgumentError: something in the state can't be saved; the message says where.
+    """
+    try:
+        records: list[Record] = []
+        encoded = encode_plain(state, field, None if as_fields else records)
+        for record in records if is_typed else ():
+            check(record, _DECODER.decode)
+        return encoded
+    except RecursionError:
+        raise InvalidArgumentError(
+            f"can't save {field}: it is nested too deeply, or holds itself", field=field
+        ) from None
+    except UnsupportedError as error:
+        raise InvalidArgumentError(str(error), field=field) from None
+
+
+@overload
+def decode(raw: bytes, *, keys: Collection[Key] | None = None) -> Any: ...
+@overload
+def decode(raw: bytes, type: type[T], keys: Collection[Key] | None = None) -> T: ...
+def decode(raw: bytes, type: Any = Any, keys: Collection[Key] | None = None) -> Any:
+    """Decode a state, as an instance of `type` if one is given.
+
+    Args:
+        raw: the result of `encode`.
+        type: the type of the result.
+        keys: decode only these keys of the state, a dict. None: all.
+
+    Raises:
+        InvalidArgumentError: the state does not fit `type`, or `keys` were given and it is not a dict.
+        DataLossError: `raw` is not an encoded state.
+    """
+    try:
+        state = _DECODER.decode(raw) if keys is None else _decode_some(raw, keys)
+    except InvalidArgumentError:
+        raise
+    except (msgspec.DecodeError, ValueError) as error:
+        raise DataLossError(f"a saved state is not readable: {error}") from error
+    if type is Any:
+        return state
+    try:
+        return as_type(state, type)
+    except (msgspec.ValidationError, TypeError) as error:
+        raise InvalidArgumentError(
+            f"the saved state is not a {type}: {error}. A migration can bring it into that form"
+        ) from error
+
+
+def decode_row(raw: bytes, kind: type[T], what: str) -> T:
+    """Decode the value of a row, or a part of one. `what`: its name for errors. Raises DataLossError."""
+    try:
+        return msgspec.msgpack.decode(raw, type=kind)
+    except (msgspec.DecodeError, ValueError) as error:
+        raise DataLossError(f"{what} is not readable: {error}") from error
+
+
+def _decode_some(raw: bytes, keys: Collection[Key]) -> dict[Key, Any]:
+    try:
+        values = _DICT_DECODER.decode(raw)
+    except msgspec.ValidationError as error:
+        raise InvalidArgumentError(
+            f"only a dict has keys, and the saved state is not a dict ({error}); restore it without keys",
+            field="keys",
+        ) from error
+    return {key: _DECODER.decode(value) for key, value in values.items() if key in keys}
+
+
+def _from_extension(code: int, data: memoryview) -> object:
+    read = _EXTENSIONS.get(code)
+    if read is None:
+        raise ValueError(f"extension type {code} is unknown to this version")
+    return read(bytes(data))
+
+
+def _naive_datetime(raw: bytes) -> datetime:
+    [kind] = DATETIMES
+    return kind.fromisoformat(raw[1:].decode()).replace(fold=int(raw[:1]))
+
+
+_EXTENSIONS: dict[int, Callable[[bytes], object]] = {
+    EXT_NAIVE_DATETIME: _naive_datetime,
+    EXT_UUID: lambda raw: UUID(bytes=raw),
+}
+_DECODER = msgspec.msgpack.Decoder(ext_hook=_from_extension)
+_DICT_DECODER = msgspec.msgpack.Decoder(dict[Any, msgspec.Raw])
+"""Skips the values, which takes a tenth of the time."""

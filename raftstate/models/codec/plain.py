@@ -1,0 +1,273 @@
+"""Converts states to plain data that MessagePack can hold, and refuses whatever would not be restored
+faithfully.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Iterator
+from datetime import datetime, time, timedelta
+from itertools import chain
+from typing import Any, NamedTuple
+from uuid import UUID
+
+import msgspec
+
+from raftstate.models.codec.datetimes import is_date, is_datetime, real_date, real_datetime
+from raftstate.models.codec.fields import fields, is_record, saved_form
+from raftstate.models.codec.pydantic_models import dumped, is_model
+from raftstate.models.codec.tracked_numbers import Counted, CountedInt, uncounted
+
+EXT_NAIVE_DATETIME = 1
+EXT_UUID = 2
+DIRECT = frozenset({type(None), bool, int, float, str, bytes})
+"""Types that MessagePack holds unchanged."""
+_PLAIN = DIRECT | {dict, list, tuple}
+_KEYS = frozenset({str, int, bytes})
+_ORDERED = frozenset({str, int, bytes, float})
+_ENCODER = msgspec.msgpack.Encoder()
+_LEVELS_MAX, _PARTS_MAX = 100, 10_000_000
+"""`is_plain` gives up beyond these, since a state may hold itself."""
+
+
+class UnsupportedError(Exception):
+    """Says which part of a state can't be saved, and why."""
+
+
+class Record(NamedTuple):
+    """An instance of a class with fields, its saved form, and its name in messages."""
+
+    value: object
+    saved: object
+    path: str
+
+
+def encode_plain(value: object, path: str, records: list[Record] | None) -> bytes:
+    """Encode a state as MessagePack.
+
+    Args:
+        value: the state.
+        path: the state's name in messages.
+        records: a list that gets the outermost instances of classes with fields. None: the value is in such
+            an instance, whose types let `restore` convert the plain data back.
+
+    Raises:
+        UnsupportedError: a part of the state can't be saved.
+        RecursionError: the state is nested too deeply, or contains itself.
+    """
+    try:
+        return _ENCODER.encode(value if is_plain(value) else _plain(value, path, records))
+    except OverflowError as error:
+        fault = f"{error}; convert it to a str"
+    except UnicodeEncodeError as error:
+        fault = f"{error.object[:80]!r} is not valid Unicode; save it as bytes"
+    raise UnsupportedError(f"can't save {_path_of_fault(value, path, records)}: {fault}")
+
+
+def is_plain(value: object) -> bool:
+    """Return whether MessagePack can hold a state as it is.
+
+    This looks at all parts of one depth together, which takes a fraction of the time that `_plain` takes. A
+    large state must not stop the event loop for long.
+    """
+    level, kinds = [value], {type(value)}
+    for _ in range(_LEVELS_MAX):
+        if not kinds <= _PLAIN:
+            return False
+        if kinds <= DIRECT:
+            return True
+        dicts: list[Any] = [part for part in level if type(part) is dict] if kinds != {dict} else level
+        lists: list[Any] = [part for part in level if type(part) in (list, tuple)] if kinds != {dict} else []
+        if sum(map(len, dicts)) + sum(map(len, lists)) > _PARTS_MAX:
+            return False
+        if not set(map(type, chain.from_iterable(dicts))) <= _KEYS:
+            return False
+        kinds = {*map(type, _parts_of(dicts, lists))}
+        level = [] if kinds <= DIRECT else [*_parts_of(dicts, lists)]
+    return False
+
+
+def _parts_of(dicts: list[dict[Any, Any]], lists: list[Any]) -> Iterator[Any]:
+    return chain(chain.from_iterable(map(dict.values, dicts)), chain.from_iterable(lists))
+
+
+def _path_of_fault(value: object, path: str, records: list[Record] | None) -> str:
+    """Return the path of the part that MessagePack can't hold."""
+    records = None if is_record(value) or is_model(value) else records
+    for inner_path, part in _parts(value, path):
+        try:
+            _ENCODER.encode(_plain(part, inner_path, records))
+        except (OverflowError, UnicodeEncodeError):
+            return _path_of_fault(part, inner_path, records)
+    return path
+
+
+def _parts(value: object, path: str) -> Iterator[tuple[str, object]]:
+    if isinstance(value, dict):
+        yield from ((f"{path}[{key!r}]", part) for key, part in value.items())
+    elif isinstance(value, list | tuple):
+        yield from ((f"{path}[{position}]", part) for position, part in enumerate(value))
+    elif is_record(value):
+        yield from ((f"{path}.{name}", part) for name, part in fields(value))
+    elif is_model(value):
+        yield from ((f"{path}.{name}", part) for name, part in vars(value).items() if type(part) in _PLAIN)
+
+
+def _plain(value: object, path: str, records: list[Record] | None) -> object:
+    """Convert a value to types that MessagePack holds. A value that needs no change is returned as it is."""
+    kind = type(value)
+    if kind in DIRECT:
+        return value
+    if kind is dict:
+        return _plain_dict(value, path, records)  # type: ignore[arg-type]
+    if kind is list or kind is tuple:
+        return _plain_list(value, path, records)  # type: ignore[arg-type]
+    if isinstance(value, Counted):
+        return uncounted(value)
+    if is_datetime(value):
+        return _plain_datetime(value, path)
+    if isinstance(value, UUID):
+        return msgspec.msgpack.Ext(EXT_UUID, value.bytes)
+    if is_record(value) and not isinstance(value, enum.Enum):
+        saved = _plain_record(value, path)
+    elif is_model(value):
+        saved = _plain_model(value, path)
+    elif records is None:
+        return _plain_in_record(value, path)
+    else:
+        raise _unsupported(value, path)
+    if records is not None:
+        records.append(Record(value, saved, path))
+    return saved
+
+
+def _plain_list(value: list[object] | tuple[object, ...], path: str, records: list[Record] | None) -> object:
+    if DIRECT.issuperset(map(type, value)):
+        return value
+    return [
+        item if type(item) in DIRECT else _plain(item, f"{path}[{position}]", records)
+        for position, item in enumerate(value)
+    ]
+
+
+def _plain_dict(value: dict[object, object], path: str, records: list[Record] | None) -> object:
+    strangers = set(map(type, value)) - _KEYS
+    if strangers and (records is None or strangers == {CountedInt}):
+        value = _with_plain_keys(value, path)
+        strangers = set(map(type, value)) - _KEYS
+    if strangers:
+        names = ", ".join(sorted(kind.__name__ for kind in strangers))
+        raise UnsupportedError(
+            f"can't save {path}: it has keys of type {names}; str, int and bytes are allowed, so convert"
+            " them to str"
+        )
+    if DIRECT.issuperset(map(type, value.values())):
+        return value
+    return {
+        key: item if type(item) in DIRECT else _plain(item, f"{path}[{key!r}]", records)
+        for key, item in value.items()
+    }
+
+
+def _with_plain_keys(value: dict[object, object], path: str) -> dict[object, object]:
+    keys: dict[object, object] = {}
+    for key in value:
+        # A subclass of str counts as a plain str here, as it did in the dict.
+        is_text = isinstance(key, str) and not isinstance(key, enum.Enum)
+        plain = str.__str__(key) if is_text else _plain(key, f"{path}[{key!r}]", None)
+        if type(plain) not in _KEYS:
+            return value
+        if plain in keys:
+            raise UnsupportedError(
+                f"can't save {path}: its keys {keys[plain]!r} and {key!r} would both be {plain!r}; convert"
+                " them to str that differ"
+            )
+        keys[plain] = key
+    return {plain: value[key] for plain, key in keys.items()}
+
+
+def _plain_datetime(value: datetime, path: str) -> object:
+    try:
+        real = real_datetime(value)
+    except ValueError as error:
+        raise _unsupported(value, path, str(error)) from None
+    if real.utcoffset() is not None:
+        return real
+    text = real.replace(tzinfo=None).isoformat()
+    return msgspec.msgpack.Ext(EXT_NAIVE_DATETIME, b"%d%b" % (real.fold, text.encode()))
+
+
+def _plain_record(value: object, path: str) -> object:
+    if isinstance(value, dict | list | tuple | set | frozenset | str | bytes | int | float):
+        raise _unsupported(value, path, "it has both fields and a content of its own; convert it to a dict")
+    values = {
+        name: item if type(item) in DIRECT else _plain(item, f"{path}.{name}", None)
+        for name, item in fields(value)
+    }
+    if isinstance(value, msgspec.Struct) and value.__struct_config__.array_like:
+        unset = [name for name in value.__struct_fields__ if name not in values]
+        if unset:  # a later key would replace it when restored
+            raise _unsupported(
+                value, path, f"it is saved as a list, which needs its field {unset[0]!r}; set it"
+            )
+    return saved_form(value, values)
+
+
+def _plain_model(value: object, path: str) -> object:
+    try:
+        dump = dumped(value)
+    except ValueError as error:
+        raise _unsupported(value, path, str(error)) from None
+    return dump if is_plain(dump) else _plain(dump, path, None)
+
+
+def _plain_in_record(value: object, path: str) -> object:
+    """Convert a value that only its field's type can restore."""
+    if isinstance(value, enum.Enum):
+        return _plain(value.value, path, None)
+    if isinstance(value, dict):
+        return _plain_dict(value, path, None)
+    if isinstance(value, list | tuple):
+        return _plain_list(value, path, None)
+    if isinstance(value, set | frozenset):
+        return _plain_set(value, path)
+    if is_date(value):
+        return real_date(value).isoformat()
+    if isinstance(value, time) and (value.utcoffset() or timedelta()) % timedelta(minutes=1):
+        raise _unsupported(value, path, "its offset has seconds; convert it to a str")
+    try:
+        return msgspec.to_builtins(value)
+    except TypeError:
+        raise _unsupported(value, path) from None
+
+
+def _plain_set(value: set[object] | frozenset[object], path: str) -> list[object]:
+    """Return the elements in an order that depends on nothing but the elements."""
+    kinds = set(map(type, value))
+    if len(kinds) == 1 and kinds <= _ORDERED:
+        return sorted(value)  # type: ignore[type-var]
+    elements = [_plain(item, path, None) for item in value]
+    encoded = {_ENCODER.encode(element): element for element in elements}
+    if len(encoded) < len(elements):
+        raise UnsupportedError(
+            f"can't save {path}: elements of this set would come back as one; convert them to str that differ"
+        )
+    return [encoded[key] for key in sorted(encoded)]
+
+
+def _unsupported(value: object, path: str, advice: str | None = None) -> UnsupportedError:
+    kind = type(value)
+    return UnsupportedError(
+        f"can't save {path}: it is a {kind.__module__}.{kind.__qualname__}; {advice or _advice(value)}"
+    )
+
+
+def _advice(value: object) -> str:
+    if isinstance(value, set | frozenset):
+        return "save a sorted list"
+    if isinstance(value, bytearray | memoryview):
+        return "save bytes"
+    for method in ("model_dump", "tolist"):  # look-alikes of Pydantic's models; numpy arrays and numbers
+        if hasattr(value, method):
+            return f"save its {method}()"
+    return "convert it to a dict, list or str (dataclasses and msgspec Structs are taken as they are)"

@@ -1,0 +1,197 @@
+"""Pydantic's models in the codec: saved as their `model_dump()`, and restored by their own validation.
+
+Pydantic is never imported for this. A program that has a model has imported it already.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections import deque
+from collections.abc import Iterator
+from functools import lru_cache
+from typing import Any
+
+import msgspec
+
+from raftstate.models.codec.fields import fields, is_record
+
+_AS_TEXT = ("pydantic", "pathlib", "ipaddress", "fractions", "zoneinfo", "re")
+"""The modules of values that Pydantic writes as text and reads again, such as URLs and paths."""
+
+
+@lru_cache(maxsize=1_024)
+def is_model_class(kind: Any) -> bool:
+    """Return whether this is a subclass of Pydantic's `BaseModel`."""
+    base = getattr(sys.modules.get("pydantic.main"), "BaseModel", None)
+    return isinstance(kind, type) and base in kind.__mro__
+
+
+def is_model(value: object) -> bool:
+    """Return whether the value is an instance of such a class."""
+    kind: Any = type(value)
+    return is_model_class(kind)
+
+
+def dumped(model: Any) -> object:
+    """Return a model as Python's own types, with its fields by their names.
+
+    Raises:
+        ValueError: it has a secret or an iterator, or Pydantic can't dump it.
+    """
+    try:
+        dump = model.model_dump(by_alias=False, round_trip=True, warnings=False)
+    except TypeError as error:
+        raise ValueError(
+            f"Pydantic can't dump it ({error}); put models in lists, not in sets or keys"
+        ) from None
+    return _whole(model, dump)
+
+
+def _whole(value: Any, dump: Any) -> object:
+    """Mend the dump of a value."""
+    if _is_cut(value, dump):
+        return dumped(value) if is_model(value) else value
+    if isinstance(dump, dict):
+        return {key: _whole(_part(value, key), part) for key, part in dump.items()}
+    if isinstance(dump, list | tuple | deque):
+        parts = _items(value, len(dump))
+        return [_whole(part, each) for part, each in zip(parts, dump, strict=True)]
+    if isinstance(dump, set | frozenset):
+        return {each if isinstance(each, tuple) else _whole(None, each) for each in dump}
+    if hasattr(dump, "get_secret_value"):
+        raise ValueError(
+            f"it has a {type(dump).__name__}, which would be stored readable. Exclude that field, or give it"
+            " a serializer"
+        )
+    if isinstance(dump, Iterator):
+        raise ValueError("it has an iterator, which can be read only once; make that field a list")
+    if type(dump).__module__.partition(".")[0].removesuffix("_core") in _AS_TEXT:
+        kind: Any = type(dump)
+        return _adapter(kind).dump_python(dump, mode="json")
+    return dump
+
+
+@lru_cache(maxsize=128)
+def _adapter(kind: Any) -> Any:
+    return sys.modules["pydantic"].TypeAdapter(kind)
+
+
+def _is_cut(value: Any, dump: Any) -> bool:
+    """Return whether a model or a dataclass was dumped as one of its bases. Pydantic does that if a field
+    names the base.
+    """
+    kind: Any = type(value)
+    if not isinstance(dump, dict):
+        return False
+    if is_record(value) and dump.keys() < dict(fields(value)).keys():
+        return any(
+            getattr(base, "__dataclass_fields__", {}).keys() == dump.keys() for base in kind.__mro__[1:-1]
+        )
+    if not is_model(value):
+        return False
+    bases: Iterator[Any] = (base for base in kind.__mro__[1:] if is_model_class(base))
+    is_own = kind.__pydantic_decorators__.model_serializers or _written(kind) - _optional(kind) <= dump.keys()
+    return not is_own and any(_written(base) == dump.keys() for base in bases)
+
+
+@lru_cache(maxsize=1_024)
+def _written(kind: Any) -> frozenset[str]:
+    return frozenset(name for name, field in fields_of_model(kind).items() if not field.exclude)
+
+
+@lru_cache(maxsize=1_024)
+def _optional(kind: Any) -> frozenset[str]:
+    return frozenset(
+        name for name, each in fields_of_model(kind).items() if getattr(each, "exclude_if", None)
+    )
+
+
+def fields_of_model(kind: Any) -> dict[str, Any]:
+    """Return the `FieldInfo` of each field of a class, by its name."""
+    found: dict[str, Any] = getattr(kind, "__pydantic_fields__", {})
+    return found
+
+
+def values_of(model: Any) -> dict[str, Any]:
+    """Return the saved values of a model, by their names. `getattr` would warn of deprecated ones."""
+    kind: Any = type(model)
+    own = {name: value for name, value in vars(model).items() if name in _written(kind)}
+    return own | (model.__pydantic_extra__ or {})
+
+
+def by_names(kind: Any, data: dict[Any, Any]) -> dict[Any, Any]:
+    """Return data for a class with the names of its fields in place of their aliases."""
+    known = fields_of_model(kind)
+    names = {
+        alias: name
+        for name, field in known.items()
+        for alias in getattr(field.validation_alias, "choices", [field.validation_alias])
+        if isinstance(alias, str) and alias not in known
+    }
+    return {names.get(key, key): value for key, value in data.items()}
+
+
+def _rooted(value: Any) -> Any:
+    return value.root if is_model(value) and value.__pydantic_root_model__ else value
+
+
+def _part(value: Any, key: Any) -> Any:
+    """Return the part of a value that a key of its plain form stands for; None: unknown."""
+    value = _rooted(value)
+    if isinstance(value, dict):
+        return value.get(key)
+    if is_model(value):
+        return vars(value).get(key, (value.__pydantic_extra__ or {}).get(key))
+    return getattr(value, key, None) if isinstance(key, str) else None
+
+
+def _items(value: Any, count: int) -> Any:
+    """Return the parts of a value that the items of its plain form stand for; None: unknown."""
+    value = _rooted(value)
+    return value if isinstance(value, list | tuple | deque) and len(value) == count else [None] * count
+
+
+def validated(kind: Any, saved: object) -> object:
+    """Return saved data as an instance of a class.
+
+    Raises:
+        ValidationError: msgspec's. The data does not fit, or has a field that the class would drop.
+    """
+    try:
+        # Not strict, since a date, a set or an enum is saved as plain data.
+        model = kind.model_validate(saved, strict=False, by_alias=True, by_name=True)
+    except sys.modules["pydantic_core"].ValidationError as error:
+        first, *others = error.errors(include_url=False, include_input=False)
+        more = f" (and {len(others)} more)" if others else ""
+        at = "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in first["loc"])
+        raise msgspec.ValidationError(f"{first['msg']}{more}" + (f" - at `${at}`" if at else "")) from None
+    for name, key in _dropped(model, saved):
+        raise msgspec.ValidationError(f"`{name}` has no field {key!r:.80}, and would lose it")
+    return model
+
+
+def _dropped(value: Any, saved: Any) -> Iterator[tuple[str, object]]:
+    """Yield the saved keys that models have dropped, each with the name of its class."""
+    if isinstance(saved, list):
+        for part, each in zip(_items(value, len(saved)), saved, strict=True):
+            yield from _dropped(part, each)
+    elif isinstance(saved, dict):
+        kind: Any = type(value)
+        known = _known_keys(kind) if is_model_class(kind) else None
+        for key, each in saved.items():
+            if known is not None and key not in known:
+                yield kind.__name__, key
+            yield from _dropped(_part(value, key), each)
+
+
+@lru_cache(maxsize=1_024)
+def _known_keys(kind: Any) -> frozenset[str] | None:
+    """Return the keys that a class reads. None: the class decides what becomes of unknown keys."""
+    own, known = kind.__pydantic_decorators__, fields_of_model(kind)
+    aliases = [field.validation_alias for field in known.values() if field.validation_alias is not None]
+    reads_others = any(each.info.mode != "after" for each in own.model_validators.values())
+    if "extra" in kind.model_config or kind.__pydantic_root_model__ or reads_others:
+        return None
+    if not all(isinstance(alias, str) for alias in aliases):
+        return None
+    return frozenset({*known, *aliases, *own.computed_fields})

@@ -1,0 +1,116 @@
+"""Checks a state that is being saved: whether its own classes could restore it.
+
+So a state that would not come back equal is refused while the program still has it. Classes that `restore`
+does not support pass: their programs read plain data.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable
+from typing import Any, get_args, get_origin
+
+import msgspec
+
+from raftstate.models.codec.fields import is_record_class
+from raftstate.models.codec.plain import Record, UnsupportedError, is_plain
+from raftstate.models.codec.pydantic_models import is_model, values_of
+from raftstate.models.codec.typed import UNIONS, Sketch, direct_types, hints_of, native_type, sketch_of
+
+_ADVICE = "Annotate the field with all types that it may have, as in `list[Task | Payment]`, or save a dict"
+
+
+def check(record: Record, decode: Callable[[bytes], object]) -> None:
+    """Check that an instance can be restored by its own class. Raises UnsupportedError."""
+    kind = type(record.value)
+    try:
+        if _is_sure(record.value, kind):
+            return
+        sketch = sketch_of(native_type(kind), decode(msgspec.msgpack.encode(record.saved)))
+    except TypeError:
+        return
+    except msgspec.ValidationError as error:
+        raise UnsupportedError(
+            f"can't save {record.path}: `restore(type={kind.__name__})` would refuse it: {error}. {_ADVICE}"
+        ) from None
+    _compare(record.value, sketch, record.path)
+
+
+def _is_sure(value: Any, hint: Any) -> bool:
+    """Return whether a value certainly comes back equal. This is quick, and False for uncommon types."""
+    kind = type(value)
+    if kind is hint:
+        if is_record_class(kind):
+            return all(
+                type(part := getattr(value, name, None)) in each.direct or _is_sure(part, each.hint)
+                for name, each in hints_of(kind).items()
+            )
+        return is_plain(value)
+    if hint is Any:
+        return is_plain(value)
+    origin, args = get_origin(hint), get_args(hint)
+    if origin in UNIONS:
+        members = [each for each in args if each is not type(None)]
+        return (value is None and len(members) < len(args)) or (
+            len(members) == 1 and _is_sure(value, members[0])
+        )
+    if kind is not origin or kind not in (list, dict):
+        return False
+    if args[-1] in (Any, dict, list):
+        return is_plain(value)
+    direct = direct_types(args[-1])
+    parts = value.values() if kind is dict else value
+    return (kind is list or {*map(type, value)} <= direct_types(args[0])) and all(
+        type(part) in direct or _is_sure(part, args[-1]) for part in parts
+    )
+
+
+def _compare(value: Any, sketch: Any, path: str) -> None:
+    """Raise UnsupportedError if a part of a value would not come back equal."""
+    parts: Iterable[tuple[Any, Any, str]] | None = None
+    if isinstance(sketch, Sketch):
+        if type(value) is sketch.kind:
+            parts = ((getattr(value, name), part, f".{name}") for name, part in sketch.values.items())
+    elif is_model(sketch):
+        if type(value) is type(sketch):
+            back = values_of(sketch)
+            parts = ((part, back.get(name), f".{name}") for name, part in values_of(value).items())
+    elif isinstance(value, dict) and isinstance(sketch, dict):
+        if len(value) == len(sketch) and _has_factory_of(value, sketch):
+            parts = (
+                (value[key], part, f"[{key!r}]") for key, part in zip(value, sketch.values(), strict=True)
+            )
+    elif isinstance(value, list | tuple) and isinstance(sketch, list | tuple):
+        if len(value) == len(sketch):
+            parts = ((value[place], part, f"[{place}]") for place, part in enumerate(sketch))
+    elif isinstance(value, set | frozenset) and isinstance(sketch, set | frozenset):
+        kinds = {each.kind if isinstance(each, Sketch) else None for each in sketch}
+        parts = () if len(value) == len(sketch) and kinds == {*map(type, value)} else None
+    elif _are_equal(value, sketch):
+        return
+    if parts is None:
+        kind = sketch.kind if isinstance(sketch, Sketch) else type(sketch) if is_model(sketch) else None
+        shown = f"{sketch!r:.80}" if kind is None else f"a {kind.__name__}"
+        raise UnsupportedError(
+            f"can't save {path}: it is a {type(value).__name__}, and would come back as {shown}. {_ADVICE}"
+        )
+    for part, other, place in parts:
+        if not _are_equal(part, other) or isinstance(part, defaultdict):
+            _compare(part, other, path + place)
+
+
+def _are_equal(one: Any, other: Any) -> bool:
+    try:
+        return bool(one == other or (one != one and other != other))
+    except Exception:  # noqa: BLE001 - some NaNs can't be compared, nor some classes with what stands for them
+        return repr(one) == repr(other)
+
+
+def _has_factory_of(value: object, other: object) -> bool:
+    """Return whether the other one makes the same defaults, as far as one can tell."""
+    if not isinstance(value, defaultdict) or not isinstance(other, defaultdict):
+        return True
+    factory = value.default_factory
+    return other.default_factory is factory or (
+        other.default_factory is not None and not isinstance(factory, type)
+    )

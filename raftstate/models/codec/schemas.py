@@ -1,0 +1,144 @@
+"""Classes and JSON: the schema of a class, and values that JSON can hold only as text.
+
+msgspec describes single values. It refuses unions of dataclasses, and allows fields that a class lacks, so
+classes with fields are described here, as `typed` reads them.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from contextlib import suppress
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from typing import Annotated, Any, NotRequired, Required, get_args, get_origin, is_typeddict
+from uuid import UUID
+
+import msgspec
+
+from raftstate.models.codec.fields import fields_of, is_record_class
+from raftstate.models.codec.pydantic_models import is_model_class
+from raftstate.models.codec.typed import UNIONS, hints_of, native_type, sketch_of
+
+Schema = dict[str, Any]
+
+FORMATS: dict[str, Any] = {
+    "date-time": datetime,
+    "date": date,
+    "time": time,
+    "duration": timedelta,
+    "uuid": UUID,
+    "decimal": Decimal,
+    "base64": bytes,
+}
+"""The types that JSON holds as text, by the `format` of their schema."""
+_NEVER_TEXT = (datetime, UUID, bytes)
+"""The codec has these as they are, so `as_type` takes no text for them."""
+
+
+def schema_of_class(kind: Any) -> Schema:
+    """Return the JSON Schema of a type. Parts that have none accept everything.
+
+    Raises TypeError if `as_type` does not support one of its classes.
+    """
+    defs: dict[str, Schema] = {}
+    return {**_schema(kind, defs), "$defs": defs}
+
+
+def _schema(hint: Any, defs: dict[str, Schema]) -> Schema:
+    origin, args = get_origin(hint), get_args(hint)
+    for format, kind in FORMATS.items():
+        if hint is kind:
+            return {"type": ["string", "number"] if kind is Decimal else "string", "format": format}
+    if origin in UNIONS:
+        return {"anyOf": [_schema(each, defs) for each in args]}
+    if origin is list and args:
+        return {"type": "array", "items": _schema(args[0], defs)}
+    if origin is dict and args:
+        return {"type": "object", "additionalProperties": _schema(args[1], defs)}
+    name = re.sub(r"\W+", "_", repr(hint))  # with the modules, since two classes may have one name
+    if _has_named_fields(origin or hint):
+        if name not in defs:
+            defs[name] = {}  # a class may name itself
+            defs[name] = _schema_of_fields(hint, defs)
+        return {"$ref": f"#/$defs/{name}"}
+    try:
+        schema = _foreign_schema(hint, f"#/$defs/{name}.{{name}}")
+    except (TypeError, RuntimeError):  # Pydantic's errors, too
+        return {}
+    found = schema.pop("$defs", {})
+    for each in (schema, *found.values()):
+        each.pop("description", None)  # a new docstring is no new type
+        if "properties" in each:
+            each.setdefault("additionalProperties", False)
+    defs |= {f"{name}.{key}": each for key, each in found.items()}
+    return schema
+
+
+def _foreign_schema(hint: Any, refs: str) -> Schema:
+    """Return the schema that Pydantic or msgspec makes. `refs`: the form of its references."""
+    if is_model_class(hint):
+        return dict(hint.model_json_schema(by_alias=False, ref_template=refs.format(name="{model}")))
+    return msgspec.json.schema(hint, schema_hook=lambda _: {"title": "any"}, ref_template=refs)
+
+
+def _has_named_fields(kind: Any) -> bool:
+    return is_record_class(kind) and not (
+        issubclass(kind, msgspec.Struct) and kind.__struct_config__.array_like
+    )
+
+
+def _schema_of_fields(hint: Any, defs: dict[str, Schema]) -> Schema:
+    kind, hints = get_origin(hint) or hint, hints_of(hint)
+    properties = {field.key: _schema(hints[field.name].hint, defs) for field in fields_of(kind)}
+    required = [field.key for field in fields_of(kind) if field.is_required]
+    if issubclass(kind, msgspec.Struct) and (config := kind.__struct_config__).tag is not None:
+        properties[str(config.tag_field)] = {"const": config.tag}
+        required.append(str(config.tag_field))
+    return {"type": "object", "properties": properties, "required": required, "additionalProperties": False}
+
+
+def from_json(data: Any, hint: Any) -> Any:
+    """Return data with datetimes, UUIDs, bytes and int keys where its type wants these, and it has text."""
+    origin, args = get_origin(hint), get_args(hint)
+    kind = origin or hint
+    if origin in (Annotated, Required, NotRequired):
+        return from_json(data, args[0])
+    if origin in UNIONS:
+        return _from_json_to_one_of(data, hint)
+    if isinstance(data, str) and hint in _NEVER_TEXT:
+        return _converted(data, hint)
+    if isinstance(data, list) and args:
+        is_fixed = origin is tuple and args[-1] is not ... and len(args) == len(data)
+        return [from_json(each, args[place if is_fixed else 0]) for place, each in enumerate(data)]
+    if isinstance(data, dict) and is_typeddict(kind):
+        hints = {name: each.hint for name, each in hints_of(hint).items()}
+    elif isinstance(data, dict) and is_record_class(kind):
+        hints = {field.key: hints_of(hint)[field.name].hint for field in fields_of(kind)}
+    elif isinstance(data, dict) and len(args) == 2 and isinstance(kind, type) and issubclass(kind, Mapping):
+        has_text = args[0] is int or args[0] in _NEVER_TEXT
+        return {
+            _converted(key, args[0]) if has_text and isinstance(key, str) else key: from_json(each, args[1])
+            for key, each in data.items()
+        }
+    else:
+        return data
+    return {key: from_json(each, hints.get(key)) for key, each in data.items()}
+
+
+def _from_json_to_one_of(data: Any, union: Any) -> Any:
+    """Leave data that fits as it is: a member may want the text that another one would read as bytes."""
+    if not isinstance(data, str | list | dict):
+        return data
+    for member in (Any, *get_args(union)):
+        with suppress(msgspec.ValidationError):
+            sketch_of(native_type(union), converted := from_json(data, member))
+            return converted
+    return data
+
+
+def _converted(text: str, kind: Any) -> Any:
+    try:
+        return msgspec.convert(text, kind, strict=kind is not int)
+    except msgspec.ValidationError:  # `as_type` refuses the text, and says where it is
+        return text

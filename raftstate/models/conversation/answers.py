@@ -1,0 +1,297 @@
+"""Answers that grow; see `AsyncConversation.answer`. `notes` has their rows."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import secrets
+import socket
+from collections.abc import Coroutine
+from contextlib import AsyncExitStack, suppress
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, Self
+
+import msgspec
+
+from raftstate._util.sync_wrapper import SyncFace, blocking
+from raftstate.errors import (
+    ConflictError,
+    FailedPreconditionError,
+    IndefiniteError,
+    InvalidArgumentError,
+    OutOfRangeError,
+    RaftstateError,
+)
+from raftstate.models.base.change import Change, commit, unmoved
+from raftstate.models.base.follow import PASSING
+from raftstate.models.base.log.log import ENTRY_BYTES_MAX, Seen
+from raftstate.models.base.log.rows import Head
+from raftstate.models.base.store import Lease
+from raftstate.models.conversation.messages import Message
+from raftstate.models.conversation.notes import Begun, Unfinished
+from raftstate.models.conversation.streams import Streamed
+from raftstate.protocol.operations import Delete, Put
+
+if TYPE_CHECKING:
+    from raftstate.models.conversation.conversation import AsyncConversation
+
+CLAIM_S = 10.0
+"""How long a question stays claimed after its writer has died."""
+PAUSE_S = 0.25
+"""The time between two commits of an answer that grows."""
+_PART_LETTERS_MAX = 250_000
+"""A part must fit into a transaction of an etcd."""
+
+log = logging.getLogger("raftstate.models.answers")
+
+
+def check_free(what: str, question: str, begun: Unfinished | None, attempt: int = 0) -> None:
+    """Raise ConflictError unless a writer may answer a question. `attempt`: 0 if it has no claim."""
+    if begun is not None and begun.claim is not None:
+        if begun.attempt != attempt:
+            writer = begun.claim.value.decode(errors="replace")
+            raise ConflictError(f"{writer} is answering message {question!r:.80} of {what}")
+    elif attempt:
+        raise _lost(what, question)
+
+
+def _lost(what: str, question: str) -> ConflictError:
+    return ConflictError(
+        f"this writer has lost message {question!r:.80} of {what}: the message no longer waits, or the"
+        " writer was out of touch for too long"
+    )
+
+
+class AsyncAnswer:
+    """An answer that others see grow, within `async with`. `AsyncConversation.answer` makes it."""
+
+    def __init__(
+        self, chat: AsyncConversation, question: str, by: str | None, ttl_s: float, timeout: float | None
+    ) -> None:
+        self._chat = chat
+        self._question = question
+        self._by = by
+        self._ttl_s = ttl_s
+        self._timeout = timeout
+        self._attempt = secrets.randbits(32) + 1
+        self._streamed = Streamed()
+        self._stored: list[str] = []
+        self._waiting: list[str] = []
+        self._size_bytes = 0
+        self._offset = 0
+        """How many letters are stored."""
+        self._has_more = asyncio.Event()
+        self._flushing: asyncio.Task[None] | None = None
+        self._leaving = AsyncExitStack()
+        self._is_open = False
+        self.message: Message | None = None
+        """The stored message, once the answer is finished."""
+
+    @property
+    def text(self) -> str:
+        """All that was written so far."""
+        return "".join(self._stored + self._waiting)
+
+    async def __aenter__(self) -> Self:
+        if self._flushing is not None:
+            raise FailedPreconditionError("this answer was used before; call answer() again")
+        # Workers that race for each question should not each grant and revoke a lease.
+        await self._free(await self._chat._head(self._timeout))
+        lease = await self._chat._store.lease(self._ttl_s).__aenter__()
+        self._leaving.push_async_callback(_give_back, lease)
+        try:
+            await commit(self._chat._store, lambda: self._begin(lease), timeout=self._timeout)
+        except BaseException:
+            await self._leaving.aclose()
+            raise
+        self._flushing, self._is_open = asyncio.create_task(self._keep_flushing()), True
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        async with self._leaving:
+            try:
+                if error is None and self._is_open:
+                    await self.finish()
+            finally:
+                if self.message is None:
+                    await self._cut_off()
+
+    async def write(self, part: object) -> None:
+        """Add text. Others see it within a quarter of a second; this call does not wait for that.
+
+        Args:
+            part: a str, or a chunk of a stream of OpenAI, Anthropic, LangChain or LangGraph. Tool calls in
+                chunks are put together for the message.
+
+        Raises:
+            ConflictError: the question no longer waits, or this writer has lost it.
+            InvalidArgumentError: the part is of another kind, or the answer is too long for a message.
+        """
+        self._check_open()
+        assert self._flushing is not None
+        if self._flushing.done():
+            self._flushing.result()
+        text = self._streamed.add(part)
+        try:
+            size_bytes = self._size_bytes + len(text.encode())
+        except UnicodeEncodeError:
+            raise InvalidArgumentError(
+                f"a part must be text that UTF-8 can hold, got {text!r:.80}", field="part"
+            ) from None
+        if size_bytes > ENTRY_BYTES_MAX:
+            raise InvalidArgumentError(f"a message has at most {ENTRY_BYTES_MAX:,} bytes", field="part")
+        if text:
+            self._size_bytes = size_bytes
+            self._waiting.append(text)
+            self._has_more.set()
+        await asyncio.sleep(0)  # a stream that never waits must not keep the parts from being stored
+
+    async def finish(self, content: object = None) -> Message:
+        """Store the message now. The end of the block calls this if you don't.
+
+        Args:
+            content: the message; None: `{"role": "assistant", "content": text}`, with the tool calls.
+
+        Raises:
+            ConflictError: the question no longer waits, or this writer has lost it. Nothing was stored.
+        """
+        self._check_open()
+        await self._stop()
+        whole = self._streamed.content(self.text) if content is None else content
+        self.message = await self._chat._append(
+            whole, answers=[self._question], by=self._by, attempt=self._attempt, timeout=self._timeout
+        )
+        return self.message
+
+    def _check_open(self) -> None:
+        if not self._is_open:
+            raise FailedPreconditionError("an answer takes text only within its `with` block, until `finish`")
+
+    async def _free(self, head: Head | None) -> Change:
+        """Return the compare that holds while the question waits. Raises ConflictError unless it is free."""
+        waits = await self._chat._waits(self._question, self._timeout)
+        if head is None:
+            raise ConflictError(f"{self._chat._what} has no messages")
+        begun = await self._chat._notes(head).unfinished(None, self._timeout)
+        check_free(self._chat._what, self._question, begun.get(self._question))
+        return waits
+
+    async def _head_moved(self) -> tuple[Seen, Change]:
+        """Return the head, and the change that goes with each write of the answer."""
+        try:
+            seen, renewal = await self._chat._begin_write(self._timeout)
+        except OutOfRangeError:  # the conversation was erased
+            raise _lost(self._chat._what, self._question) from None
+        return seen, renewal + self._chat._relabel(seen)
+
+    async def _begin(self, lease: Lease) -> Change:
+        seen, change = await self._head_moved()
+        notes, question = self._chat._notes(seen.head), self._question
+        writer = self._by or f"process {os.getpid()} on {socket.gethostname()}"
+        rows = (
+            Put(notes.key("answer", question), msgspec.msgpack.encode(Begun(question, self._attempt))),
+            Put(notes.key("claim", question), writer.encode(), lease=lease.id),
+            notes.drop_text(question),
+        )
+        return change + await self._free(seen.head) + Change((), rows)
+
+    async def _keep_flushing(self) -> None:
+        while True:
+            await asyncio.sleep(PAUSE_S)
+            await self._has_more.wait()
+            try:
+                await self._flush()
+            except (*PASSING, IndefiniteError) as error:
+                log.warning("a part of an answer waits for the store: %s", error)
+
+    async def _flush(self, *, is_last: bool = False) -> None:
+        """Store the text that waits. `is_last`: also give up the claim."""
+        waiting, question = "".join(self._waiting), self._question
+        self._waiting = [waiting[:_PART_LETTERS_MAX], waiting[_PART_LETTERS_MAX:]]
+        text = self._waiting[0]
+
+        async def prepare() -> Change:
+            seen, change = await self._head_moved()
+            found = await self._chat._unfinished(seen.head, None, self._timeout)
+            check_free(self._chat._what, question, found.get(question), self._attempt)
+            notes = self._chat._notes(seen.head)
+            claim = notes.key("claim", question)
+            puts = (notes.put_text(question, self._offset, text),) if text else ()
+            deletes = (Delete(claim),) if is_last else ()
+            return change + Change((unmoved(claim, found[question].claim),), puts + deletes)
+
+        await commit(self._chat._store, prepare, timeout=self._timeout)
+        self._stored.append(self._waiting.pop(0))
+        self._offset += len(text)
+        if not any(self._waiting):
+            self._has_more.clear()
+
+    async def _stop(self) -> None:
+        """Stop storing parts. If that has failed, the next write finds out why."""
+        self._is_open = False
+        assert self._flushing is not None
+        self._flushing.cancel()
+        await asyncio.gather(self._flushing, return_exceptions=True)
+
+    async def _cut_off(self) -> None:
+        await self._stop()
+        try:
+            await self._flush(is_last=True)
+        except ConflictError:
+            pass  # it is not this writer's any more
+        except RaftstateError as error:
+            log.warning("the last part of an answer that was cut off is not stored: %s", error)
+
+    async def _abandon(self, error: BaseException) -> None:
+        """End the block, if it is still open."""
+        if self._is_open:
+            await self.__aexit__(type(error), error, None)
+
+
+async def _give_back(lease: Lease) -> None:
+    # A lease that can't be revoked ends by itself.
+    with suppress(RaftstateError):
+        await lease.__aexit__(None, None, None)
+
+
+class Answer(SyncFace[AsyncAnswer]):
+    """An answer that others see grow, within `with`; see `AsyncAnswer`. `Conversation.answer` makes it."""
+
+    write = blocking(AsyncAnswer.write)
+    finish = blocking(AsyncAnswer.finish)
+
+    @property
+    def text(self) -> str:
+        """All that was written so far."""
+        return self._run(self._text())
+
+    async def _text(self) -> str:
+        return self._async.text  # on the loop, where parts move from one list to the other
+
+    @property
+    def message(self) -> Message | None:
+        """The stored message, once the answer is finished."""
+        return self._async.message
+
+    def __enter__(self) -> Self:
+        self._run_or_abandon(self._async.__aenter__())
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self._run_or_abandon(self._async.__aexit__(kind, error, trace))
+
+    def _run_or_abandon(self, work: Coroutine[Any, Any, object]) -> None:
+        try:
+            self._run(work)
+        except RaftstateError:
+            raise
+        except BaseException as error:
+            # After a KeyboardInterrupt here, nobody else ends the block. The claim would last as long as the
+            # process.
+            self._run(self._async._abandon(error))
+            raise

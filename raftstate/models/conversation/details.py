@@ -1,0 +1,231 @@
+"""What a conversation has besides its messages: owner, title, metadata, and to whom it is assigned. They
+stand in the label of its log, so each message writes them again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from raftstate.errors import InvalidArgumentError, OutOfRangeError
+from raftstate.models.base.arguments import owner_component, plain_owner
+from raftstate.models.base.change import Change, commit
+from raftstate.models.base.log.log import Log, Seen
+from raftstate.models.base.log.rows import Head
+from raftstate.models.base.middleware import send
+from raftstate.models.base.ownership import with_owner
+from raftstate.models.base.store import Store
+from raftstate.models.base.ttl import Keep, keep_ms_of
+from raftstate.models.codec import codec
+from raftstate.models.codec.codec import decode_row
+from raftstate.models.codec.migrations import Migrations
+from raftstate.models.conversation.index import Cards, Label, Titled, component, owned_conversation
+from raftstate.models.conversation.notes import Notes
+
+TITLE_LETTERS_MAX = 1_000
+METADATA_BYTES_MAX = 4_096
+
+
+class Details(msgspec.Struct, frozen=True):
+    """A conversation's title and metadata, and to whom it is assigned."""
+
+    title: str | None
+    metadata: dict[Any, Any]
+    assigned: str | None
+
+
+def details_of(head: Head | None) -> Details:
+    """Return the details in a head; None: those of a conversation without messages."""
+    if head is None:
+        return Details(None, {}, None)
+    label = decode_row(head.label, Titled, "the label of a conversation")
+    return Details(label.title, codec.decode(label.metadata) if label.metadata else {}, label.assigned)
+
+
+class ConversationDetails:
+    """The part of `AsyncConversation` that opens it, and reads and writes its details.
+
+    Args:
+        store: the store that holds it.
+        name: the conversation's name; not empty.
+        owner: the conversation's owner; see `AsyncClient.conversation`.
+        now: the clock for `created_at`.
+        title, metadata, keep, migrations: see `AsyncClient.conversation`.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        name: str,
+        owner: str | None = None,
+        *,
+        now: Callable[[], datetime] = lambda: datetime.now(UTC),
+        title: str | None = None,
+        metadata: Mapping[Any, Any] | None = None,
+        keep: Keep = None,
+        migrations: Migrations | None = None,
+    ) -> None:
+        self.name = name
+        self._store = store = owned_conversation(store, name, owner)
+        self._owner = owner = plain_owner(owner)
+        self._now = now
+        self._migrations = migrations
+        self._cards = Cards(store, name, keep_ms_of(keep))
+        self._tidies = keep is not None
+        """Whether a first message is still to delete some conversations that have expired."""
+        self._key = self._cards.component
+        if owner is not None:
+            owner_component(owner, "conversation")
+        self._what = f"conversation {name!r}"
+        label = Titled(name, owner, _short(title, "title"), _encoded({} if metadata is None else metadata))
+        self._log = Log(
+            store,
+            ("conversation", self._key),
+            label=msgspec.msgpack.encode(label),
+            check=self._check_owner,
+            what=self._what,
+            unit="message",
+        )
+
+    async def owner(self, *, timeout: float | None = None) -> str | None:
+        """Return the owner. None: the conversation has no owner, or no messages yet."""
+        head = await self._head(timeout)
+        return None if head is None else decode_row(head.label, Label, self._what).owner
+
+    async def details(self, *, timeout: float | None = None) -> Details:
+        """Return the title, the metadata and to whom it is assigned, as of one moment."""
+        return details_of(await self._head(timeout))
+
+    async def title(self, *, timeout: float | None = None) -> str | None:
+        """Return the title. None: the conversation has no title, or no messages yet."""
+        return details_of(await self._head(timeout)).title
+
+    async def set_title(self, title: str | None, *, timeout: float | None = None) -> None:
+        """Give the conversation a title for lists, of up to 1,000 letters; None: remove it.
+
+        Raises `OutOfRangeError` if the conversation has no message yet.
+        """
+        _short(title, "title")
+        await self._commit(lambda seen: self._relabel(seen, title=title), timeout)
+
+    async def metadata(self, *, timeout: float | None = None) -> dict[Any, Any]:
+        """Return the metadata; empty: there is none."""
+        return details_of(await self._head(timeout)).metadata
+
+    async def update_metadata(self, changes: Mapping[Any, Any], *, timeout: float | None = None) -> None:
+        """Set some keys of the metadata, and leave the others. A value of None removes its key.
+
+        Raises:
+            OutOfRangeError: the conversation has no message yet.
+            InvalidArgumentError: the metadata would take more than 4 KiB, or can't be saved.
+        """
+        _encoded(changes)
+
+        def relabel(seen: Seen) -> Change:
+            merged = {**details_of(seen.head).metadata, **changes}
+            kept = {key: value for key, value in merged.items() if value is not None or key not in changes}
+            return self._relabel(seen, metadata=_encoded(kept))
+
+        await self._commit(relabel, timeout)
+
+    async def assigned(self, *, timeout: float | None = None) -> str | None:
+        """Return the agent or person who looks after the conversation; None: nobody."""
+        return details_of(await self._head(timeout)).assigned
+
+    async def assign(self, to: str | None, *, timeout: float | None = None) -> None:
+        """Say who looks after the conversation; None: nobody. Its owner stays.
+
+        Raises `OutOfRangeError` if the conversation has no message yet.
+        """
+        await commit(self._store, lambda: self.prepare_assign(to, timeout=timeout), timeout=timeout)
+
+    async def prepare_assign(self, to: str | None, *, timeout: float | None = None) -> Change:
+        """Return the change of `assign`, to be combined with others in one transaction. It is refused if
+        anything in the conversation changes after this call began.
+        """
+        _short(to, "assigned")
+        seen, change = await self._begin_write(timeout)
+        return await with_owner(self._store, change + self._relabel(seen, assigned=to), timeout)
+
+    async def _commit(self, change_of: Callable[[Seen], Change], timeout: float | None) -> None:
+        async def prepare() -> Change:
+            seen, change = await self._begin_write(timeout)
+            return change + change_of(seen)
+
+        await commit(self._store, prepare, timeout=timeout)
+
+    async def _touch(self, timeout: float | None) -> None:
+        """Wake followers, and let `keep` begin anew. If this is refused, another write has done both."""
+        with suppress(OutOfRangeError):  # erased meanwhile
+            seen, renewal = await self._begin_write(timeout)
+            await send(self._store, renewal + self._relabel(seen), timeout)
+
+    async def _begin_write(self, timeout: float | None, at: datetime | None = None) -> tuple[Seen, Change]:
+        """Return the head for a write that adds no message, and the change that lets `keep` begin anew. The
+        write must include `_relabel`.
+        """
+        cards = self._cards.copy()  # appends must not take this card for written
+        await cards.clear(timeout)
+        seen = await self._log.stored(timeout)
+        if seen.head is None:
+            raise OutOfRangeError(f"{self._what} has no message yet; append one first")
+        self._check_owner(seen.head)
+        return seen, cards.written(seen.head, at or self._now(), moves=False)
+
+    def _relabel(self, seen: Seen, **changes: Any) -> Change:
+        """Return the change that writes the head again, which followers notice. Send it with the change of
+        `_begin_write`: a conversation does not expire while its head is newer than its card.
+        """
+        assert seen.head is not None
+        label = seen.head.label
+        if changes:
+            label = msgspec.msgpack.encode(replace(decode_row(label, Titled, self._what), **changes))
+        return self._log.prepare_relabel(seen, label)
+
+    def _notes(self, head: Head | None) -> Notes:
+        assert head is not None
+        return Notes(self._store, self._key, head)
+
+    async def _head(self, timeout: float | None) -> Head | None:
+        return None if await self._cards.has_expired(timeout) else await self._log.head(timeout=timeout)
+
+    def _check_owner(self, head: Head) -> None:
+        owner = decode_row(head.label, Label, self._what).owner
+        if self._owner not in (None, owner):
+            whose = "nobody" if owner is None else f"{owner!r:.80}"
+            raise InvalidArgumentError(
+                f"{self._what} belongs to {whose}, not to {self._owner!r:.80}; choose another name, or open"
+                " it without an owner",
+                field="owner",
+            )
+
+
+def _short(text: str | None, field: str) -> str | None:
+    """Return a title or a name. Raises InvalidArgumentError."""
+    if text is not None:
+        component(text, "conversation", field)
+        if len(text) > TITLE_LETTERS_MAX:
+            raise InvalidArgumentError(
+                f"the {field} has {len(text):,} letters; the limit is {TITLE_LETTERS_MAX:,}. Cut it",
+                field=field,
+            )
+    return text
+
+
+def _encoded(metadata: Mapping[Any, Any]) -> bytes:
+    """Encode metadata. Raises InvalidArgumentError."""
+    if not isinstance(metadata, Mapping):
+        raise InvalidArgumentError(f"metadata must be a dict, got {metadata!r:.80}", field="metadata")
+    raw = codec.encode(dict(metadata), "metadata") if metadata else b""
+    if len(raw) > METADATA_BYTES_MAX:
+        raise InvalidArgumentError(
+            f"the metadata takes {len(raw):,} bytes; the limit is {METADATA_BYTES_MAX:,}, because each"
+            " message writes it again",
+            field="metadata",
+        )
+    return raw

@@ -1,0 +1,155 @@
+"""Follows a conversation; see `AsyncConversation.follow` and `base.follow`."""
+
+from __future__ import annotations
+
+import base64
+import zlib
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Annotated, Any
+
+import msgspec
+from msgspec.structs import replace
+
+from raftstate.models.base.follow import AsyncFollower, Found, News, numbers_in, position_of
+from raftstate.models.base.log.follow import DELETED, PAGE, entries_after, is_gone, mark_of
+from raftstate.models.base.log.rows import Head
+from raftstate.models.conversation.details import details_of
+from raftstate.models.conversation.messages import message_of, versions_of
+from raftstate.models.conversation.notes import Notes, Part
+
+if TYPE_CHECKING:
+    from raftstate.models.conversation.conversation import AsyncConversation
+
+_CLAIMS_EVERY_S = 0.5
+"""How often to look whether the writers of answers are alive. The end of a lease does not move the head."""
+
+_Count = Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
+
+
+class _Position(msgspec.Struct, array_like=True, omit_defaults=True, forbid_unknown_fields=True):
+    """What a reader has seen.
+
+    Attributes:
+        messages: how many messages.
+        mark: of which log; 0: unknown.
+        edits: the edits up to this revision of the store.
+        details: the checksum of the details; 0: none.
+        answers: for each unfinished answer its attempt, how many letters, and whether it was cut off.
+    """
+
+    messages: _Count = 0
+    mark: _Count = 0
+    edits: _Count = 0
+    details: _Count = 0
+    answers: dict[str, tuple[_Count, _Count, bool]] = {}
+
+
+def _decode(text: str) -> _Position:
+    """Read a position, or that of a message alone. Raises ValueError."""
+    count, _, rest = text.partition(".")
+    [messages] = numbers_in(count, 1)
+    if not rest:
+        return _Position(messages)
+    raw = base64.b64decode(rest + "=" * (-len(rest) % 4), b"-_", validate=True)
+    return replace(msgspec.msgpack.decode(raw, type=_Position), messages=messages)
+
+
+def _encode(position: _Position) -> str:
+    rest = base64.urlsafe_b64encode(msgspec.msgpack.encode(position)).decode().rstrip("=")
+    return f"{position.messages}.{rest}"
+
+
+class _Look:
+    """Collects the updates behind a position, and moves the position with each."""
+
+    def __init__(self, chat: AsyncConversation, head: Head, position: _Position, revision: int) -> None:
+        self._chat = chat
+        self._head = head
+        self._notes: Notes = chat._notes(head)
+        self._at = replace(position, mark=mark_of(head.branch))
+        self._revision = revision
+        self._found: list[Found] = []
+
+    def _tell(self, kind: str, load: Callable[[], Any]) -> None:
+        self._found.append(Found(_encode(self._at), kind, load))
+
+    async def news(self) -> News:
+        """Return the updates."""
+        self._details()
+        if await self._edits() or await self._messages():
+            return News(self._found, more=True)
+        return News(self._found, again_s=_CLAIMS_EVERY_S if await self._answers() else None)
+
+    def _details(self) -> None:
+        details = details_of(self._head)
+        checksum = 0 if details == details_of(None) else zlib.crc32(self._head.label) + 1
+        if checksum != self._at.details:
+            self._at.details = checksum
+            self._tell("details", partial(details_of, self._head))
+
+    async def _edits(self) -> bool:
+        """Tell the edits of messages that the reader has. Return whether there are more."""
+        edits = await self._notes.edits(self._revision)
+        new = sorted(
+            (revision, position)
+            for position, revision in edits.items()
+            if revision > self._at.edits and position <= self._at.messages
+        )
+        for index, (revision, position) in enumerate(new):
+            entries = await self._chat._log.read(self._head, position, position, None)
+            # One commit of `together` can have several edits. The position passes them all at once.
+            is_last = index + 1 == len(new) or new[index + 1][0] > revision
+            self._at.edits = revision if is_last else self._at.edits
+            for entry in entries:  # none, if its owner was forgotten
+                self._tell("edit", partial(message_of, entry, self._chat._migrations))
+            if is_last and index >= PAGE:
+                return True
+        self._at.edits = max(edits.values(), default=0)  # later messages come with their edits
+        return False
+
+    async def _messages(self) -> bool:
+        """Tell the next messages. Return whether there are more."""
+        entries, more = await entries_after(self._chat._log, self._head, self._at.messages)
+        for entry in entries:
+            self._at.messages = entry.position
+            for question in versions_of(entry)[0].answers if self._at.answers else ():
+                self._at.answers.pop(question, None)
+            self._tell("message", partial(message_of, entry, self._chat._migrations))
+        return more
+
+    async def _answers(self) -> bool:
+        """Tell how unfinished answers have changed. Return whether one of them has a writer."""
+        unfinished, seen = await self._chat._unfinished(self._head, self._revision, None), self._at.answers
+        for question in [each for each in seen if each not in unfinished]:
+            del seen[question]
+            self._tell("dropped", partial(Part, question, ""))
+        for question, (attempt, claim) in unfinished.items():
+            is_new = question not in seen or seen[question][0] != attempt
+            _, offset, was_cut_off = (0, 0, False) if is_new else seen[question]
+            if was_cut_off:
+                continue
+            text = await self._notes.text(question, offset, self._revision, None)
+            end = offset + len(text)
+            if text or is_new:
+                seen[question] = attempt, end, False
+                self._tell("part", partial(Part, question, text, offset))
+            if claim is None:
+                seen[question] = attempt, end, True
+                self._tell("cut off", partial(Part, question, "", end, True))
+        return any(each.claim is not None for each in unfinished.values())
+
+
+def follow(chat: AsyncConversation, after: str | int | None) -> AsyncFollower:
+    """Return a follower of a conversation."""
+
+    async def look(at: str, revision: int) -> News:
+        position = _decode(at)
+        has_expired = await chat._cards.copy().has_expired(None)
+        head = None if has_expired else await chat._log.head(revision=revision)
+        if is_gone(head, position.messages, position.mark):
+            return DELETED
+        return News() if head is None else await _Look(chat, head, position, revision).news()
+
+    kind = chat._owner, None if chat._migrations is None else tuple(map(id, chat._migrations))
+    return AsyncFollower(chat._store, [chat._log.head_key], look, position_of(after, _decode), kind)

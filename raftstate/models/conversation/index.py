@@ -1,0 +1,283 @@
+"""The card of a conversation: when it last got a message, and how long it is kept.
+
+    ("conversation card", name)                     the card, if the conversation has an owner or a `keep`
+    ("conversation recent", owner, -time, name)     lists the conversations of an owner, the newest first
+
+Both are written in the transaction that stores a message. Neither holds any content: the title is in the
+log's label, and the last message is read from the log. So an older release, which doesn't know these rows,
+still erases all that was said. It leaves a card that names a branch which no longer exists. Readers pass over
+such a card, and `mend` deletes it.
+
+As in `base.ttl`, a conversation has expired only if its card is due and none of its rows is newer than that.
+"""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from typing import Any
+
+import msgspec
+
+from raftstate.errors import ConflictError
+from raftstate.models.base import records
+from raftstate.models.base.arguments import name_component, owner_component
+from raftstate.models.base.change import Change, commit
+from raftstate.models.base.filters import microseconds
+from raftstate.models.base.log.log import Entry, Log
+from raftstate.models.base.log.rows import Head
+from raftstate.models.base.middleware import send
+from raftstate.models.base.ownership import owned
+from raftstate.models.base.store import Row, Store, encryption_of
+from raftstate.models.base.ttl import FOR_EVER, GUARDED_KEYS_MAX, Stamp, clear_few, not_after, untouched
+from raftstate.models.base.tuples import Element, pack, prefix_range
+from raftstate.models.codec.codec import decode_row
+from raftstate.models.conversation.messages import versions_of
+from raftstate.models.conversation.notes import drop_all
+from raftstate.protocol.compare import where
+from raftstate.protocol.operations import Delete, Put
+
+CARDS, RECENT, OWNED, PENDING = (f"conversation {each}" for each in ("card", "recent", "of", "pending"))
+NAME_BYTES_MAX = 100
+"""In keys, a longer name, owner or id is replaced by its hash. So two of them fit into a key, even if they
+consist of zeros, which take two bytes each.
+"""
+_ENDS_WITH_CARD_MAX = 3
+"""How often an erase tries to take the card along. Each message moves the card, so the erase of a busy
+conversation would be refused for ever. After that it deletes the card in a step of its own.
+"""
+
+
+class Label(msgspec.Struct, array_like=True, frozen=True):
+    """The fixed properties of a conversation."""
+
+    name: str
+    owner: str | None
+
+
+class Titled(Label, array_like=True, frozen=True, omit_defaults=True):
+    """The label of a conversation's log. Older releases keep it whole, and read what they know.
+
+    `metadata`: encoded; empty: none.
+    """
+
+    title: str | None = None
+    metadata: bytes = b""
+    assigned: str | None = None
+
+
+class Card(Stamp, array_like=True, frozen=True, tag=1):
+    """`branch`: that of the log which it describes. `at_us`: the time of the last message, or of the fork."""
+
+    owner: str | None
+    branch: bytes
+    at_us: int
+
+
+class Cards:
+    """The rows that stand beside the log of one conversation.
+
+    Args:
+        store: the store that holds them.
+        name: the conversation's name.
+        keep_ms: what writes set; None: they leave it as it is.
+    """
+
+    def __init__(self, store: Store, name: str, keep_ms: int | None = None) -> None:
+        self._name = name
+        self._keep_ms = keep_ms
+        self.component = component(name, "conversation")
+        self._store = owned_conversation(store, name, follows=True)
+        self._what = f"conversation {name!r}"
+        self._key = pack((CARDS, self.component))
+        self.seen: Card | None = None
+        """The card as it was last read, or is about to be written."""
+
+    @property
+    def keep_ms(self) -> int:
+        """How long the conversation is kept after the next write, as far as is known."""
+        if self._keep_ms is not None:
+            return self._keep_ms
+        return FOR_EVER if self.seen is None else self.seen.keep_ms
+
+    def copy(self, keep_ms: int | None = None) -> Cards:
+        """Return an object that has seen the same card. Appends share `seen`, so other writes use a copy."""
+        cards = Cards(self._store, self._name, self._keep_ms if keep_ms is None else keep_ms)
+        cards.seen = self.seen
+        return cards
+
+    def log(self) -> Log:
+        """Return the conversation's log, whoever owns it."""
+        return Log(self._store, ("conversation", self.component), what=self._what, unit="message")
+
+    async def look(self, timeout: float | None) -> Row | None:
+        """Read the card into `seen`, and return its row."""
+        row = await self._store.get(self._key, timeout=timeout)
+        self.seen = None if row is None else decode_row(row.value, Card, f"the card of {self._what}")
+        return row
+
+    def card_of(self, head: Head | None) -> Card | None:
+        """Return `seen` if it describes the log with this head."""
+        return self.seen if head and self.seen and self.seen.branch == head.branch else None
+
+    def written(self, head: Head, at: datetime, *, moves: bool = True) -> Change:
+        """Return the change that goes with a write at some moment. It is refused unless the card is `seen`.
+
+        `moves`: whether the conversation becomes its owner's newest.
+        """
+        card, owner = self.card_of(head), decode_row(head.label, Label, self._what).owner
+        keep_ms = (card.keep_ms if card else FOR_EVER) if self._keep_ms is None else self._keep_ms
+        if owner is None and keep_ms == FOR_EVER:
+            return self._replace(None)
+        at_us = card.at_us if card and not moves else microseconds(at)
+        return self._replace(Card(self._name, keep_ms, records.now_ms(), owner, head.branch, at_us))
+
+    def _replace(self, new: Card | None) -> Change:
+        old, self.seen = self.seen, new
+        if old is None and new is None:
+            return Change()
+        subject = where(self._key)
+        same = subject.missing() if old is None else subject.value == msgspec.msgpack.encode(old)
+        operations = [Delete(self._key) if new is None else Put(self._key, msgspec.msgpack.encode(new))]
+        before, after = self.list_key(old), self.list_key(new)
+        if before not in (None, after):
+            operations.append(Delete(before))
+        if after not in (None, before):
+            operations.append(Put(after, self._name.encode()))
+        return Change((same,), tuple(operations))
+
+    def list_key(self, card: Card | None) -> Any:
+        """Return the key that lists a card among its owner's newest; None: it has no owner."""
+        if card is None or card.owner is None:
+            return None
+        return pack(
+            (RECENT, owner_component(card.owner, "conversation", self._store), -card.at_us, self.component)
+        )
+
+    def owned_key(self, owner: str) -> bytes:
+        """Return the key that lists the conversation by its name."""
+        return pack((OWNED, owner_component(owner, "conversation", self._store), self.component))
+
+    async def end(self, of: Log | None, timeout: float | None) -> None:
+        """End the log (see `Log.prepare_delete`), and delete the rows that belong to it."""
+        attempts = 0
+
+        async def prepare() -> Change:
+            nonlocal attempts
+            attempts += 1
+            change = await self._prepare_end(of, timeout)
+            await self.look(timeout)
+            return (
+                change + self._replace(None)
+                if change.operations and attempts <= _ENDS_WITH_CARD_MAX
+                else change
+            )
+
+        await commit(self._store, prepare, timeout=timeout)
+        if self.seen is not None:
+            await self.mend(timeout)
+
+    async def _prepare_end(self, of: Log | None, timeout: float | None) -> Change:
+        log = self.log()
+        change = await log.prepare_delete(of=of, timeout=timeout)
+        head = await log.head(timeout=timeout)
+        if head is None or not change.operations:
+            return Change()
+        start, end = prefix_range((PENDING, self.component))
+        owner = decode_row(head.label, Label, self._what).owner
+        listed = [] if owner is None else [Delete(self.owned_key(owner))]
+        return change + Change((), (Delete(start, range_end=end), drop_all(self.component), *listed))
+
+    async def has_expired(self, timeout: float | None) -> bool:
+        """Return whether readers must take the conversation for deleted."""
+        return await self._expired(await self.look(timeout), timeout) is not None
+
+    async def _expired(self, row: Row | None, timeout: float | None) -> Change | None:
+        """Return compares that hold while the conversation of the card just read has expired; None: it has
+        not.
+        """
+        card = self.seen
+        if row is None or card is None or not card.is_due:
+            return None
+        seen = await self.log().stored(timeout)
+        if seen.head is None or seen.head.branch != card.branch or seen.revision > row.mod_revision:
+            return None
+        # Edits write to the rows of messages.
+        spans = seen.head.spans(seen.head.length - GUARDED_KEYS_MAX + 1)
+        edited = await untouched(self._store, [*map(seen.head.interval, spans)], row.mod_revision, timeout)
+        if edited is None:
+            return None
+        head = prefix_range(("conversation", self.component))
+        same = where(self._key).mod_revision == row.mod_revision
+        return Change((same, *not_after(row.mod_revision, [head, *edited])))
+
+    async def clear(self, timeout: float | None) -> bool:
+        """Delete the conversation if it has expired, and return whether it had. `seen` is then up to date."""
+        row = await self.look(timeout)
+        if self.seen is None or not self.seen.is_due:
+            return False
+        guard = await self._expired(row, timeout)
+        change = Change() if guard is None else await self._prepare_end(None, timeout)
+        # The card stays for now. If this is interrupted, it tells the next one to go on.
+        is_ended = False
+        if guard is not None and change.operations:
+            is_ended = (await send(self._store, guard + change, timeout)).succeeded
+        await self.mend(timeout)
+        await self.look(timeout)
+        return is_ended
+
+    async def clear_others(self, timeout: float | None) -> None:
+        """Look at a few conversations, and delete those that have expired."""
+        prefix = (CARDS, self.component)
+        await clear_few(self._store, prefix, lambda name: Cards(self._store, name).clear(timeout), timeout)
+
+    async def mend(self, timeout: float | None) -> None:
+        """Make the card fit the log, after an older release or an interrupted delete. This tries once: if
+        somebody writes meanwhile, the card is theirs to write.
+        """
+        own, log = Cards(self._store, self._name), self.log()
+        row, seen = await own.look(timeout), await log.stored(timeout)
+        card = own.card_of(seen.head)
+        is_longer = row is not None and seen.revision > row.mod_revision
+        if card and not is_longer and (not card.is_due or await own._expired(row, timeout) is not None):
+            return
+        if row is not None and card is None:
+            await log.clean(timeout=timeout)
+        if seen.head is None:
+            change = own._replace(None)
+        else:
+            try:
+                last = await last_entry(log, seen.head, timeout)
+            except ConflictError:
+                return  # it was erased just now
+            at = datetime.now(UTC) if last is None else versions_of(last)[0].at
+            change = own.written(seen.head, at, moves=is_longer)
+        if change.operations:
+            await send(self._store, Change((log.unmoved(seen),)) + change, timeout)
+
+
+def owned_conversation(store: Store, name: str, owner: str | None = None, *, follows: bool = False) -> Store:
+    """Return the store through which a conversation is written; see `base.ownership`."""
+    if encryption_of(store) is None:
+        return store
+    if owner is not None:
+        owner_component(owner, "conversation")
+    key = pack(("conversation", component(name, "conversation"), "head"))
+    return owned(store, key, owner, what=f"conversation {name!r}", named=owner_named_in, follows=follows)
+
+
+def owner_named_in(row: Row) -> str | None:
+    """Return the owner in the head of a conversation's log."""
+    return decode_row(decode_row(row.value, Head, "a conversation").label, Label, "a conversation").owner
+
+
+async def last_entry(log: Log, head: Head, timeout: float | None) -> Entry | None:
+    """Return the last message; None: all were a forgotten owner's. Raises ConflictError after an erase."""
+    for span in reversed([*head.spans()]):
+        for entry in await log.read(head, span.last, span.last, timeout):
+            return entry
+    return None
+
+
+def component(name: str, what: str, field: str = "name") -> Element:
+    """Return a name or an id as it appears in the keys of conversations."""
+    return name_component(name, what, NAME_BYTES_MAX, field=field)

@@ -1,0 +1,157 @@
+"""Lists conversations: by name, or an owner's newest. `index` has the rows."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from datetime import datetime
+from typing import Any, cast
+
+import msgspec
+
+from raftstate.errors import ConflictError
+from raftstate.models.base.arguments import check_whole, owner_component
+from raftstate.models.base.filters import Period, microseconds, moment_of
+from raftstate.models.base.log.rows import Head
+from raftstate.models.base.names import asked, names
+from raftstate.models.base.scan import scan
+from raftstate.models.base.store import Row, Store, is_moving, refuse_missing_keys
+from raftstate.models.base.ttl import clear_all
+from raftstate.models.base.tuples import Element, pack, prefix_range, unpack
+from raftstate.models.codec.codec import decode_row
+from raftstate.models.conversation.details import details_of
+from raftstate.models.conversation.index import CARDS, OWNED, PENDING, RECENT, Cards, Label, last_entry
+from raftstate.models.conversation.messages import Message, message_of
+from raftstate.models.conversation.notes import clear_notes
+
+_PAGE_ROWS = 100
+
+
+class ConversationSummary(msgspec.Struct, frozen=True):
+    """A conversation in a list.
+
+    Attributes:
+        name: its name.
+        title: see `AsyncConversation.set_title`; None: it has none.
+        updated_at: when it last got a message, or was forked from another, on the writer's clock.
+        last: its last message as it was saved. Its position is the number of messages.
+        metadata: see `AsyncConversation.update_metadata`.
+        assigned: see `AsyncConversation.assign`.
+    """
+
+    name: str
+    title: str | None
+    updated_at: datetime
+    last: Message
+    metadata: dict[Any, Any] = {}
+    assigned: str | None = None
+
+
+async def conversations(store: Store, owner: str | None, pending: bool) -> AsyncIterator[str]:
+    """Yield the names of conversations: those of `owner`, or all if it is None. `pending`: only those with
+    unanswered messages.
+    """
+    place: tuple[Element, ...] = ("conversation",)
+    if pending:
+        place = (PENDING,)
+    elif owner is not None and not await is_moving(store, None):
+        place = (OWNED, owner_component(owner, "conversation", store))
+    stored = _names(store, place, owner, None)
+    async for name, has_expired in asked(stored, lambda name: Cards(store, name).has_expired(None)):
+        if not has_expired:
+            yield name
+
+
+async def _names(
+    store: Store, place: tuple[Element, ...], owner: str | None, timeout: float | None
+) -> AsyncIterator[str]:
+    last = None
+    async for row in scan(store, *prefix_range(place), timeout=timeout):
+        raw = decode_row(row.value, Head, "a conversation").label if place == ("conversation",) else row.value
+        label = decode_row(raw, Label, "the name of a conversation")
+        if label.name != last and owner in (None, label.owner):
+            last = label.name
+            yield last
+    if owner is not None and last is None:
+        await refuse_missing_keys(store, timeout)
+
+
+async def recent(
+    store: Store, owner: str, limit: int, period: Period, timeout: float | None
+) -> list[ConversationSummary]:
+    """Return the newest conversations of an owner; see `AsyncClient.recent_conversations`."""
+    check_whole(limit, "limit", 1)
+    places = [(RECENT, owner_component(owner, "conversation"))] if await is_moving(store, timeout) else []
+    places.append((RECENT, owner_component(owner, "conversation", store)))
+    found = [each for place in places for each in await _recent(store, place, owner, limit, period, timeout)]
+    if not found:
+        await refuse_missing_keys(store, timeout)
+    if len(places) > 1:
+        newest = {each.name: each for each in sorted(found, key=lambda each: each.updated_at)}
+        return sorted(newest.values(), key=lambda each: each.updated_at, reverse=True)[:limit]
+    return found
+
+
+async def _recent(
+    store: Store, place: tuple[Element, ...], owner: str, limit: int, period: Period, timeout: float | None
+) -> list[ConversationSummary]:
+    (start, end), (since, until) = prefix_range(place), period.checked()
+    if until is not None:
+        start = pack((*place, 1 - microseconds(until)))
+    if since is not None:
+        end = pack((*place, 1 - microseconds(since)))
+    found: dict[str, ConversationSummary] = {}
+    more = start < end
+    while more and len(found) < limit:
+        count = min(limit - len(found), _PAGE_ROWS)
+        page = await store.range(start, end, limit=count, skip_count=True, timeout=timeout)
+        for summary in await asyncio.gather(*(_summary(store, owner, row, timeout) for row in page.kvs)):
+            if summary is not None:
+                found.setdefault(summary.name, summary)
+        more = page.more
+        start = page.kvs[-1].key + b"\x00" if more else end
+    return [*found.values()]
+
+
+async def _summary(store: Store, owner: str, row: Row, timeout: float | None) -> ConversationSummary | None:
+    """Return the conversation that a row lists; None: it is gone."""
+    name = row.value.decode()
+    cards = Cards(store, name)
+    if await cards.has_expired(timeout):
+        return None
+    log = cards.log()
+    head = await log.head(timeout=timeout)
+    card = cards.card_of(head)
+    if head is None or card is None or card.owner != owner:
+        return None
+    try:
+        last = await last_entry(log, head, timeout)
+    except ConflictError:
+        return None  # it was erased just now
+    if last is None:
+        return None
+    details, at = details_of(head), moment_of(-cast(int, unpack(row.key)[2]))
+    return ConversationSummary(name, details.title, at, message_of(last), details.metadata, details.assigned)
+
+
+async def clear_conversations(store: Store, timeout: float | None) -> int:
+    """Delete all conversations that have expired, and return how many there were. Bring the lists up to date
+    with what older releases have written and erased.
+    """
+
+    async def tend(name: str) -> bool:
+        cards = Cards(store, name)
+        is_cleared = await cards.clear(timeout)
+        if cards.seen is not None:
+            await cards.mend(timeout)
+        return is_cleared
+
+    async def add(name: str) -> bool:
+        cards = Cards(store, name)
+        if await cards.look(timeout) is None:
+            await cards.mend(timeout)
+        return False
+
+    await clear_notes(store, timeout)
+    await clear_all(_names(store, (OWNED,), None, timeout), add)
+    return await clear_all(names(store, CARDS, timeout=timeout), tend)

@@ -1,0 +1,89 @@
+"""Messages, and what is stored of them: all versions. The last one is current; the others are from before the
+message was edited or migrated.
+"""
+
+from __future__ import annotations
+
+from datetime import datetime
+from itertools import pairwise
+from typing import Any
+
+import msgspec
+
+from raftstate.errors import FailedPreconditionError
+from raftstate.models.base.append_result import Shown
+from raftstate.models.base.log.log import Entry
+from raftstate.models.codec import codec
+from raftstate.models.codec.codec import decode_row
+from raftstate.models.codec.migrations import Migrations
+
+
+class Edit(msgspec.Struct, frozen=True):
+    """An earlier content of a message, the time of the edit, and who made it, if they gave a name."""
+
+    content: Any
+    edited_at: datetime
+    by: str | None = None
+
+
+class Message(Shown, frozen=True):
+    """A message of a conversation.
+
+    Attributes:
+        id: unique within the conversation.
+        position: 1 for the first message.
+        content: plain data.
+        created_at: the time on the writer's clock.
+        edits: what it said before, oldest first.
+        by: who wrote it, if they gave a name.
+        answers: the ids of the pending messages that it has answered.
+    """
+
+    id: str
+    position: int
+    content: Any
+    created_at: datetime
+    edits: tuple[Edit, ...] = ()
+    by: str | None = None
+    answers: tuple[str, ...] = ()
+
+
+class Version(msgspec.Struct, array_like=True, frozen=True, omit_defaults=True):
+    """What a message says since a moment. Older releases read the first two fields.
+
+    `at`: a datetime, see `checkpoints.Record`. `schema`: how many migrations the content has been through.
+    `by`, `answers`: see `Message`.
+    """
+
+    at: Any
+    content: bytes
+    schema: int = 0
+    by: str | None = None
+    answers: tuple[str, ...] = ()
+
+
+def message_of(entry: Entry, migrations: Migrations | None = None) -> Message:
+    """Return the message that an entry holds. Without migrations, its content is as it was saved."""
+    versions = versions_of(entry)
+    edits = tuple(Edit(codec.decode(old.content), new.at, new.by) for old, new in pairwise(versions))
+    content = codec.decode(versions[-1].content)
+    if migrations is not None:
+        check_schema(entry, versions[-1], migrations)
+        for migrate in migrations[versions[-1].schema :]:
+            content = migrate(content)
+    first = versions[0]
+    return Message(entry.id, entry.position, content, first.at, edits, first.by, first.answers)
+
+
+def check_schema(entry: Entry, version: Version, migrations: Migrations) -> None:
+    """Raise FailedPreconditionError if a message has been through more migrations than these."""
+    if version.schema > len(migrations):
+        raise FailedPreconditionError(
+            f"message {entry.position} was saved by a later version of this program: it has been through"
+            f" {version.schema} migrations, and here there are {len(migrations)}"
+        )
+
+
+def versions_of(entry: Entry) -> list[Version]:
+    """Return all versions of a message, oldest first."""
+    return decode_row(entry.data, list[Version], f"message {entry.position}")

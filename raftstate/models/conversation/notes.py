@@ -1,0 +1,191 @@
+"""The notes of a conversation: rows that belong to it, but not to its log.
+
+All keys begin with ("conversation notes", name, branch):
+
+    ("answer", question)        an answer was begun, and is not finished
+    ("claim", question)         its writer is alive; the row ends with the writer's lease
+    ("edit", position)          this message was edited; the row's revision says when
+    ("summary", -position)      a summary of the messages up to this position
+    ("text", question, end)     a part of an unfinished answer, which ends at this offset
+
+Each write of a note also writes the head of the log. So followers watch one key, and a compare of the head
+guards all notes. Only the end of a lease does not move the head.
+
+An older release that erases the conversation leaves these rows. They name a branch that is gone, so nobody
+reads them, and `upkeep` deletes them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from datetime import datetime
+from typing import Any, NamedTuple, cast
+
+import msgspec
+
+from raftstate.models.base.arguments import name_component
+from raftstate.models.base.log.rows import Head
+from raftstate.models.base.scan import scan
+from raftstate.models.base.store import Row, Store
+from raftstate.models.base.tuples import Element, pack, prefix_range, unpack
+from raftstate.models.codec.codec import decode_row
+from raftstate.protocol.operations import Delete, Put
+
+NOTES = "conversation notes"
+_ID_BYTES_MAX = 100
+
+
+class Part(msgspec.Struct, frozen=True):
+    """Text of an answer that is not finished.
+
+    Attributes:
+        question: the id of the message that it answers.
+        text: the text, or the next piece of it.
+        offset: how many letters come before this piece. At 0 the answer begins, or begins anew.
+        is_cut_off: whether its writer has died or given up. The question then waits again.
+    """
+
+    question: str
+    text: str
+    offset: int = 0
+    is_cut_off: bool = False
+
+
+class Summary(msgspec.Struct, frozen=True):
+    """A text that stands for the messages up to the position `upto`."""
+
+    text: str
+    upto: int
+    created_at: datetime
+
+
+class Begun(msgspec.Struct, array_like=True, frozen=True, tag=1):
+    """The value of an answer's row. `attempt`: a random number of its writer."""
+
+    question: str
+    attempt: int
+
+
+class _Summary(msgspec.Struct, array_like=True, frozen=True, tag=1):
+    """`at`: a datetime, see `checkpoints.Record`."""
+
+    text: str
+    at: Any
+
+
+class Unfinished(NamedTuple):
+    """An answer that was begun. `claim`: the row of its writer; None: it was cut off."""
+
+    attempt: int
+    claim: Row | None
+
+
+class Notes:
+    """The notes of the conversation with this head. `name`: as it appears in keys."""
+
+    def __init__(self, store: Store, name: Element, head: Head) -> None:
+        self._store = store
+        self._place = (NOTES, name, head.branch)
+
+    def key(self, kind: str, question: str, *rest: Element) -> bytes:
+        """Return the key of a note about a question."""
+        return pack((*self._place, kind, name_component(question, "message", _ID_BYTES_MAX), *rest))
+
+    async def unfinished(self, revision: int | None, timeout: float | None) -> dict[str, Unfinished]:
+        """Return the unfinished answers by their questions, at a revision of the store; None: now."""
+        span = pack((*self._place, "answer")), pack((*self._place, "edit"))
+        rows = {row.key: row async for row in scan(self._store, *span, revision=revision, timeout=timeout)}
+        begun = [
+            decode_row(row.value, Begun, "an unfinished answer")
+            for key, row in rows.items()
+            if unpack(key)[3] == "answer"
+        ]
+        return {
+            each.question: Unfinished(each.attempt, rows.get(self.key("claim", each.question)))
+            for each in begun
+        }
+
+    async def text(self, question: str, offset: int, revision: int, timeout: float | None) -> str:
+        """Return the text of an unfinished answer from an offset on."""
+        span = self.key("text", question, offset + 1), self.key("text", question) + b"\xff"
+        parts = []
+        async for row in scan(self._store, *span, revision=revision, timeout=timeout):
+            # Parts overlap if a writer did not learn that one was stored.
+            end = cast(int, unpack(row.key)[-1])
+            parts.append(decode_row(row.value, str, "a part of an answer")[offset - end :])
+            offset = end
+        return "".join(parts)
+
+    def put_text(self, question: str, offset: int, text: str) -> Put:
+        """Return the operation that stores a part of an answer."""
+        return Put(self.key("text", question, offset + len(text)), msgspec.msgpack.encode(text))
+
+    def drop_text(self, question: str) -> Delete:
+        """Return the operation that deletes all parts of an answer."""
+        return Delete(self.key("text", question) + b"\x01", range_end=self.key("text", question) + b"\xff")
+
+    def drop(self, question: str) -> tuple[Delete, ...]:
+        """Return the operations that delete an unfinished answer."""
+        rows = Delete(self.key("answer", question)), Delete(self.key("claim", question))
+        return (*rows, self.drop_text(question))
+
+    def put_edit(self, position: int) -> Put:
+        """Return the operation that notes an edit."""
+        return Put(pack((*self._place, "edit", position)), b"")
+
+    async def edits(self, revision: int) -> Mapping[int, int]:
+        """Return the revision of the last edit of each edited message, by its position."""
+        rows = scan(self._store, *prefix_range((*self._place, "edit")), keys_only=True, revision=revision)
+        return {cast(int, unpack(row.key)[-1]): row.mod_revision async for row in rows}
+
+    def put_summary(self, summary: Summary) -> Put:
+        """Return the operation that stores a summary."""
+        row = msgspec.msgpack.encode(_Summary(summary.text, summary.created_at))
+        return Put(pack((*self._place, "summary", -summary.upto)), row)
+
+    async def summary(self, position: int, timeout: float | None) -> Summary | None:
+        """Return the summary that covers the most messages, but none behind a position."""
+        for row in await self.summary_rows(position, timeout):
+            stored = decode_row(row.value, _Summary, "a summary")
+            return Summary(stored.text, -cast(int, unpack(row.key)[-1]), stored.at)
+        return None
+
+    async def summary_rows(self, position: int, timeout: float | None) -> tuple[Row, ...]:
+        """Return the row of `summary`, if there is one."""
+        span = pack((*self._place, "summary", -position)), prefix_range((*self._place, "summary"))[1]
+        return (await self._store.range(*span, limit=1, skip_count=True, timeout=timeout)).kvs
+
+    def put_copy(self, summary: Row) -> Put:
+        """Return the operation that stores another conversation's summary. It stays its owner's."""
+        return Put(pack((*self._place, *unpack(summary.key)[-2:])), summary.value, owner=summary.owner)
+
+
+def with_text(answer: Part, key: bytes, value: bytes) -> Part | None:
+    """Return an unfinished answer with the text in a row; None: that row does not continue it."""
+    place, _, _, kind, question, end = [*unpack(key), None, None, None, None][:6]
+    if (place, kind, question) != (NOTES, "text", name_component(answer.question, "message", _ID_BYTES_MAX)):
+        return None
+    text, missing = decode_row(value, str, "a part of an answer"), cast(int, end) - len(answer.text)
+    if missing > len(text):
+        return None
+    return answer if missing <= 0 else msgspec.structs.replace(answer, text=answer.text + text[-missing:])
+
+
+def drop_all(name: Element) -> Delete:
+    """Return the operation that deletes all notes of a conversation."""
+    start, end = prefix_range((NOTES, name))
+    return Delete(start, range_end=end)
+
+
+async def clear_notes(store: Store, timeout: float | None) -> None:
+    """Delete the notes of conversations that an older release has erased."""
+    start, end = prefix_range((NOTES,))
+    while True:
+        page = await store.range(start, end, limit=1, keys_only=True, skip_count=True, timeout=timeout)
+        if not page.kvs:
+            return
+        _, name, branch, *_ = unpack(page.kvs[0].key)
+        first, start = prefix_range((NOTES, name, branch))
+        row = await store.get(pack(("conversation", name, "head")), timeout=timeout)
+        if row is None or decode_row(row.value, Head, "a conversation").branch != branch:
+            await store.txn().then(Delete(first, range_end=start)).commit(timeout=timeout)

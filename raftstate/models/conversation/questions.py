@@ -1,0 +1,148 @@
+"""The messages of a conversation that wait for an answer.
+
+    ("conversation pending", name, id)     a message that waits
+
+The row is written with the message, and deleted with its answer.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+
+import msgspec
+
+from raftstate.errors import ConflictError, OutOfRangeError
+from raftstate.models.base.change import Change, commit, unmoved
+from raftstate.models.base.log.log import Entry
+from raftstate.models.base.log.rows import Head
+from raftstate.models.base.scan import scan
+from raftstate.models.base.tuples import pack, prefix_range
+from raftstate.models.codec.codec import decode_row
+from raftstate.models.conversation.answers import check_free
+from raftstate.models.conversation.details import ConversationDetails
+from raftstate.models.conversation.index import PENDING, Label, component
+from raftstate.models.conversation.messages import Message, message_of
+from raftstate.models.conversation.notes import Part, Unfinished
+from raftstate.protocol.operations import Delete, Put
+
+
+class _Pending(Label, array_like=True, frozen=True):
+    id: str
+
+
+class ConversationQuestions(ConversationDetails):
+    """The part of `AsyncConversation` that knows which messages wait for an answer."""
+
+    async def pending(self, *, timeout: float | None = None) -> list[Message]:
+        """Return the messages that wait for an answer, in order.
+
+        These are the messages stored with `pending=True` that no message `answers`, nobody has acknowledged,
+        and no `answer` has claimed. After a restart, a program finds here what it still has to do.
+        """
+        waiting = set() if await self._cards.has_expired(timeout) else await self._waiting(None, timeout)
+        if waiting and (head := await self._log.head(timeout=timeout)) is not None:
+            unfinished = await self._notes(head).unfinished(None, timeout)
+            waiting -= {question for question, each in unfinished.items() if each.claim is not None}
+        found = [entry for id in waiting if (entry := await self._log.find(id, timeout=timeout))]
+        return [
+            message_of(entry, self._migrations) for entry in sorted(found, key=lambda each: each.position)
+        ]
+
+    async def _waiting(self, revision: int | None, timeout: float | None) -> set[str]:
+        """Return the ids of the unanswered messages at a revision of the store; None: now."""
+        rows = scan(self._store, *self._all_pending(), revision=revision, timeout=timeout)
+        return {
+            decode_row(row.value, _Pending, f"a pending message of {self._what}").id async for row in rows
+        }
+
+    async def acknowledge(self, id: str, *, timeout: float | None = None) -> None:
+        """Mark a message as no longer pending. An unfinished answer to it is dropped, and its writer gets
+        `ConflictError`. Repeating this has no effect.
+
+        Raises `OutOfRangeError` if there is no message with this id.
+        """
+        await self._cards.clear(timeout)
+
+        async def prepare() -> Change:
+            await self._find(id, timeout)
+            seen, change = await self._log.stored(timeout), Change((), (Delete(self._key_of_pending(id)),))
+            if seen.head is None:
+                return Change()
+            notes = self._notes(seen.head)
+            if await self._store.get(notes.key("answer", id), timeout=timeout) is None:
+                return change + Change((unmoved(notes.key("answer", id), None),))
+            seen, renewal = await self._begin_write(timeout)
+            return change + renewal + self._relabel(seen) + Change((), self._notes(seen.head).drop(id))
+
+        await commit(self._store, prepare, timeout=timeout)
+
+    async def unfinished(self, *, timeout: float | None = None) -> list[Part]:
+        """Return the answers that are being written or were cut off, each with its whole text so far."""
+        while not await self._cards.has_expired(timeout):
+            head, revision = await self._log.head_now(timeout=timeout)
+            if head is None:
+                break
+            notes = self._notes(head)
+            with suppress(OutOfRangeError):  # compacted meanwhile
+                return [
+                    Part(question, await notes.text(question, 0, revision, timeout), 0, each.claim is None)
+                    for question, each in (await self._unfinished(head, revision, timeout)).items()
+                ]
+        return []
+
+    async def _unfinished(
+        self, head: Head | None, revision: int | None, timeout: float | None
+    ) -> dict[str, Unfinished]:
+        """Return the unfinished answers to messages that still wait. An older release leaves the others
+        behind when it answers or acknowledges a message.
+        """
+        begun = await self._notes(head).unfinished(revision, timeout)
+        return {
+            question: each
+            for question, each in begun.items()
+            if await self._store.get(self._key_of_pending(question), revision=revision, timeout=timeout)
+        }
+
+    def _asked(self, head: Head, id: str) -> Change:
+        """Return the change that lets a message wait."""
+        note = _Pending(self.name, decode_row(head.label, Label, self._what).owner, id)
+        return Change((), (Put(self._key_of_pending(id), msgspec.msgpack.encode(note)),))
+
+    async def _answered(
+        self, head: Head, questions: Sequence[str], attempt: int, timeout: float | None
+    ) -> Change:
+        """Return the change that ends the waiting of questions. Raises ConflictError."""
+        if not questions:
+            raise ConflictError(f"no message of {self._what} waits for this answer; nothing was stored")
+        notes, change = self._notes(head), Change()
+        unfinished = await notes.unfinished(None, timeout)
+        for question in questions:
+            change += await self._waits(question, timeout)
+            check_free(self._what, question, unfinished.get(question), attempt)
+            dropped = notes.drop(question) if question in unfinished else ()
+            change += Change((), (Delete(self._key_of_pending(question)), *dropped))
+        return change
+
+    async def _waits(self, question: str, timeout: float | None) -> Change:
+        """Return the compare that holds while a message is pending. Raises ConflictError if it is not."""
+        key = self._key_of_pending(question)
+        row = await self._store.get(key, timeout=timeout)
+        if row is None:
+            raise ConflictError(
+                f"message {question!r:.80} of {self._what} does not wait for an answer: it has one, or was"
+                " not appended with pending=True; nothing was stored"
+            )
+        return Change((unmoved(key, row),))
+
+    async def _find(self, id: str, timeout: float | None) -> Entry:
+        entry = await self._log.find(id, timeout=timeout)
+        if entry is None:
+            raise OutOfRangeError(f"{self._what} has no message {id!r:.80}", field="id")
+        return entry
+
+    def _key_of_pending(self, id: str) -> bytes:
+        return pack((PENDING, self._key, component(id, "message", "id")))
+
+    def _all_pending(self) -> tuple[bytes, bytes]:
+        return prefix_range((PENDING, self._key))

@@ -1,0 +1,54 @@
+"""Conversations for programs without an event loop."""
+
+from __future__ import annotations
+
+from raftstate._util.sync_wrapper import Run, SyncFace, blocking, opening
+from raftstate.models.base.follow import Follower
+from raftstate.models.conversation.answers import Answer
+from raftstate.models.conversation.conversation import AsyncConversation
+
+
+class Conversation(SyncFace[AsyncConversation]):
+    """A conversation for threads; see `AsyncConversation`. `Client.conversation` makes it. Threads may share
+    it.
+    """
+
+    def __init__(self, inner: AsyncConversation, run: Run) -> None:
+        super().__init__(inner, run)
+        self.name = inner.name
+
+    append = blocking(AsyncConversation.append)
+    pending = blocking(AsyncConversation.pending)
+    acknowledge = blocking(AsyncConversation.acknowledge)
+    edit = blocking(AsyncConversation.edit)
+    set_title = blocking(AsyncConversation.set_title)
+    metadata = blocking(AsyncConversation.metadata)
+    update_metadata = blocking(AsyncConversation.update_metadata)
+    assigned = blocking(AsyncConversation.assigned)
+    assign = blocking(AsyncConversation.assign)
+    answer = opening(AsyncConversation.answer, Answer)
+    unfinished = blocking(AsyncConversation.unfinished)
+    follow = opening(AsyncConversation.follow, Follower)
+    summarize = blocking(AsyncConversation.summarize)
+    summary = blocking(AsyncConversation.summary)
+    migrate = blocking(AsyncConversation.migrate)
+    details = blocking(AsyncConversation.details)
+    title = blocking(AsyncConversation.title)
+    messages = blocking(AsyncConversation.messages)
+    latest = blocking(AsyncConversation.latest)
+    length = blocking(AsyncConversation.length)
+    owner = blocking(AsyncConversation.owner)
+    context = blocking(AsyncConversation.context)
+    erase = blocking(AsyncConversation.erase)
+
+    def fork(
+        self,
+        name: str,
+        *,
+        after: str | int | None = None,
+        owner: str | None = None,
+        timeout: float | None = None,
+    ) -> Conversation:
+        """Return a new conversation that shares messages of this one; see `AsyncConversation.fork`."""
+        fork = self._run(self._async.fork(name, after=after, owner=owner, timeout=timeout))
+        return Conversation(fork, self._run)

@@ -1,0 +1,252 @@
+"""The rows of files, and what changes them.
+
+    ("file", "record", name)            the head: which content the file has, and its size
+    ("file", "name", start, name)       lists files by the start of their names
+    ("file", "until", deadline, name)   lists files with a `keep`
+    ("file", "piece" | "note", ...)     the contents; see `base.chunks`
+
+To replace a file is to write a new content, and then the head. An append writes one piece and the head in one
+transaction. Every so often it joins the last small pieces, so that a log does not take a row for each line.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import secrets
+from collections.abc import AsyncIterator
+from datetime import UTC, datetime
+
+import msgspec
+from msgspec.structs import replace
+
+from raftstate.errors import InvalidArgumentError
+from raftstate.models.base import records
+from raftstate.models.base.change import Change, commit, commit_all
+from raftstate.models.base.chunks import ID_BYTES, PIECE_BYTES, Draft, Pieces, tidy_up
+from raftstate.models.base.ownership import owned, unowned
+from raftstate.models.base.records import ListRow, Record, Records
+from raftstate.models.base.store import Store, is_together
+from raftstate.protocol.operations import Delete
+
+_PLACE = ("file",)
+_LISTED_BYTES = 150
+"""How much of a name orders the list. Even as zeros, it fits into a key beside the name's own component."""
+_TAIL_PIECES_MAX = 32
+"""So many small pieces are joined. That fits into a commit of `together` on an etcd."""
+_EXPIRED_BY_THE_WAY = 4
+"""How many expired files go with each new one: more than one, so that they can't pile up."""
+_EXPIRED_AT_ONCE = 100
+
+
+class FileInfo(msgspec.Struct, frozen=True):
+    """A file in a list.
+
+    Attributes:
+        name: its name.
+        size: its size in bytes.
+        changed_at: when it was last written, by the writer's clock.
+        expires_at: when its `keep` ends; None: never.
+    """
+
+    name: str
+    size: int
+    changed_at: datetime
+    expires_at: datetime | None
+
+
+class Head(Record, frozen=True, kw_only=True):
+    """The record of a file. `count`: its pieces. `tail_count`, `tail_bytes`: the last of them, which appends
+    have written and not joined yet.
+    """
+
+    content: bytes
+    size: int = 0
+    count: int = 0
+    tail_count: int = 0
+    tail_bytes: int = 0
+    changed_ms: int = 0
+    keep_ms: int = 0
+
+
+def _lists(head: Head) -> list[ListRow]:
+    by_name: ListRow = ("name", head.id.encode()[:_LISTED_BYTES])
+    return [by_name, ("until", head.until_ms)] if head.until_ms else [by_name]
+
+
+def _stamped(head: Head) -> Head:
+    now_ms = records.now_ms()
+    return replace(head, changed_ms=now_ms, until_ms=head.keep_ms and now_ms + head.keep_ms)
+
+
+def _time(ms: int) -> datetime:
+    return datetime.fromtimestamp(ms / 1_000, UTC)
+
+
+def exists_already(name: str) -> FileExistsError:
+    """Return the error for mode "x"."""
+    return FileExistsError(errno.EEXIST, "the store has a file of this name already", name)
+
+
+class Files:
+    """The files of a store. `timeout`: seconds for each request to it."""
+
+    def __init__(self, store: Store, timeout: float | None) -> None:
+        self._store = store
+        self.timeout = timeout
+        self.heads = Records(store, _PLACE, Head, _lists, what="file")
+        self.pieces = Pieces(store, _PLACE)
+
+    def key(self, name: str) -> bytes:
+        """Return the key of a file's head. Raises InvalidArgumentError if the name is invalid."""
+        return self.heads.key("record", records.id_component(name, "file", "name"))
+
+    def owned(self, name: str, owner: str | None) -> Files:
+        """Return the object through which one file is written; see `base.ownership`. Raises
+        InvalidArgumentError.
+        """
+        store = owned(
+            self._store,
+            self.key(name),
+            owner,
+            what=f"file {name!r}",
+            has_expired=lambda row: self.heads.decode(row.value, row.mod_revision).has_expired,
+        )
+        return Files(store, self.timeout)
+
+    async def find(self, name: str) -> tuple[Head, int]:
+        """Return a file's head, and the revision at which it was read. Raises FileNotFoundError."""
+        key = self.key(name)
+        page = await self._store.range(key, key + b"\x00", limit=1, skip_count=True, timeout=self.timeout)
+        for row in page.kvs:
+            head = self.heads.decode(row.value, row.mod_revision)
+            if not head.has_expired:
+                return head, page.revision
+        raise FileNotFoundError(errno.ENOENT, "the store has no such file", name)
+
+    async def listed(self, prefix: str) -> AsyncIterator[FileInfo]:
+        """Yield the files whose names begin with a prefix, in the order of their names."""
+        if not isinstance(prefix, str):
+            raise InvalidArgumentError(f"prefix must be a str, got {prefix!r:.80}", field="prefix")
+        # Without its terminator, the element is a prefix of all longer ones.
+        start = self.heads.key("name", prefix.encode(errors="surrogatepass")[:_LISTED_BYTES])[:-1]
+        async for head in self.heads.listed(start, start + b"\xff", timeout=self.timeout):
+            if head.id.startswith(prefix) and not head.has_expired:
+                expires_at = _time(head.until_ms) if head.until_ms else None
+                yield FileInfo(head.id, head.size, _time(head.changed_ms), expires_at)
+
+    def _replacing(self, old: Head | None, new: Head | None) -> Change:
+        change = self.heads.change(old, new)
+        if old is not None and new is not None and old.has_expired:
+            # The new file may have another owner, so it takes over no row as it is.
+            written = {each.key for each in change.operations}
+            puts = self.heads.change(None, new).operations
+            change += Change((), tuple(each for each in puts if each.key not in written))
+        return change if old is None else change + self.pieces.release(old.content, old.size, old.count)
+
+    async def put(self, name: str, draft: Draft, rest: bytes, keep_ms: int, *, must_be_new: bool) -> None:
+        """Make a draft, with one more piece, the content of a file. Raises FileExistsError."""
+        size, count = draft.size + len(rest), draft.count + bool(rest)
+        head = Head(name, content=draft.id, size=size, count=count, keep_ms=keep_ms)
+
+        async def prepare() -> Change:
+            old = await self.heads.stored(name, timeout=self.timeout)
+            if must_be_new and old is not None and not old.has_expired:
+                raise exists_already(name)
+            change = self._replacing(old, _stamped(head)) + self.pieces.put(draft.id, draft.size, rest)
+            # Without its note, the content is not looked at by each `clear`.
+            return change + await draft.intact() + Change((), (Delete(draft.note),) if draft.count else ())
+
+        await commit(self._store, prepare, timeout=self.timeout)
+
+    async def append(self, name: str, data: bytes, keep_ms: int, known: Head | None) -> Head:
+        """Add a piece to a file, which is made if there is none. Return its head.
+
+        `keep_ms`: 0 leaves the file's own. `known`: the head as it probably is; this saves a read.
+        """
+        new: Head | None = None
+
+        async def prepare() -> Change:
+            nonlocal known, new
+            old, known = known or await self.heads.stored(name, timeout=self.timeout), None
+            if old is None or old.has_expired:
+                empty = Head(name, content=secrets.token_bytes(ID_BYTES), keep_ms=keep_ms)
+                new, change = await self._grown(empty, data)
+                return change + self._replacing(old, new)
+            new, change = await self._grown(replace(old, keep_ms=keep_ms or old.keep_ms), data)
+            return change + self.heads.change(old, new)
+
+        revision = await commit(self._store, prepare, timeout=self.timeout)
+        assert new is not None
+        if new.size == len(data):
+            await self.tidy_up()
+        return replace(new, revision=revision)
+
+    async def _grown(self, head: Head, data: bytes) -> tuple[Head, Change]:
+        """Return a head with more data, and the change of its pieces."""
+        grown = _stamped(replace(head, size=head.size + len(data), count=head.count + bool(data)))
+        put = self.pieces.put(head.content, head.size, data)
+        if not data:
+            return grown, put
+        if head.tail_bytes + len(data) > PIECE_BYTES:
+            return replace(grown, tail_count=1, tail_bytes=len(data)), put
+        if head.tail_count >= _TAIL_PIECES_MAX:
+            start = head.size - head.tail_bytes
+            tail = await self.pieces.read_all(head.content, start, head.size, self.timeout)
+            if tail is not None:
+                cut = self.pieces.cut(head.content, start, head.size)
+                joined = replace(grown, count=grown.count - head.tail_count, tail_count=0, tail_bytes=0)
+                return joined, cut + self.pieces.put(head.content, start, tail + data)
+        return replace(grown, tail_count=head.tail_count + 1, tail_bytes=head.tail_bytes + len(data)), put
+
+    async def delete(self, name: str) -> bool:
+        """Delete a file. Return whether there was one."""
+        self.key(name)
+        was_there = False
+
+        async def prepare() -> Change:
+            nonlocal was_there
+            old = await self.heads.stored(name, timeout=self.timeout)
+            was_there = old is not None and not old.has_expired
+            return Change() if old is None else self._replacing(old, None)
+
+        if await commit(self._store, prepare, timeout=self.timeout):
+            await self.tidy_up()
+        return was_there
+
+    async def tidy_up(self) -> None:
+        """Delete a few expired files, and the contents that no file has. Errors are only logged."""
+        others = Files(unowned(self._store), self.timeout)
+
+        async def clear() -> None:
+            await others._expire(_EXPIRED_BY_THE_WAY)
+            await others.pieces.clear(self.timeout)
+
+        if not is_together(self._store):  # the commit should not depend on other files
+            await tidy_up(clear())
+
+    async def clear(self) -> int:
+        """Delete all expired files, and the contents that no file has. Return the number of the files."""
+        deleted, more = 0, True
+        while more:
+            count, more = await self._expire(_EXPIRED_AT_ONCE)
+            deleted += count
+        await self.pieces.clear(self.timeout)
+        return deleted
+
+    async def _expire(self, limit: int) -> tuple[int, bool]:
+        """Delete some expired files. Return their number, and whether there are more."""
+        span = self.heads.key("until"), self.heads.key("until", records.now_ms() + 1)
+        page = await self._store.range(*span, limit=limit, skip_count=True, timeout=self.timeout)
+        changes = [
+            self._replacing(head, None) for head in await self.heads.of(page.kvs, timeout=self.timeout)
+        ]
+        done = await asyncio.gather(
+            *(commit_all(self._store, [each], timeout=self.timeout) for each in changes)
+        )
+        return sum(done), page.more and bool(changes)
+
+
+async def clear_files(store: Store, timeout: float | None) -> int:
+    """Delete what has expired; see `upkeep`."""
+    return await Files(store, timeout).clear()

@@ -1,0 +1,37 @@
+"""Follows a file; see `AsyncClient.follow_file` and `base.follow`. A position is an offset, and a mark of the
+file's content.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+
+from raftstate.errors import DataLossError
+from raftstate.models.base.follow import AsyncFollower, Found, News, numbers_in, position_of
+from raftstate.models.base.log.follow import DELETED, mark_of
+from raftstate.models.base.store import Store
+from raftstate.models.files.files import Files
+
+
+def follow(store: Store, name: str, after: str | int | None) -> AsyncFollower:
+    """Return a follower of a file."""
+    files = Files(store, None)
+    key = files.key(name)
+
+    async def look(at: str, revision: int) -> News:
+        offset, mark = numbers_in(at, 2)
+        row = await store.get(key, revision=revision)
+        head = None if row is None else files.heads.decode(row.value, row.mod_revision)
+        if head is None or head.has_expired:
+            return DELETED if offset else News()
+        if offset > head.size or mark not in (0, mark_of(head.content)):
+            return DELETED
+        if offset == head.size:
+            return News()
+        data = await files.pieces.read(head.content, offset, head.size, None, revision)
+        if not data:
+            raise DataLossError(f"file {name!r} is damaged: the piece at byte {offset:,} is missing")
+        end = offset + len(data)
+        return News([Found(f"{end}-{mark_of(head.content)}", "data", lambda: data)], more=end < head.size)
+
+    return AsyncFollower(store, [key], look, position_of(after, partial(numbers_in, count=2)))

@@ -1,0 +1,55 @@
+"""The entries of Django's cache. They are here, so that `upkeep` clears them without Django.
+
+("django cache", "record", key)
+("django cache", "until", deadline, key)
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from raftstate.models.base.change import Change, commit
+from raftstate.models.base.expiring import Expiring
+from raftstate.models.base.records import Record
+from raftstate.models.base.store import Store
+
+
+class Entry(Record, frozen=True, omit_defaults=True):
+    """A cached value. `id` is its key."""
+
+    value: bytes = b""
+
+
+class CacheRows(Expiring[Entry]):
+    """All entries of a store."""
+
+    def __init__(self, store: Store, timeout: float | None = None) -> None:
+        super().__init__(store, "django cache", Entry, timeout)
+
+    async def update(
+        self, key: str, make: Callable[[Entry | None], Entry | None]
+    ) -> tuple[Entry | None, Entry | None]:
+        """Replace an entry by what `make` returns for it, in one step. Return both. None: no entry, or an
+        expired one.
+        """
+        old: Entry | None = None
+        new: Entry | None = None
+
+        async def prepare() -> Change:
+            nonlocal old, new
+            stored = await self.stored(key, timeout=self.timeout)
+            old = None if stored is None or stored.has_expired else stored
+            new = make(old)
+            if new is old:
+                return Change()
+            if stored is None:
+                await self.clear_some()
+            return self.change(stored, new)
+
+        await commit(self.store, prepare, timeout=self.timeout)
+        return old, new
+
+
+async def clear_cache(store: Store, timeout: float | None) -> int:
+    """Delete all expired entries, and return their number."""
+    return await CacheRows(store, timeout).clear_expired()

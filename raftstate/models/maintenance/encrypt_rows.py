@@ -1,0 +1,212 @@
+"""Says how the rows of the models are written when a store moves to encryption; see `encryption.moving`.
+
+Most rows are only written again. Those of conversations, sessions, agents and memories get their owner's key,
+and lists by owner get the owner's hash in place of the name.
+"""
+
+from __future__ import annotations
+
+from secrets import token_bytes
+from typing import Any, cast
+
+import msgspec
+from msgspec.structs import replace
+
+from raftstate.errors import ConflictError, InvalidArgumentError
+from raftstate.models.agent.rows import AgentRows
+from raftstate.models.base import records
+from raftstate.models.base.arguments import owner_component
+from raftstate.models.base.change import Change, commit_all, unmoved
+from raftstate.models.base.log.rows import Head
+from raftstate.models.base.records import Records
+from raftstate.models.base.scan import delete_in_portions, scan
+from raftstate.models.base.store import HASHED_OWNER_BYTES, Row, Store
+from raftstate.models.base.ttl import WRITTEN, Stamp
+from raftstate.models.base.tuples import Element, pack, prefix_range, unpack
+from raftstate.models.codec.codec import decode_row
+from raftstate.models.conversation.index import CARDS, OWNED, PENDING, RECENT, Card, Cards, owner_named_in
+from raftstate.models.conversation.notes import NOTES
+from raftstate.models.memory.rows import KIND as MEMORY
+from raftstate.models.memory.rows import MemoryRows, head_of
+from raftstate.models.queue.rows import JobRows
+from raftstate.models.web_session.rows import SessionRows
+from raftstate.protocol.compare import where
+from raftstate.protocol.operations import Delete, Put
+
+_COPIED_AT_ONCE = 10
+"""So many memories fit into a transaction of an etcd."""
+
+
+class Mover:
+    """One pass over all rows, in the order of their keys.
+
+    Args:
+        store: a store with keys that is moving.
+        alone: a compare that holds while nobody else moves it.
+    """
+
+    def __init__(self, store: Store, alone: Any) -> None:
+        self._store = store
+        self._alone = alone
+        self._agents, self._sessions = AgentRows(store), SessionRows(store, None)
+        self._of_agents: dict[Element, str | None] = {}
+        """The owners of the branches that hold the histories of agents."""
+
+    async def prepare(self, row: Row, is_clear: bool) -> Change | None:
+        """Return what is to be done for a row. None: that must wait for a later pass."""
+        try:
+            names = (*unpack(row.key), None, None, None)
+        except (InvalidArgumentError, IndexError):
+            names = (None,)  # no key of a model
+        kind = names[0]
+        if kind in (OWNED, RECENT) and _is_name(names[1]):
+            return await self._conversation_list(row)
+        if names[:2] == ("web session", "owner") and _is_name(names[2]):
+            return await self._record_list(self._sessions, row)
+        if names[:2] == ("agent", "by") and _is_name(names[2]):
+            return await self._record_list(self._agents, row)
+        if kind == MEMORY and _is_name(names[1]):
+            return await self._memory(row, names[1])
+        if kind == "queue" and is_clear:
+            jobs = JobRows(self._store, names[1])
+            if names[2] in ("record", "waiting"):
+                return await self._job(jobs, row)
+            if names[2] == "with" and await self._is_alive(jobs, names[3]):
+                return None
+        if kind in ("workflow", "graph") and names[2:4] == (WRITTEN, None) and is_clear:
+            # The new revisions hide whether an older release has written since; see `base.ttl`.
+            stamp = replace(decode_row(row.value, Stamp, "a time to keep"), written_ms=records.now_ms())
+            return Change((unmoved(row.key, row),), (Put(row.key, msgspec.msgpack.encode(stamp)),))
+        owner = await self._owner(row, names) if row.owner is None or kind == "agent" else None
+        if row.owner is None and (is_clear or owner is not None):
+            return Change((unmoved(row.key, row),), (Put(row.key, row.value, lease=row.lease, owner=owner),))
+        return Change()
+
+    async def _owner(self, row: Row, names: tuple[Element, ...]) -> str | None:
+        kind, second, third = (*names, None, None)[:3]
+        if kind in ("conversation", CARDS, PENDING, NOTES):
+            head = await self._store.get(pack(("conversation", second, "head")))
+            if head is None:
+                return None
+            is_summary = kind == NOTES and names[3] == "summary"
+            return (await self._of_summary(head, row) if is_summary else None) or owner_named_in(head)
+        if kind == "log" and third in ("entry", "id", "reads"):
+            return await self._of_branch(second, names[3])
+        if (kind, second) in (("web session", "record"), ("agent", "record"), ("agent", "history")):
+            rows: Records[Any] = self._agents if kind == "agent" else self._sessions
+            return self._noted(await self._store.get(rows.key("record", third)), rows, row, names)
+        if (kind, second) in (("web session", "until"), ("agent", "until"), ("agent", "by")):
+            rows = self._agents if kind == "agent" else self._sessions
+            return self._noted(
+                await self._store.get(rows.key("record", unpack(row.key)[-1])), rows, row, names
+            )
+        return None
+
+    def _noted(
+        self, record: Row | None, rows: Records[Any], row: Row, names: tuple[Element, ...]
+    ) -> str | None:
+        owner: str | None = None if record is None else rows.decode(record.value, 0).owner
+        if names[1] == "history" and names[3] == "head":
+            self._of_agents[decode_row(row.value, Head, "the history of an agent").branch] = owner
+        return owner
+
+    async def _of_branch(self, family: Element, branch: Element) -> str | None:
+        if branch in self._of_agents:
+            return self._of_agents[branch]
+        reads = await self._store.get(pack(("log", family, "reads", branch)))
+        if reads is not None:
+            return _owner_of_log(reads)
+        # The conversation was erased, and forks have kept these messages. One owner's forget must not take
+        # them from another.
+        owners = {
+            _owner_of_log(each)
+            async for each in scan(self._store, *prefix_range(("log", family, "reads")))
+            if branch in dict(decode_row(each.value, Head, "a fork").past)
+        }
+        return owners.pop() if len(owners) == 1 else None
+
+    async def _of_summary(self, head_row: Row, row: Row) -> str | None:
+        """Return the owner of the last message that a summary covers. A fork may have copied the summary."""
+        head, upto = decode_row(head_row.value, Head, "a conversation"), -cast(int, unpack(row.key)[-1])
+        return await self._of_branch(head.branches[0][0], head.past_until(upto)[-1][0])
+
+    async def _conversation_list(self, row: Row) -> Change:
+        """Replace a row that lists a conversation by the row that lists it now."""
+        kind, *_, name = unpack(row.key)
+        key = pack((CARDS, name) if kind == RECENT else ("conversation", name, "head"))
+        found = await self._store.get(key)
+        puts = []
+        if found is not None and kind == RECENT:
+            card = decode_row(found.value, Card, "the card of a conversation")
+            if listed := Cards(self._store, card.name).list_key(card):
+                puts.append(Put(listed, card.name.encode(), owner=card.owner))
+        elif found is not None and (owner := owner_named_in(found)) is not None:
+            listed = pack((OWNED, owner_component(owner, "conversation", self._store), name))
+            label = msgspec.msgpack.decode(decode_row(found.value, Head, "a conversation").label)[:2]
+            puts.append(Put(listed, msgspec.msgpack.encode(label), owner=owner))
+        return Change((unmoved(key, found),), (Delete(row.key), *puts))
+
+    async def _record_list(self, rows: Records[Any], row: Row) -> Change:
+        """Replace a row that lists a record by its owner with the rows that list the record now."""
+        key = rows.key("record", unpack(row.key)[-1])
+        found = await self._store.get(key)
+        change = Change((unmoved(key, found),), (Delete(row.key),))
+        if found is None:
+            return change
+        record = rows.decode(found.value, 0)
+        lists = tuple(each for each in rows.change(None, record).operations if each.key != key)
+        return change + Change((), lists).owned_by(record.owner)
+
+    async def _job(self, rows: JobRows, row: Row) -> Change | None:
+        """Write a job together with its copy in a list: workers take the revision of one for the other's."""
+        job = await rows.stored(rows.decode(row.value, 0).id)
+        if job is None or (job.status == "running" and await self._is_alive(rows, job.worker)):
+            return None  # its worker would take the new revision for the loss of the job
+        return rows.change(job, job)
+
+    async def _is_alive(self, rows: JobRows, worker: Element) -> bool:
+        return await self._store.get(rows.key("workers", worker)) is not None
+
+    async def _memory(self, row: Row, name: Element) -> Change | None:
+        """Copy an owner's memories to their hashed place, and return the change that switches over."""
+        head_key = pack((MEMORY, name, "about"))
+        if row.key != head_key:
+            is_copied = await self._store.get(head_key) is None
+            return Change((where(head_key).missing(),), (Delete(row.key),)) if is_copied else None
+        found = await self._store.get(head_key)
+        if (head := head_of(found)) is None:
+            return None
+        # With a new birth, processes drop their indexes, and old backups don't have the key of the hashes.
+        head = replace(head, birth=token_bytes(16))
+        old, new = MemoryRows(self._store, head.owner, None), MemoryRows(self._store, head.owner, None)
+        new.use_hashed_place()
+        if await self._store.get(new.head_key) is not None:
+            raise ConflictError(
+                f"{head.owner!r:.80} has memories both in clear and encrypted; erase the memory once, which"
+                " deletes those in clear"
+            )
+        guards = self._alone, unmoved(head_key, found)
+        await delete_in_portions(self._store, *new.span())  # what an earlier attempt has left
+        copies: list[Change] = []
+        async for each in scan(self._store, *old.span()):
+            names = old.elements(each.key)
+            puts = [] if names[0] in ("about", "same") else [Put(new.key(*names), each.value)]
+            if names[0] == "record":
+                record = old.decode(each.value, 0)
+                puts.append(Put(new.same_key(record, head), record.id.encode()))
+            copies.append(Change((), tuple(puts)).owned_by(head.owner))
+            if len(copies) == _COPIED_AT_ONCE:
+                if not await commit_all(self._store, copies, *guards):
+                    return None
+                copies = []
+        switch = Put(new.head_key, msgspec.msgpack.encode(head), owner=head.owner), Delete(head_key)
+        return sum(copies, Change(guards, switch))
+
+
+def _owner_of_log(reads: Row) -> str | None:
+    return owner_named_in(reads) if decode_row(reads.value, Head, "a log").label else None
+
+
+def _is_name(element: Element) -> bool:
+    """Return whether an owner stands in a key as in a store without encryption."""
+    return isinstance(element, str) or (isinstance(element, bytes) and len(element) != HASHED_OWNER_BYTES)

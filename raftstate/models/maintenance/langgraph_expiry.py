@@ -1,0 +1,94 @@
+"""Deletes threads of LangGraph: on request, or when they have outlived their `keep`.
+
+`langgraph.rows` describes their rows. The part that a delete needs is here, so that `upkeep`
+works where LangGraph is not installed.
+"""
+
+from __future__ import annotations
+
+import hashlib
+
+from raftstate.models.base.change import Change, commit_all, unmoved
+from raftstate.models.base.names import names
+from raftstate.models.base.scan import PART_KEYS, scan
+from raftstate.models.base.store import Store
+from raftstate.models.base.ttl import Life, clear_all, clear_few
+from raftstate.models.base.tuples import Element, pack, prefix_range, unpack
+from raftstate.protocol.compare import Compare
+from raftstate.protocol.operations import Delete, Put
+
+KIND, HEAD, RUN = "graph", "head", "run"
+RUNS = "langgraph-run"
+_ENDED = "langgraph-ended"
+
+
+class ThreadLife(Life):
+    """How long a thread is kept; see `base.ttl`."""
+
+    def __init__(self, store: Store, thread: str) -> None:
+        super().__init__(store, (KIND, thread), thread)
+
+    async def clear_others(self) -> None:
+        """Look at a few threads, and delete those that have expired."""
+        await clear_few(
+            self._store, self._prefix, lambda name: ThreadLife(self._store, name).clear(None), None
+        )
+
+    async def _delete(self, store: Store, timeout: float | None) -> None:
+        await delete_thread(store, self._name, timeout)
+
+
+async def clear_threads(store: Store, timeout: float | None) -> int:
+    """Delete all threads that have expired, and return how many there were."""
+    return await clear_all(
+        names(store, KIND, timeout=timeout), lambda name: ThreadLife(store, name).clear(timeout)
+    )
+
+
+async def delete_thread(store: Store, thread: str, timeout: float | None = None) -> None:
+    """Delete a thread with all its namespaces. A run that works on it can't store checkpoints from then
+    on.
+    """
+    (start, end), head_key = prefix_range((KIND, thread)), pack((KIND, thread, HEAD, ""))
+    while True:
+        head = await store.get(head_key, timeout=timeout)
+        unchanged = unmoved(head_key, head)
+        txn = store.txn().when(unchanged)
+        if head is not None:
+            ended = Put(ended_key(thread, "", head.value.decode()), b"")
+            await txn.then(ended, Delete(head_key, range_end=head_key + b"\xff")).commit(timeout=timeout)
+            continue
+        if not await _try_forget_runs(store, thread, unchanged, timeout):
+            continue
+        rows = await store.range(
+            start, end, limit=PART_KEYS, keys_only=True, skip_count=True, timeout=timeout
+        )
+        part = Delete(start, range_end=rows.kvs[-1].key + b"\x00" if rows.more else end)
+        if (await txn.then(part).commit(timeout=timeout)).succeeded and not rows.more:
+            return
+
+
+async def _try_forget_runs(store: Store, thread: str, unchanged: Compare, timeout: float | None) -> bool:
+    """Delete the index rows of a thread's runs."""
+    rows = scan(store, *prefix_range((KIND, thread, RUN)), keys_only=True, timeout=timeout)
+    changes = [Change((), tuple(map(Delete, run_keys(unpack(row.key)[-1], thread)))) async for row in rows]
+    return await commit_all(store, changes, unchanged, timeout=timeout)
+
+
+def ended_key(thread: str, namespace: str, checkpoint_id: str) -> bytes:
+    """Return the key whose presence forbids to store anything after a checkpoint.
+
+    A copy of the thread has the same checkpoints, so the key depends on the place, too. It stays when the
+    thread is deleted, so it doesn't tell the name.
+    """
+    return pack((_ENDED, digest(pack((thread, namespace, checkpoint_id)))))
+
+
+def run_keys(run: Element, thread: str) -> tuple[bytes, bytes]:
+    """Return the index keys of a run, by its digest: among its threads, and among a thread's runs."""
+    return pack((RUNS, run, thread)), pack((KIND, thread, RUN, run))
+
+
+def digest(name: bytes) -> bytes:
+    """Return what stands for a name of any length in a key."""
+    return hashlib.blake2b(name, digest_size=16).digest()

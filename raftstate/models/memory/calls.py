@@ -1,0 +1,107 @@
+"""Calls a program's `embed` and `model` between the steps of a memory's methods.
+
+In a sync program these must run on the calling thread. On the event loop they would stall all clients of the
+process, and could not use the store themselves. So the coroutines of `AsyncMemory` await nothing but a
+`Caller`. For a sync program that is a `Blocking` one, which never suspends, and `finish` runs the coroutine
+on the calling thread. Only its steps go to the event loop.
+"""
+
+from __future__ import annotations
+
+import inspect
+import math
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
+from typing import Any, TypeVar
+
+from raftstate._util.sync_wrapper import Run
+from raftstate.errors import InvalidArgumentError, InvariantError
+from raftstate.models.base.search import packed
+
+T = TypeVar("T")
+
+Embed = Callable[[list[str]], Any]
+"""Takes a list of texts, and returns a list of numbers for each."""
+
+EMBEDDED_TOGETHER = 100
+_NUMBERS_MAX = 16_384
+LETTERS_MAX = 8_000
+"""How much of a text is embedded, and how much of a query counts. Models refuse long texts."""
+
+
+class Caller:
+    """Runs steps and the program's functions, in asyncio."""
+
+    async def step(self, work: Coroutine[Any, Any, T]) -> T:
+        """Run a coroutine that uses the store."""
+        return await work
+
+    async def call(self, what: str, function: Callable[..., Any], *arguments: Any, **named: Any) -> Any:
+        """Call a plain function or a coroutine function of the program. `what`: its name in errors."""
+        result = function(*arguments, **named)
+        return await self._wait(what, result) if inspect.isawaitable(result) else result
+
+    async def _wait(self, what: str, result: Awaitable[T]) -> T:
+        return await result
+
+    async def embed(self, embed: Embed, texts: Sequence[str]) -> list[bytes]:
+        """Return the packed embeddings of texts. Raises InvalidArgumentError, and whatever `embed` raises."""
+        vectors: list[bytes] = []
+        for first in range(0, len(texts), EMBEDDED_TOGETHER):
+            some = [text[:LETTERS_MAX] for text in texts[first : first + EMBEDDED_TOGETHER]]
+            vectors += _checked(await self.call("embed", embed, some.copy()), len(some))
+        return vectors
+
+
+class Blocking(Caller):
+    """The same for threads. `run` runs a coroutine on the client's event loop."""
+
+    def __init__(self, run: Run) -> None:
+        self._run = run
+
+    async def step(self, work: Coroutine[Any, Any, T]) -> T:
+        """See `Caller.step`."""
+        return self._run(work)
+
+    async def _wait(self, what: str, result: Awaitable[T]) -> T:
+        if inspect.iscoroutine(result):
+            result.close()
+        raise InvalidArgumentError(
+            f"{what} is for asyncio, and this client is not; give a sync one, or use raftstate.connect_async",
+            field=what,
+        )
+
+
+def finish(coroutine: Coroutine[Any, Any, T], /) -> T:
+    """Run a coroutine that awaits only a `Blocking` caller, on this thread."""
+    try:
+        coroutine.send(None)
+    except StopIteration as end:
+        result: T = end.value
+        return result
+    coroutine.close()
+    raise InvariantError("a method of a memory has awaited something other than its caller")
+
+
+def _checked(result: Any, count: int) -> list[bytes]:
+    if isinstance(result, Iterator):  # its own errors must reach the program
+        result = list(result)
+    try:
+        vectors = [packed(_numbers(each)) for each in result]
+    except (TypeError, ValueError, OverflowError):
+        vectors = []
+    if len(vectors) != count or len(set(map(len, vectors))) > 1:
+        raise InvalidArgumentError(
+            f"embed gets a list of texts, and must return a list of finite numbers for each, all of one"
+            f" length up to {_NUMBERS_MAX:,}. For {count} it returned {result!r:.80}",
+            field="embed",
+        )
+    return vectors
+
+
+def _numbers(embedding: Any) -> list[float]:
+    # The arrays of numpy and PyTorch have `tolist`. A list of a dict would have its keys.
+    numbers: list[float] = embedding.tolist() if hasattr(embedding, "tolist") else list(embedding)
+    fits = not isinstance(embedding, Mapping) and 0 < len(numbers) <= _NUMBERS_MAX
+    if not fits or not math.isfinite(math.hypot(*numbers)):
+        raise ValueError("not an embedding")
+    return numbers

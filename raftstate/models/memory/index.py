@@ -1,0 +1,324 @@
+"""Searches an owner's memories in an index that the process keeps.
+
+Each search reads the owner's head. If that has moved, the index reads the commits that it has missed, and the
+memories that they name. If those commits are no longer kept, or don't follow its last one, it reads all
+memories again. It never reads the past, so compaction does not concern it.
+
+The index by words is not in the store. There it would take a row for each word of each memory, more than a
+transaction of an etcd holds, and its keys would give away the words of an encrypted text. The price is that
+the first search of a process reads all memories of the owner.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import os
+import sys
+from collections.abc import Callable, Iterable, Mapping
+from functools import cache
+from heapq import nlargest
+from itertools import chain, zip_longest
+from typing import Any, NamedTuple, TypeVar
+
+from raftstate._util.threads import aside
+from raftstate.models.base import records
+from raftstate.models.base.scan import scan
+from raftstate.models.base.search import matches_all, nearest
+from raftstate.models.base.store import outside_together
+from raftstate.models.codec import codec
+from raftstate.models.codec.codec import decode_row
+from raftstate.models.memory.bm25 import WordIndex
+from raftstate.models.memory.rows import Changed, Head, MemoryRecord, MemoryRows
+
+T = TypeVar("T")
+
+KEPT_BYTES_MAX = 256 << 20
+"""For all indexes of a process. The last one that was used stays, however large it is."""
+KEPT_MAX = 1_000
+_RECORD_BYTES = 600
+"""What Python needs for a record beside its texts."""
+_ON_THE_LOOP_BYTES_MAX = 100_000
+"""How much work the event loop does without a break, so that it can still renew leases. A larger index is
+searched on a thread.
+"""
+_READ_TOGETHER = 200
+
+Entry = tuple[MemoryRecord | None, bytes | None]
+"""A memory and its embedding; None: there is none."""
+
+
+class Query(NamedTuple):
+    """What to look for. `vector`: the packed embedding of `text`; None: search by words."""
+
+    text: str
+    vector: bytes | None
+    limit: int
+    kind: str | None
+    metadata: Mapping[str, Any]
+
+    @property
+    def filters(self) -> bool:
+        """Whether it has a filter."""
+        return self.kind is not None or bool(self.metadata)
+
+    def admits(self, record: MemoryRecord) -> bool:
+        """Return whether a memory passes the filters."""
+        if self.kind is not None and record.kind != self.kind:
+            return False
+        return not self.metadata or matches_all(codec.decode(record.metadata or b"\x80"), self.metadata)
+
+
+class Found(NamedTuple):
+    """The best memories with their relevance, and the memories that the search has met without embeddings."""
+
+    best: list[tuple[MemoryRecord, float]]
+    bare: list[MemoryRecord]
+
+
+class Index:
+    """An owner's memories as of a commit, or later. One search at a time uses it, and holds `turn`.
+
+    `has_vectors`: whether it holds the embeddings, too.
+    """
+
+    def __init__(self, has_vectors: bool) -> None:
+        self.turn = asyncio.Lock()
+        self.has_vectors = has_vectors
+        self._empty()
+
+    def _empty(self) -> None:
+        self._serial, self._mark = 0, b""
+        self._unread: list[str] = []
+        """Memories that have changed up to that commit, and must still be read."""
+        self._records: dict[str, MemoryRecord] = {}
+        self._vectors: dict[str, bytes] = {}
+        self._words: WordIndex | None = None
+        """Made when a search first needs it."""
+        self._until_ms = math.inf
+        """No memory expires before this."""
+        self._size_bytes = 0
+
+    @property
+    def size_bytes(self) -> int:
+        """Roughly how much memory it takes."""
+        return self._size_bytes + (0 if (words := self._words) is None else words.size_bytes)
+
+    async def catch_up(self, rows: MemoryRows, head: Head) -> None:
+        """Take in all commits up to a head, or more. It is safe to interrupt this."""
+        if head.serial < self._serial:  # the store was restored, or another search has seen a later head
+            head = await rows.head() or head
+        ids = await self.missed(rows, head)
+        if ids is None:
+            await self._load(rows)
+        self._unread += ids or []
+        self._serial, self._mark = head.serial, head.mark
+        while self._unread:
+            await self._put_all(await self.entries(rows, self._unread[-_READ_TOGETHER:]))
+            del self._unread[-_READ_TOGETHER:]
+
+    async def missed(self, rows: MemoryRows, head: Head) -> list[str] | None:
+        """Return the ids of the memories that have changed up to a head; None: the commits don't tell."""
+        if not self._mark or head.serial < self._serial:
+            return None
+        ids: dict[str, None] = {}
+        mark, span = self._mark, (rows.key("change", self._serial + 1), rows.key("change", head.serial + 1))
+        if head.serial > self._serial:
+            for row in [row async for row in scan(rows.store, *span, timeout=rows.timeout)]:
+                changed = decode_row(row.value, Changed, "a change of memories")
+                if changed.follows != mark:
+                    return None
+                mark = changed.mark
+                ids |= dict.fromkeys(changed.ids)
+        return [*ids] if mark == head.mark else None
+
+    async def entries(self, rows: MemoryRows, ids: list[str]) -> dict[str, Entry]:
+        """Read memories from the store."""
+        return dict(zip(ids, await asyncio.gather(*(self._entry(rows, id) for id in ids)), strict=True))
+
+    async def _entry(self, rows: MemoryRows, id: str) -> Entry:
+        record = await rows.stored(id, timeout=rows.timeout)
+        row = await rows.read(rows.key("vector", id)) if record and self.has_vectors else None
+        return record, None if row is None else row.value
+
+    async def _load(self, rows: MemoryRows) -> None:
+        self._empty()
+        vectors: dict[bytes, bytes] = {}
+        if self.has_vectors:
+            start, end = rows.span("vector")
+            found = scan(rows.store, start, end, timeout=rows.timeout)
+            vectors = {row.key[len(start) - 1 :]: row.value async for row in found}
+        start, end = rows.span("record")
+        async for row in scan(rows.store, start, end, timeout=rows.timeout):
+            record = rows.decode(row.value, 0)
+            self.put(record.id, (record, vectors.get(row.key[len(start) - 1 :])))
+
+    def put(self, id: str, entry: Entry) -> Entry:
+        """Add, replace or remove a memory. Return what was there before."""
+        (new, vector), old, old_vector = entry, self._records.pop(id, None), self._vectors.pop(id, None)
+        if old is not None:
+            self._size_bytes -= _size_bytes(old, old_vector)
+            if self._words is not None:
+                self._words.remove(id, old.searched)
+        if new is not None:
+            self._records[id] = new
+            if vector is not None:
+                self._vectors[id] = vector
+            self._size_bytes += _size_bytes(new, vector)
+            if 0 < new.until_ms < self._until_ms:
+                self._until_ms = new.until_ms
+            if self._words is not None:
+                self._words.add(id, new.searched)
+        return old, old_vector
+
+    async def _put_all(self, entries: Mapping[str, Entry]) -> None:
+        done_bytes = 0
+        for id, entry in entries.items():
+            old, _ = self.put(id, entry)
+            done_bytes += sum(_size_bytes(each, None) for each in (old, entry[0]) if each is not None)
+            if done_bytes > _ON_THE_LOOP_BYTES_MAX:
+                done_bytes = 0
+                await asyncio.sleep(0)
+
+    async def _drop_expired(self) -> None:
+        now_ms = records.now_ms()
+        if self._until_ms <= now_ms:
+            expired = (id for id, record in self._records.items() if 0 < record.until_ms <= now_ms)
+            await self._put_all(dict.fromkeys(expired, (None, None)))
+            deadlines = (record.until_ms for record in self._records.values() if record.until_ms)
+            self._until_ms = min(deadlines, default=math.inf)
+
+    async def search(self, query: Query) -> Found:
+        """Return the best memories. Those without an embedding like the query's are found by their words, and
+        take turns with the others, because the two kinds of relevance can't be compared.
+        """
+        await self._drop_expired()
+        if query.vector is None:
+            return Found(await self._by_words(query, None), [])
+        near, others = await self._work(self._by_vector, query, query.vector)
+        by_words = await self._by_words(query, {each.id for each in others}) if others else []
+        best = [each for each in chain(*zip_longest(near, by_words)) if each is not None]
+        return Found(best[: query.limit], [each for each in others if each.id not in self._vectors])
+
+    def _by_vector(
+        self, query: Query, vector: bytes
+    ) -> tuple[list[tuple[MemoryRecord, float]], list[MemoryRecord]]:
+        ids, vectors, others = [*self._vectors], [*self._vectors.values()], []
+        if query.filters or len(ids) < len(self._records) or set(map(len, vectors)) != {len(vector)}:
+            ids, vectors = [], []
+            for record in filter(query.admits, self._records.values()):
+                if len(its := self._vectors.get(record.id, b"")) == len(vector):
+                    ids.append(record.id)
+                    vectors.append(its)
+                else:
+                    others.append(record)
+        scores = nearest(vector, vectors, query.limit).items()
+        return self._best(((ids[position], score) for position, score in scores), query.limit), others
+
+    async def _by_words(self, query: Query, among: set[str] | None) -> list[tuple[MemoryRecord, float]]:
+        if self._words is None:
+            self._words = await self._work(WordIndex, ((id, it.searched) for id, it in self._records.items()))
+        return await self._work(self._rank_words, self._words, query, among)
+
+    def _rank_words(
+        self, words: WordIndex, query: Query, among: set[str] | None
+    ) -> list[tuple[MemoryRecord, float]]:
+        @cache
+        def admits(id: str) -> bool:
+            return query.admits(self._records[id]) if among is None else id in among
+
+        scores = words.scores(query.text, query.limit, admits if query.filters or among else None)
+        least = min(nlargest(query.limit, scores.values()), default=0)
+        return self._best((each for each in scores.items() if each[1] >= least), query.limit)
+
+    def _best(self, scores: Iterable[tuple[str, float]], limit: int) -> list[tuple[MemoryRecord, float]]:
+        """Return the memories with the highest scores. Among equals, the newest comes first."""
+        scored = ((self._records[id], score) for id, score in scores)
+        return nlargest(limit, scored, key=lambda each: (each[1], each[0].updated_us))
+
+    async def _work(self, function: Callable[..., T], *arguments: Any) -> T:
+        """Call a function. It must not change the index: a thread goes on after a search is cancelled."""
+        if self._size_bytes <= _ON_THE_LOOP_BYTES_MAX:
+            return function(*arguments)
+        return await aside(function, *arguments)
+
+
+def _size_bytes(record: MemoryRecord, vector: bytes | None) -> int:
+    return _RECORD_BYTES + sys.getsizeof(record.searched) + len(record.metadata) + len(vector or b"")
+
+
+class _Key(NamedTuple):
+    loop: asyncio.AbstractEventLoop
+    owner: str
+    birth: bytes
+
+
+_kept: dict[_Key, Index] = {}
+"""The one that was used last is at the end. Several threads use this without a lock, a step at a time."""
+
+if sys.platform != "win32":
+    os.register_at_fork(after_in_child=_kept.clear)
+
+
+async def search(rows: MemoryRows, query: Query) -> Found:
+    """Return the best memories of an owner, with all writes that were acknowledged before this call."""
+    head = await rows.head()
+    if head is None:
+        drop(rows.owner)  # the owner may have been forgotten
+    if head is None or not head.count:
+        drop(rows.owner)
+        return Found([], [])
+    key = _Key(asyncio.get_running_loop(), rows.owner, head.birth)
+    kept = _kept.pop(key, None)
+    if kept is not None and query.vector is not None and not kept.has_vectors:
+        kept = None
+    index = _kept[key] = kept or Index(query.vector is not None)
+    async with index.turn:
+        size_bytes = index.size_bytes
+        try:
+            outside = outside_together(rows.store)
+            if outside is not None:
+                return await _search_together(
+                    index, rows, MemoryRows(outside, rows.owner, rows.timeout), query
+                )
+            await index.catch_up(rows, head)
+            return await index.search(query)
+        finally:
+            if kept is None or index.size_bytes > size_bytes:
+                _trim()
+
+
+async def _search_together(index: Index, rows: MemoryRows, outside: MemoryRows, query: Query) -> Found:
+    """Search within a function of `together`. The index has its writes only for the time of this search."""
+    committed, head = await outside.head(), await rows.head()
+    assert head is not None
+    own = None
+    if committed is not None:
+        await index.catch_up(outside, committed)
+        own = await index.missed(rows, head)
+    if own is None:  # these are the owner's first memories, or somebody has written since the function began
+        index, own = Index(query.vector is not None), []
+        await index.catch_up(rows, head)
+    before = {id: index.put(id, entry) for id, entry in (await index.entries(rows, own)).items()}
+    try:
+        return await index.search(query)
+    finally:
+        for id, entry in before.items():
+            index.put(id, entry)
+
+
+def _trim() -> None:
+    """Drop the indexes of closed event loops, and those that have not been used for the longest time."""
+    size_bytes = count = 0
+    for key, index in reversed(_kept.copy().items()):
+        if not key.loop.is_closed():
+            size_bytes, count = size_bytes + index.size_bytes, count + 1
+        if key.loop.is_closed() or count > KEPT_MAX or (size_bytes > KEPT_BYTES_MAX and count > 1):
+            _kept.pop(key, None)
+
+
+def drop(owner: str) -> None:
+    """Drop this process's indexes of an owner."""
+    for key in _kept.copy():
+        if key.owner == owner:
+            _kept.pop(key, None)

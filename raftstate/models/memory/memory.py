@@ -1,0 +1,313 @@
+"""Memory: what is known about an owner from one session to the next.
+
+`rows` has the rows, `writes` changes them, and `index` searches them. The methods here
+reach the store only through `caller.step`; `calls` says why.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from datetime import datetime
+from heapq import nlargest
+from typing import Any
+
+from raftstate.errors import (
+    FailedPreconditionError,
+    InvalidArgumentError,
+    PermissionDeniedError,
+    ResourceExhaustedError,
+)
+from raftstate.models.base.arguments import check_whole
+from raftstate.models.base.filters import Period, wanted_metadata
+from raftstate.models.base.records import id_component
+from raftstate.models.base.store import Store, is_together
+from raftstate.models.base.ttl import Keep, keep_ms_of
+from raftstate.models.conversation.context import estimate_tokens
+from raftstate.models.memory import index
+from raftstate.models.memory.calls import EMBEDDED_TOGETHER, LETTERS_MAX, Caller, Embed
+from raftstate.models.memory.index import Query
+from raftstate.models.memory.item import FACT, AsyncRemembered, Opened, check_metadata, check_text, record_of
+from raftstate.models.memory.learning import Chat, Model, learn
+from raftstate.models.memory.rows import KIND, MemoryRecord, MemoryRows
+from raftstate.models.memory.writes import Draft, Fact, add_all, erase, is_worth_renewing, write, write_each
+
+log = logging.getLogger("raftstate.models.memory")
+
+_RENEWED_TOGETHER_MAX = 10
+"""How many uses one call writes down within `together`, where all must fit into one transaction."""
+_LINE_TOKENS_MIN, _LINES_MAX = 4, 1_000
+
+
+class AsyncMemory:
+    """The memories of one owner. `AsyncClient.memory` makes it, and explains the arguments.
+
+    Any number of programs may use them at once. Each read sees all writes that were acknowledged before it.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        owner: str,
+        *,
+        embed: Embed | None = None,
+        keep: Keep = None,
+        timeout: float | None = None,
+    ) -> None:
+        if embed is not None and not callable(embed):
+            raise InvalidArgumentError(
+                "embed must be a function that takes a list of texts, such as the method embed_documents of"
+                f" LangChain's embeddings; got {embed!r:.80}",
+                field="embed",
+            )
+        self.owner = owner
+        self._rows = MemoryRows(store, owner, timeout)
+        self._opened = Opened(self._rows, embed, Caller())
+        self._keep_ms = keep_ms_of(keep)
+
+    async def add(
+        self,
+        text: str,
+        *,
+        kind: str = FACT,
+        because: str | None = None,
+        metadata: Mapping[str, Any] | None = None,
+        keep: Keep = None,
+    ) -> AsyncRemembered:
+        """Remember something. When this returns, a majority of the nodes has it on disk.
+
+        A memory with the same text, kind and reason is the same fact; case, spacing and a full stop at the
+        end don't count. That memory is returned then, with `new` False, `times` one higher, and the new
+        metadata laid over its own.
+
+        Args:
+            text: what to remember.
+            kind: a name of your own, such as "preference", "pattern" or "decision".
+            because: the reason for a decision.
+            metadata: plain data by which a search can filter.
+            keep: as for `AsyncClient.memory`, for this memory; None: as given there.
+
+        Raises:
+            InvalidArgumentError: an argument is malformed, or all together have more than 100,000 bytes.
+        """
+        [added] = await self._add([record_of(text, kind, because, metadata)], keep)
+        return added
+
+    async def add_many(
+        self,
+        texts: Iterable[str],
+        *,
+        kind: str = FACT,
+        metadata: Mapping[str, Any] | None = None,
+        keep: Keep = None,
+    ) -> list[AsyncRemembered]:
+        """Remember many texts, as `add` does. `embed` gets 100 at a time, and a commit takes some 20. If this
+        is interrupted, repeat it.
+        """
+        if isinstance(texts, str) or not isinstance(texts, Iterable):
+            raise InvalidArgumentError(f"texts must be a list of texts, got {texts!r:.80}", field="texts")
+        given = [record_of(text, kind, None, metadata) for text in texts]
+        added: list[AsyncRemembered] = []
+        for first in range(0, len(given), EMBEDDED_TOGETHER):
+            added += await self._add(given[first : first + EMBEDDED_TOGETHER], keep)
+        return added
+
+    async def _add(self, given: list[MemoryRecord], keep: Keep) -> list[AsyncRemembered]:
+        keep_ms = self._keep_ms if keep is None else keep_ms_of(keep)
+        vectors = await self._opened.vectors([each.text for each in given])
+        facts = [Fact(record, vector, keep_ms) for record, vector in zip(given, vectors, strict=True)]
+        added = await self._opened.caller.step(add_all(self._rows, facts))
+        return [AsyncRemembered(self._opened, each, new=each.times == 1) for each in added]
+
+    async def get(self, id: str) -> AsyncRemembered | None:
+        """Return a memory by its id; None: there is none. This does not count as a use."""
+        record = await self._opened.caller.step(self._rows.get(id, timeout=self._rows.timeout))
+        return None if record is None else AsyncRemembered(self._opened, record)
+
+    async def recent(
+        self,
+        limit: int = 20,
+        *,
+        kind: str | None = None,
+        since: datetime | None = None,
+        until: datetime | None = None,
+    ) -> list[AsyncRemembered]:
+        """Return the memories that were written last, the newest first. This needs no index, and does
+        not count as a use.
+
+        Args:
+            limit: how many, at most.
+            kind: only those of this kind.
+            since: only those whose `updated_at` is from this moment on.
+            until: only those from before this moment. For the next page, pass the last `updated_at`.
+        """
+        check_whole(limit, "limit", 1)
+        period = Period(since, until).checked()
+        found = await self._opened.caller.step(self._rows.newest(limit, kind, period))
+        return [AsyncRemembered(self._opened, each) for each in found]
+
+    async def count(self) -> int:
+        """Return the number of memories, with expired ones that `upkeep` has not deleted yet."""
+        head = await self._opened.caller.step(self._rows.head())
+        return 0 if head is None else head.count
+
+    async def search(
+        self,
+        query: str,
+        limit: int = 10,
+        *,
+        kind: str | None = None,
+        metadata: Mapping[str, Any] | None = None,
+        renew: bool = True,
+    ) -> list[AsyncRemembered]:
+        """Return the memories that fit a query best, the best first.
+
+        With `embed`, these are the most similar ones, however far they are. Without it, they are those that
+        share words with the query, in their text, reason or outcome.
+
+        A search with `embed` first stores embeddings for up to 100 memories that have none. It finds the rest
+        by their words, and also those whose embeddings have another length; see `reembed`.
+
+        Args:
+            query: a question, or some words. Its first 8,000 letters count.
+            limit: how many, at most.
+            kind: only those of this kind.
+            metadata: only those whose metadata has these values. A value may be a condition such as
+                `{"$gte": 3}`; there are $eq, $ne, $gt, $gte, $lt and $lte.
+            renew: whether this counts as a use of the results, so that their `keep` begins anew.
+        """
+        check_text(query, "query")
+        check_whole(limit, "limit", 1)
+        if kind is not None:
+            id_component(kind, KIND, "kind")
+        check_metadata(metadata)
+        wanted = wanted_metadata(metadata)
+        [vector] = await self._opened.vectors([query])
+        asked, step = Query(query[:LETTERS_MAX], vector, limit, kind, wanted), self._opened.caller.step
+        found = await step(index.search(self._rows, asked))
+        if found.bare and not is_together(self._rows.store) and await self._embed_some(found.bare):
+            found = await step(index.search(self._rows, asked))
+        best = [AsyncRemembered(self._opened, record, relevance=score) for record, score in found.best]
+        if renew:
+            await self._renew(best)
+        return best
+
+    async def _embed_some(self, bare: list[MemoryRecord]) -> int:
+        """Store embeddings for the newest of these, and return their number. If that fails, the search goes
+        on and finds them by their words. Otherwise one text that `embed` refuses would end all searches.
+        """
+        try:
+            return await self._embed(nlargest(EMBEDDED_TOGETHER, bare, key=lambda each: each.updated_us))
+        except PermissionDeniedError:
+            pass  # this user may only read
+        except Exception as error:  # noqa: BLE001 - `embed` may raise anything
+            log.warning("%d memories have no embeddings, and are found by their words: %r", len(bare), error)
+        return 0
+
+    async def text(
+        self,
+        max_tokens: int = 500,
+        *,
+        query: str | None = None,
+        kind: str | None = None,
+        count: Callable[[str], int] = estimate_tokens,
+    ) -> str:
+        """Return memories as a list for a prompt, one a line, with reasons and outcomes. This counts as a use
+        of those in it.
+
+        Args:
+            max_tokens: the maximum for the whole text. Memories that don't fit are left out.
+            query: take those that fit this best, as `search` does; None: the newest.
+            kind: only those of this kind.
+            count: returns the number of tokens in a line. The default is a quarter of its letters.
+        """
+        check_whole(max_tokens, "max_tokens", 0)
+        limit = min(max_tokens // _LINE_TOKENS_MIN + 1, _LINES_MAX)
+        if query is None:
+            found = await self.recent(limit, kind=kind)
+        else:
+            found = await self.search(query, limit, kind=kind, renew=False)
+        chosen: list[AsyncRemembered] = []
+        for each in found:
+            if (tokens := count(f"- {each}\n")) <= max_tokens:
+                max_tokens -= tokens
+                chosen.append(each)
+        await self._renew(chosen)
+        return "\n".join(f"- {each}" for each in chosen)
+
+    async def _renew(self, used: list[AsyncRemembered]) -> None:
+        due = [each for each in used if is_worth_renewing(each._record)]
+        if not due:
+            return
+        if is_together(self._rows.store):
+            del due[_RENEWED_TOGETHER_MAX:]
+        ids = [each.id for each in due]
+        try:
+            renewed = await self._opened.caller.step(write_each(self._rows, Draft.renew, ids, Draft.key_of))
+        except PermissionDeniedError:
+            return  # a user who may only read still gets the results
+        except ResourceExhaustedError as error:  # a full store still answers reads
+            log.warning(
+                "the use of %d memories was not stored, so they may expire early: %s", len(due), error
+            )
+            return
+        for each, record in zip(due, renewed, strict=True):
+            each._record = record or each._record
+
+    async def learn_from(self, chat: Chat, model: Model) -> list[AsyncRemembered]:
+        """Let a language model pick what is worth remembering from a conversation, and remember that.
+
+        Only messages that no earlier call has read are shown, so call it as often as you like. The model also
+        sees related memories, and may replace those that are out of date.
+
+        Args:
+            chat: a conversation.
+            model: takes a prompt, and returns the language model's answer as text. It may also return a list
+                of facts. A long conversation takes several calls.
+
+        Returns:
+            The memories that were added, added again or updated.
+
+        Raises:
+            InvalidArgumentError: the answer has no list of facts. The next call shows these messages again.
+        """
+
+        async def related(text: str) -> list[MemoryRecord]:
+            found = await self.search(text, renew=False) + await self.recent(10)
+            return [each._record for each in dict.fromkeys(found)]
+
+        learned = await learn(self._opened, chat, model, related, self._keep_ms)
+        return [AsyncRemembered(self._opened, it, new=it.times == it.version == 1) for it in learned]
+
+    async def reembed(self) -> int:
+        """Give all memories new embeddings, after a change of the model. Return their number."""
+        if self._opened.embed is None:
+            raise FailedPreconditionError("there is no model for the embeddings; open the memory with embed=")
+        count, step = 0, self._opened.caller.step
+        ids = await step(self._rows.ids())
+        for first in range(0, len(ids), EMBEDDED_TOGETHER):
+            count += await self._embed(await step(self._rows.living(ids[first : first + EMBEDDED_TOGETHER])))
+        return count
+
+    async def _embed(self, given: Sequence[MemoryRecord]) -> int:
+        rows, embed, caller = self._opened
+        assert embed is not None
+        pairs = list(zip(given, await caller.embed(embed, [each.text for each in given]), strict=True))
+        return sum(
+            await caller.step(
+                write_each(rows, Draft.set_vector, pairs, lambda draft, it: draft.key_of(it[0].id))
+            )
+        )
+
+    async def forget(self, id: str) -> bool:
+        """Delete a memory with its history. Return whether there was one."""
+        return await self._opened.caller.step(write(self._rows, lambda draft: draft.forget(id)))
+
+    async def erase(self) -> int:
+        """Delete all memories of the owner, and return their number. Their bytes leave the disks of all nodes
+        within minutes; see `AsyncClient.erase`. If this is interrupted, repeat it.
+        """
+        try:
+            return await self._opened.caller.step(erase(self._rows))
+        finally:
+            index.drop(self.owner)

@@ -1,0 +1,252 @@
+"""The rows of an owner's memories. All keys begin with ("memory", owner), so one right covers them.
+
+    "about"                        the head: the number of memories, and the last commit
+    "change", serial               the ids that a commit has changed; the last 1,000 commits are kept
+    "record", id                   a memory
+    "vector", id                   its embedding
+    "past", id, version            an earlier version of it
+    "same", hash                   the id of the memory that states this fact
+    "newest", -time, id            lists all memories
+    "kind", kind, -time, id        lists those of a kind
+    "until", deadline, id          lists those that expire
+    "learned", conversation        the last message that `learn_from` has read
+
+Each commit compares the head and moves it (`writes`). So an owner's commits form a chain, and a
+process that keeps an index learns from one read whether it is up to date (`index`).
+
+On an encrypted store, the owner in the keys is a keyed hash, which is known only after `find_place`. The hash
+of a fact is keyed with the head's `birth`, so it tells nothing once the owner is forgotten.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Iterable
+from heapq import nlargest
+
+import msgspec
+
+from raftstate.models.base.arguments import owner_component, plain_owner, text_component
+from raftstate.models.base.change import Change
+from raftstate.models.base.filters import Period, microseconds, moment_of
+from raftstate.models.base.names import asked, names
+from raftstate.models.base.records import ListRow, Record, Records, id_component
+from raftstate.models.base.scan import scan
+from raftstate.models.base.store import Row, Store, encryption_of, is_moving, refuse_missing_keys
+from raftstate.models.base.tuples import pack
+from raftstate.models.codec.codec import decode_row
+from raftstate.models.memory.bm25 import normalized
+from raftstate.protocol.sealed import Owner
+
+KIND = "memory"
+CHANGES_KEPT = 1_000
+_PAGE_ROWS_MAX = 1_000
+
+
+class MemoryRecord(Record, frozen=True, omit_defaults=True, gc=False):
+    """A memory without its embedding and its earlier versions. Times are microseconds since 1970."""
+
+    text: str = ""
+    kind: str = ""
+    because: str | None = None
+    result: str | None = None
+    score: float | None = None
+    metadata: bytes = b""
+    """Encoded by `codec`; empty: none."""
+    times: int = 1
+    version: int = 1
+    created_us: int = 0
+    version_us: int = 0
+    updated_us: int = 0
+    """No two memories of an owner have the same."""
+    keep_ms: int = 0
+
+    @property
+    def searched(self) -> str:
+        """The text in which a search looks for words."""
+        if self.because is None and self.result is None:
+            return self.text
+        return f"{self.text}\n{self.because or ''}\n{self.result or ''}"
+
+
+class Head(msgspec.Struct, array_like=True, frozen=True, tag=1):
+    """An owner's memories as a whole.
+
+    Attributes:
+        owner: the full name.
+        birth: random. It tells these memories from those of an owner of the same name in another store.
+        count: the number of memories, with those that have expired and are not yet deleted.
+        serial: the number of the last commit.
+        mark: random, and new in each commit. After a restore from a backup, serials are used again.
+        time_us: the latest `updated_us` of any memory.
+    """
+
+    owner: str
+    birth: bytes
+    count: int = 0
+    serial: int = 0
+    mark: bytes = b""
+    time_us: int = 0
+
+
+class Changed(msgspec.Struct, array_like=True, frozen=True, tag=1):
+    """One commit: the mark of the commit before it, its own, and the memories that it wrote or deleted."""
+
+    follows: bytes
+    mark: bytes
+    ids: list[str]
+
+
+def _lists(record: MemoryRecord) -> list[ListRow]:
+    rows: list[ListRow] = [
+        ("newest", -record.updated_us),
+        ("kind", id_component(record.kind, KIND, "kind"), -record.updated_us),
+    ]
+    return [*rows, ("until", record.until_ms)] if record.until_ms else rows
+
+
+class MemoryRows(Records[MemoryRecord]):
+    """The memories of one owner. `timeout` is for each request."""
+
+    def __init__(self, store: Store, owner: str, timeout: float | None) -> None:
+        super().__init__(store, (KIND, owner_component(owner, KIND)), MemoryRecord, _lists, what=KIND)
+        self.store = store
+        self.owner = plain_owner(owner)
+        self.timeout = timeout
+        self.is_hashed = False
+        """Whether the place is that of the hashed owner."""
+        self._met: str | None = owner if isinstance(owner, Owner) else None
+        """The `Owner` whose rows this has read or written; see `base.ownership`."""
+
+    @property
+    def head_key(self) -> bytes:
+        """The key of the head."""
+        return self.key("about")
+
+    async def find_place(self) -> None:
+        """Choose where the rows are. While a store moves, they stay where they were until they are copied."""
+        if (encryption := encryption_of(self.store)) is None:
+            return
+        phase, in_clear = await encryption.phase(self.timeout), (KIND, owner_component(self.owner, KIND))
+        is_there = phase == "moving" and await self.read(pack((*in_clear, "about"))) is not None
+        if phase != "announced" and not is_there:
+            self.use_hashed_place()
+        elif self.is_hashed:
+            self.is_hashed = False
+            self.move_to(in_clear)
+
+    def use_hashed_place(self) -> None:
+        """Use the place of the owner's hash, if the store is encrypted."""
+        component = owner_component(self.owner, KIND, self.store)
+        self.is_hashed = component != owner_component(self.owner, KIND)
+        self.move_to((KIND, component))
+
+    async def head_row(self) -> Row | None:
+        """Find the place, and return the row of the head."""
+        while True:
+            await self.find_place()
+            row = await self.read(self.head_key)
+            if row is not None or self.is_hashed or not await is_moving(self.store, self.timeout):
+                if row is None:
+                    await refuse_missing_keys(self.store, self.timeout)
+                self._met = self._met or (row.owner if row else None)
+                return row
+
+    async def meet_owner(self) -> None:
+        """Find the place, and keep to the owner's present key. So what is read next is not stored after a
+        forget.
+        """
+        await self.find_place()
+        if self.is_hashed and (encryption := encryption_of(self.store)) is not None:
+            self._met = await encryption.owner(self._met or self.owner, self.timeout)
+
+    async def with_owner(self, change: Change) -> Change:
+        """Return a change under the owner's key, if the store is encrypted."""
+        encryption = encryption_of(self.store)
+        if encryption is None or not change.operations or await encryption.phase(self.timeout) == "announced":
+            return change
+        self._met = await encryption.owner(self._met or self.owner, self.timeout)
+        return change.owned_by(self._met)
+
+    async def get(self, id: str, *, timeout: float | None = None) -> MemoryRecord | None:
+        """See `Records.get`."""
+        await self.find_place()
+        if (record := await super().get(id, timeout=timeout)) is None:
+            await refuse_missing_keys(self.store, timeout)
+        return record
+
+    async def read(self, key: bytes) -> Row | None:
+        """Return a row; None: there is none."""
+        return await self.store.get(key, timeout=self.timeout)
+
+    async def head(self) -> Head | None:
+        """Return the head; None: the owner has no memories."""
+        return head_of(await self.head_row())
+
+    def same_key(self, record: MemoryRecord, head: Head) -> bytes:
+        """Return a key that is the same for all memories that state the same fact."""
+        fact = msgspec.json.encode([record.kind, _plain(record.text), _plain(record.because or "")])
+        return self.key(
+            "same", text_component(fact.decode(), self.owner, head.birth if self.is_hashed else b"")
+        )
+
+    def list_of(self, kind: str | None, period: Period) -> tuple[bytes, bytes]:
+        """Return the interval that lists the memories of a kind and a period, the newest first."""
+        place: ListRow = ("newest",) if kind is None else ("kind", id_component(kind, KIND, "kind"))
+        start, end = self.span(*place)
+        if period.until is not None:
+            start = self.key(*place, 1 - microseconds(period.until))
+        if period.since is not None:
+            end = self.key(*place, 1 - microseconds(period.since))
+        return start, end
+
+    async def newest(self, limit: int, kind: str | None, period: Period) -> list[MemoryRecord]:
+        """Return the memories that were written last, the newest first."""
+        await self.find_place()
+        start, end = self.list_of(kind, period)
+        found: dict[str, MemoryRecord] = {}
+        count = min(limit, _PAGE_ROWS_MAX)
+        while start < end and len(found) < limit:
+            page = await self.store.range(start, end, limit=count, skip_count=True, timeout=self.timeout)
+            # A memory that was written to since the page was read has a new time, but still belongs here.
+            listed = await self.living(map(self.id_in, page.kvs))
+            found |= {each.id: each for each in listed if period.has(moment_of(each.updated_us))}
+            start = page.kvs[-1].key + b"\x00" if page.more else end
+            count = min(2 * count, _PAGE_ROWS_MAX)  # there may be many expired ones to pass
+        if not found:
+            await refuse_missing_keys(self.store, self.timeout)
+        return nlargest(limit, found.values(), key=lambda each: each.updated_us)
+
+    async def ids(self) -> list[str]:
+        """Return the ids of all memories, expired ones included."""
+        if await self.head() is None:
+            return []
+        found = scan(self.store, *self.span("record"), keys_only=True, timeout=self.timeout)
+        return [self.id_in(row) async for row in found]
+
+    def id_in(self, row: Row) -> str:
+        """Return the id at the end of a row's key."""
+        return str(self.elements(row.key)[-1])
+
+    async def living(self, ids: Iterable[str]) -> list[MemoryRecord]:
+        """Return the memories with these ids, except those that are gone or have expired."""
+        found = await asyncio.gather(*(self.stored(id, timeout=self.timeout) for id in ids))
+        return [each for each in found if each is not None and not each.has_expired]
+
+
+def head_of(row: Row | None) -> Head | None:
+    """Return the head in a row. Raises DataLossError."""
+    return None if row is None else decode_row(row.value, Head, "the head of an owner's memories")
+
+
+def _plain(text: str) -> str:
+    """Return a text in lower case, with single spaces, and without a full stop at the end."""
+    return " ".join(normalized("NFC", text.casefold()).split()).rstrip(". \u3002")
+
+
+async def owners(store: Store, timeout: float | None) -> AsyncIterator[str]:
+    """Yield the owners that have memories."""
+    named = names(store, KIND, timeout=timeout)
+    async for owner, head in asked(named, lambda owner: MemoryRows(store, owner, timeout).head()):
+        if head is not None and head.count:
+            yield owner

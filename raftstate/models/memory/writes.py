@@ -1,0 +1,374 @@
+"""Changes an owner's memories. `rows` has the rows.
+
+A commit compares nothing but the head. Every commit moves that, so nothing that a draft has read can have
+changed if the compare holds.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from secrets import token_bytes, token_hex
+from typing import NamedTuple, TypeVar
+from weakref import WeakValueDictionary
+
+import msgspec
+from msgspec.structs import replace
+
+from raftstate.errors import ConflictError, InvalidArgumentError, OutOfRangeError
+from raftstate.models.base import records
+from raftstate.models.base.change import Change, commit, unmoved
+from raftstate.models.base.names import names
+from raftstate.models.base.scan import delete_in_portions
+from raftstate.models.base.store import Row, Store, is_together
+from raftstate.models.base.ttl import FOR_EVER, clear_all
+from raftstate.models.codec import codec
+from raftstate.models.memory.rows import CHANGES_KEPT, KIND, Changed, Head, MemoryRecord, MemoryRows, head_of
+from raftstate.protocol.operations import Delete, Put
+
+E = TypeVar("E")
+T = TypeVar("T")
+
+RECORD_BYTES_MAX = 100_000
+_OPERATIONS_FULL, _BYTES_FULL = 100, 1_000_000
+"""A draft of this size takes no further edit. One more still fits into a transaction of an etcd."""
+_READ_AHEAD = 24
+_CLEARED_PER_NEW = 2
+_RENEWAL_PART = 100
+"""A use is written down only if it extends the memory's life by at least `keep` divided by this."""
+
+_encode = msgspec.msgpack.Encoder().encode
+_turns: WeakValueDictionary[tuple[int, int, str], asyncio.Lock] = WeakValueDictionary()
+"""A client's writes to one owner take turns. Otherwise all but one would be refused, again and again."""
+
+
+class Fact(NamedTuple):
+    """What to remember: a record without an id and times, its packed embedding, and `keep_ms_of` a keep."""
+
+    record: MemoryRecord
+    vector: bytes | None
+    keep_ms: int | None
+
+
+class Draft:
+    """One commit in the making. It reads its own writes. `row`: the head."""
+
+    def __init__(self, rows: MemoryRows, row: Row | None) -> None:
+        self.rows = rows
+        self._row = row
+        self._head = head_of(row) or Head(rows.owner, token_bytes(16))
+        self._count, self._time_us = self._head.count, self._head.time_us
+        self._values: dict[bytes, bytes | None] = {}
+        self._operations: dict[bytes, Put | Delete] = {}
+        self._size_bytes = 0
+        self._ids: dict[str, None] = {}
+        self._now_ms = records.now_ms()
+        """The clock is read once, so that no memory expires in the middle of an edit."""
+
+    @property
+    def is_full(self) -> bool:
+        """Whether further edits must wait for the next commit."""
+        return len(self._operations) >= _OPERATIONS_FULL or self._size_bytes >= _BYTES_FULL
+
+    async def read(self, key: bytes) -> bytes | None:
+        """Return the value of a row; None: there is none."""
+        if key not in self._values:
+            # Without a head there are no rows. Any that appear now may be gone again at the commit.
+            row = None if self._row is None else await self.rows.read(key)
+            self._values[key] = None if row is None else row.value
+        return self._values[key]
+
+    def write(self, key: bytes, value: bytes | None) -> None:
+        """Set the value of a row; None: delete it."""
+        self._values[key] = value
+        self._operations[key] = Delete(key) if value is None else Put(key, value)
+        self._size_bytes += len(value or b"")
+
+    def key_of(self, id: str) -> bytes:
+        """Return the key of a memory."""
+        return self.rows.key_of(id)
+
+    async def stored(self, id: str) -> MemoryRecord | None:
+        """Return a memory, even if it has expired; None: there is none."""
+        raw = await self.read(self.rows.key_of(id))
+        return None if raw is None else self.rows.decode(raw, 0)
+
+    async def living(self, id: str) -> MemoryRecord | None:
+        """Return a memory; None: there is none, or it has expired."""
+        record = await self.stored(id)
+        return None if record is None or self._has_expired(record) else record
+
+    def same_key(self, record: MemoryRecord) -> bytes:
+        """Return the key that leads to the memory with the same fact."""
+        return self.rows.same_key(record, self._head)
+
+    async def same_as(self, record: MemoryRecord) -> MemoryRecord | None:
+        """Return the memory that states the same fact; None: there is none. An expired one is deleted."""
+        id = await self.read(self.same_key(record))
+        same = None if id is None else await self.stored(id.decode())
+        if same is not None and self._has_expired(same):
+            self._put(same, None)
+            return None
+        return same
+
+    async def add(self, fact: Fact) -> MemoryRecord:
+        """Add a memory, or count it once more. Return it."""
+        old, now_us = await self.same_as(fact.record), self._tick()
+        if old is None:
+            new = replace(fact.record, id=token_hex(8), created_us=now_us, version_us=now_us)
+        else:
+            new = replace(old, times=old.times + 1, metadata=_merged(old.metadata, fact.record.metadata))
+        new = _used(replace(new, updated_us=now_us), fact.keep_ms)
+        self._put(old, new)
+        if fact.vector is not None and new.text == fact.record.text:
+            self.write(self.rows.key("vector", new.id), fact.vector)
+        return new
+
+    async def revise(
+        self, id: str, revised: Callable[[MemoryRecord], MemoryRecord], vector: bytes | None = None
+    ) -> MemoryRecord:
+        """Make a new version of a memory, and return it. `vector`: the embedding of a new text.
+
+        Raises:
+            OutOfRangeError: there is no such memory.
+            ConflictError: another memory states the same fact.
+        """
+        old = await self.living(id)
+        if old is None:
+            raise unknown(self.rows.owner, id)
+        new = revised(old)
+        if new == old:
+            return old
+        same = await self.same_as(new)
+        if same is not None and same.id != id:
+            raise ConflictError(
+                f"memory {same.id} already says {same.text!r:.80}; nothing was changed. Forget one of the two"
+            )
+        now_us = self._tick()
+        new = _used(replace(new, version=old.version + 1, version_us=now_us, updated_us=now_us), None)
+        self._put(old, new)
+        self.write(self.rows.key("past", id, old.version), _encode(old))
+        if new.text != old.text:
+            self.write(self.rows.key("vector", id), vector)
+        return new
+
+    async def forget(self, id: str) -> bool:
+        """Delete a memory. Return whether there was one that had not expired."""
+        old = await self.stored(id)
+        if old is not None:
+            self._put(old, None)
+        return old is not None and not self._has_expired(old)
+
+    async def clear(self, id: str) -> bool:
+        """Delete a memory if it has expired, and return whether it had."""
+        old = await self.stored(id)
+        if old is None or not self._has_expired(old):
+            return False
+        self._put(old, None)
+        return True
+
+    async def renew(self, id: str) -> MemoryRecord | None:
+        """Let a memory's `keep` begin anew, and return the memory; None: it is gone."""
+        old = await self.living(id)
+        if old is None or not is_worth_renewing(old):
+            return old
+        self._put(old, new := _used(old, None))
+        return new
+
+    async def set_vector(self, pair: tuple[MemoryRecord, bytes]) -> bool:
+        """Store the embedding of a memory's text, unless the text has changed. Return whether it did."""
+        record, vector = pair
+        now = await self.living(record.id)
+        if now is None or now.text != record.text:
+            return False
+        self.write(self.rows.key("vector", record.id), vector)
+        self._ids[record.id] = None
+        return True
+
+    def _has_expired(self, record: MemoryRecord) -> bool:
+        return 0 < record.until_ms <= self._now_ms
+
+    def _tick(self) -> int:
+        self._time_us = max(self._time_us + 1, 1_000 * records.now_ms())
+        return self._time_us
+
+    def _put(self, old: MemoryRecord | None, new: MemoryRecord | None) -> None:
+        """Make `old` into `new`; None: no memory."""
+        either = old or new
+        assert either is not None
+        if new is not None:
+            check_size(new)
+        for each in self.rows.change(old, new).operations:
+            self.write(each.key, each.value if isinstance(each, Put) else None)
+        before, after = (None if each is None else self.same_key(each) for each in (old, new))
+        if before not in (None, after):
+            self.write(before, None)
+        if after not in (None, before):
+            self.write(after, either.id.encode())
+        if new is None:
+            self.write(self.rows.key("vector", either.id), None)
+        if new is None and either.version > 1:
+            start, end = self.rows.span("past", either.id)
+            self._operations = {key: each for key, each in self._operations.items() if not start < key < end}
+            self._operations[start] = Delete(start, range_end=end)
+        self._count += (new is not None) - (old is not None)
+        self._ids[either.id] = None
+
+    def change(self) -> Change:
+        """Return the commit. It is empty if nothing was written."""
+        if not self._operations:
+            return Change()
+        rows, old = self.rows, self._head
+        head = Head(old.owner, old.birth, self._count, old.serial + 1, token_bytes(8), self._time_us)
+        self.write(rows.head_key, _encode(head))
+        self.write(rows.key("change", head.serial), _encode(Changed(old.mark, head.mark, [*self._ids])))
+        if head.serial > CHANGES_KEPT:
+            self.write(rows.key("change", head.serial - CHANGES_KEPT), None)
+        return Change((unmoved(rows.head_key, self._row),), tuple(self._operations.values()))
+
+
+async def write(rows: MemoryRows, edit: Callable[[Draft], Awaitable[T]]) -> T:
+    """Commit what `edit` writes into a draft, and return its result. It may be called several times."""
+    result: T
+
+    async def prepare() -> Change:
+        nonlocal result
+        draft = Draft(rows, await rows.head_row())
+        result = await edit(draft)
+        return await rows.with_owner(draft.change())
+
+    turn = id(asyncio.get_running_loop()), id(rows.store), rows.owner  # a forked child has another loop
+    async with _turns.setdefault(turn, asyncio.Lock()):
+        await commit(rows.store, prepare, timeout=rows.timeout)
+    return result
+
+
+async def write_each(
+    rows: MemoryRows,
+    edit: Callable[[Draft, E], Awaitable[T]],
+    items: Sequence[E],
+    key_of: Callable[[Draft, E], bytes],
+) -> list[T]:
+    """Call `edit` for each item, in as few commits as possible, and return the results. `key_of` returns the
+    row that the edit reads first.
+    """
+    results: list[T] = []
+
+    async def edit_some(draft: Draft) -> list[T]:
+        some, done = items[len(results) : len(results) + _READ_AHEAD], list[T]()
+        await asyncio.gather(*map(draft.read, {key_of(draft, each) for each in some}))
+        while len(done) < len(some) and not draft.is_full:
+            done.append(await edit(draft, some[len(done)]))
+        return done
+
+    while len(results) < len(items):
+        results += await write(rows, edit_some)
+    return results
+
+
+async def add_all(rows: MemoryRows, facts: Sequence[Fact]) -> list[MemoryRecord]:
+    """Add memories, and return them. If they expire, first delete a few that have."""
+    if any(fact.keep_ms for fact in facts) and not is_together(rows.store):
+        await clear_expired(rows, _CLEARED_PER_NEW * len(facts))
+    return await write_each(rows, Draft.add, facts, lambda draft, fact: draft.same_key(fact.record))
+
+
+async def clear_expired(rows: MemoryRows, limit: int | None = None) -> int:
+    """Delete an owner's expired memories, or the first `limit`. Return their number."""
+    await rows.find_place()
+    due = rows.span("until")[0], rows.key("until", records.now_ms() + 1)
+    return await _each_listed(rows, Draft.clear, *due, limit)
+
+
+async def _each_listed(
+    rows: MemoryRows,
+    edit: Callable[[Draft, str], Awaitable[bool]],
+    start: bytes,
+    end: bytes,
+    limit: int | None,
+) -> int:
+    """Edit the memories whose rows are in [start, end). Return how often the edit has returned True."""
+    count, size = 0, min(limit or 1_000, 1_000)
+    while True:
+        page = await rows.store.range(
+            start, end, limit=size, keys_only=True, skip_count=True, timeout=rows.timeout
+        )
+        ids = [*map(rows.id_in, page.kvs)]
+        count += sum(await write_each(rows, edit, ids, Draft.key_of))
+        if limit is not None or not page.more:
+            return count
+        start = page.kvs[-1].key + b"\x00"
+
+
+async def erase(rows: MemoryRows) -> int:
+    """Delete all rows of an owner, and the store's history. Return the number of memories."""
+    await rows.find_place()
+    count = await _each_listed(rows, Draft.forget, *rows.span("record"), None)
+    await delete_in_portions(rows.store, *rows.span("learned"), rows.timeout)
+    await _retire(rows)
+    # Erasing any key erases the history of all keys. Nobody writes this one.
+    await rows.store.erase(rows.key("erased"), timeout=rows.timeout)
+    return count
+
+
+async def _retire(rows: MemoryRows) -> None:
+    """Delete the last rows of an owner without memories. The notes of `learn_from` stay, so that it does not
+    bring forgotten memories back.
+    """
+    row = await rows.head_row()
+    head = head_of(row)
+    if head is not None and not head.count:
+        learned = await rows.store.range(
+            *rows.span("learned"), limit=1, skip_count=True, timeout=rows.timeout
+        )
+        start, end = rows.span("change") if learned.kvs else rows.span()
+        txn = rows.store.txn().when(unmoved(rows.head_key, row)).then(Delete(start, range_end=end))
+        await txn.commit(timeout=rows.timeout)
+
+
+async def clear_memories(store: Store, timeout: float | None) -> int:
+    """Delete the expired memories of all owners, and return their number."""
+    counts: list[int] = []
+
+    async def clear(owner: str) -> bool:
+        rows = MemoryRows(store, owner, timeout)
+        counts.append(await clear_expired(rows))
+        await _retire(rows)
+        return False
+
+    await clear_all(names(store, KIND, timeout=timeout), clear)
+    return sum(counts)
+
+
+def is_worth_renewing(record: MemoryRecord) -> bool:
+    """Return whether a use of a memory is to be written down."""
+    gain_ms = records.now_ms() + record.keep_ms - record.until_ms
+    return record.keep_ms != FOR_EVER and gain_ms * _RENEWAL_PART >= record.keep_ms
+
+
+def check_size(record: MemoryRecord) -> None:
+    """Raise InvalidArgumentError if a memory is too large."""
+    size = len(record.searched.encode()) + len(record.metadata)
+    if size > RECORD_BYTES_MAX:
+        raise InvalidArgumentError(
+            f"this memory has {size:,} bytes with its reason, outcome and metadata; the limit is"
+            f" {RECORD_BYTES_MAX:,}. Split it, or store it in a file",
+            field="text",
+        )
+
+
+def unknown(owner: str, id: str) -> OutOfRangeError:
+    """Return the error for a memory that does not exist."""
+    return OutOfRangeError(
+        f"{owner!r:.80} has no memory {id!r:.80}; it may have been forgotten, or have expired", field="id"
+    )
+
+
+def _used(record: MemoryRecord, keep_ms: int | None) -> MemoryRecord:
+    """Return a memory whose `keep` begins now. `keep_ms`: None leaves its length as it is."""
+    keep_ms = record.keep_ms if keep_ms is None else keep_ms
+    return replace(record, keep_ms=keep_ms, until_ms=0 if keep_ms == FOR_EVER else records.now_ms() + keep_ms)
+
+
+def _merged(old: bytes, new: bytes) -> bytes:
+    return codec.encode(codec.decode(old) | codec.decode(new), "metadata") if old and new else old or new

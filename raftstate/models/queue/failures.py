@@ -1,0 +1,77 @@
+"""Stores the error of a job, and raises it again in another process."""
+
+from __future__ import annotations
+
+import sys
+import traceback
+from contextlib import suppress
+from types import TracebackType
+
+import msgspec
+
+from raftstate.errors import InvalidArgumentError, JobFailedError
+from raftstate.models.codec import codec
+
+_TEXT_MAX, _TRACEBACK_MAX, _ARGUMENTS_BYTES_MAX = 1_000, 4_000, 2_000
+
+
+class Failure(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Why a try has failed.
+
+    `module`, `name`: the class of the exception; empty: there was none. `arguments`: empty if they can't be
+    kept.
+    """
+
+    text: str
+    traceback: str = ""
+    module: str = ""
+    name: str = ""
+    arguments: bytes = b""
+
+
+def failure_of(error: BaseException) -> Failure:
+    """Return what is stored of an exception."""
+    kind = type(error)
+    told = traceback.TracebackException(kind, error, _from_the_function(error.__traceback__), compact=True)
+    text = _storable(f"{kind.__name__}: {told}".removesuffix(": "))[:_TEXT_MAX]
+    trace = _storable("".join(told.format()))[-_TRACEBACK_MAX:]
+    try:
+        arguments = codec.encode(error.args)
+    except InvalidArgumentError:
+        arguments = b""
+    is_small = len(arguments) <= _ARGUMENTS_BYTES_MAX
+    return Failure(text, trace, kind.__module__, kind.__qualname__, arguments if is_small else b"")
+
+
+def _from_the_function(trace: TracebackType | None) -> TracebackType | None:
+    """Leave out the worker's own frames before the user's function."""
+    rest = trace
+    while rest is not None and rest.tb_frame.f_globals.get("__name__", "").startswith("raftstate."):
+        rest = rest.tb_next
+    return rest or trace
+
+
+def _storable(text: str) -> str:
+    return text.encode(errors="backslashreplace").decode()
+
+
+def exception_of(failure: Failure, what: str) -> Exception:
+    """Return the worker's exception if this process can make it again, and else a `JobFailedError`."""
+    error = _made_again(failure) or JobFailedError(f"{what} has failed for good: {failure.text}")
+    if failure.traceback:
+        error.add_note(f"The worker of {what} told:\n{failure.traceback.rstrip()}")
+    return error
+
+
+def _made_again(failure: Failure) -> Exception | None:
+    # Nothing is imported, so whoever can write to a queue can't make its readers run other code.
+    kind: object = sys.modules.get(failure.module)
+    for name in failure.name.split("."):
+        kind = getattr(kind, "__dict__", {}).get(name)
+    # A coroutine can't raise StopIteration.
+    if isinstance(kind, type) and issubclass(kind, Exception) and not issubclass(kind, StopIteration):
+        with suppress(Exception):  # its constructor wants other arguments; the caller gets JobFailedError
+            error = kind(*codec.decode(failure.arguments))
+            if failure_of(error).text == failure.text:
+                return error
+    return None

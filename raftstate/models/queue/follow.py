@@ -1,0 +1,74 @@
+"""Follows a job; see `AsyncJob.follow` and `base.follow`."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import NamedTuple, cast
+
+import msgspec
+
+from raftstate.models.base.follow import AsyncFollower, Found, News, numbers_in, position_of
+from raftstate.models.base.log.follow import PAGE
+from raftstate.models.base.tuples import unpack
+from raftstate.models.codec import codec
+from raftstate.models.queue.log import line_of
+from raftstate.models.queue.rows import ENDED, JobRecord, JobRows, Status
+
+
+class JobStatus(msgspec.Struct, frozen=True):
+    """How a job stands; see the attributes of `AsyncJob`. `result`: what its function has returned."""
+
+    status: Status
+    tries: int
+    error: str | None
+    result: object
+
+
+class _Position(NamedTuple):
+    """What a reader has seen: the revisions of the job and of its progress, and the key of the last line."""
+
+    job: int
+    progress: int
+    token: int
+    line: int
+
+    def __str__(self) -> str:
+        return "-".join(map(str, self))
+
+
+def _status(job: JobRecord) -> JobStatus:
+    result = codec.decode(job.result) if job.status == "done" else None
+    return JobStatus(job.status, job.tries, None if job.failure is None else job.failure.text, result)
+
+
+def follow(rows: JobRows, id: str, after: str | None) -> AsyncFollower:
+    """Return a follower of a job."""
+
+    async def look(text: str, revision: int) -> News:
+        at, found = _Position(*numbers_in(text, 4)), []
+        row = await rows.store.get(rows.key_of(id), revision=revision)
+        job = None if row is None else rows.decode(row.value, row.mod_revision)
+        if job is None or job.has_expired:
+            return News([Found("0", "deleted")], is_over=True)
+        has_ended, is_new = job.status in ENDED, job.revision > at.job
+        if is_new and not has_ended:
+            at = at._replace(job=job.revision)
+            found.append(Found(str(at), "status", partial(_status, job)))
+        span = rows.key_in(id, "log", at.token, at.line + 1), rows.key_in(id, "log") + b"\xff"
+        lines = await rows.store.range(*span, limit=PAGE, revision=revision, skip_count=True)
+        for line in lines.kvs:
+            token, number = cast("tuple[int, int]", unpack(line.key)[-2:])
+            at = at._replace(token=token, line=number)
+            found.append(Found(str(at), "log", partial(line_of, line.value)))
+        if lines.more:
+            return News(found, more=True)
+        progress = await rows.store.get(rows.key_in(id, "progress"), revision=revision)
+        if progress is not None and progress.mod_revision > at.progress:
+            at = at._replace(progress=progress.mod_revision)
+            found.append(Found(str(at), "progress", partial(codec.decode, progress.value)))
+        if is_new and has_ended:
+            found.append(Found(str(at._replace(job=job.revision)), "status", partial(_status, job)))
+        return News(found, is_over=has_ended)
+
+    position = position_of(after, partial(numbers_in, count=4))
+    return AsyncFollower(rows.store, [rows.key_of(id), rows.key_in(id)], look, position)

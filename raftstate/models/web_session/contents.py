@@ -1,0 +1,205 @@
+"""The dict of a web session. It notes how each value came about, which decides how it is merged.
+
+A value that was *changed* has a start: what the request read, or the default that it got in place of that. If
+another request has saved the key meanwhile, the change since the start is applied to that value. A value that
+was *replaced* has no start, and overwrites.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, NamedTuple, Self
+
+from raftstate.errors import FailedPreconditionError, InvalidArgumentError
+from raftstate.models.codec import codec
+from raftstate.models.codec.diff import additions, is_number, same
+from raftstate.models.codec.tracked_numbers import Counted, counted, uncounted
+
+KEY_BYTES_MAX = 200
+"""With this many, the key of a row is short enough even if all are zeros, which take two bytes each."""
+_MISSING: Any = object()
+
+
+@dataclass(slots=True, eq=False)
+class _Start:
+    raw: bytes
+    value: object
+    """The object that the request may change in place."""
+    was_read: bool = False
+
+
+class Write(NamedTuple):
+    """A request's new value of a key. `raw` None: deleted. `start` None: it overwrites. `is_new`: the start
+    is a default.
+    """
+
+    raw: bytes | None
+    start: bytes | None = None
+    is_new: bool = False
+
+    def onto(self, theirs: bytes | None) -> bytes | None:
+        """Return what to store if the key now has this value; None: it does not exist."""
+        if self.raw is None or self.start is None or theirs == self.start or (self.is_new and theirs is None):
+            return self.raw
+        if self.raw == self.start:  # a default that nobody has changed
+            return theirs
+        start, ours = codec.decode(self.start), codec.decode(self.raw)
+        other = _MISSING if theirs is None else codec.decode(theirs)
+        if is_number(start) and is_number(ours) and (is_number(other) or theirs is None):
+            return codec.encode((0 if theirs is None else other) + (ours - start), "session")
+        return codec.encode(_merged(start, ours, other), "session")
+
+
+def _merged(start: Any, ours: Any, theirs: Any) -> Any:
+    """Apply our change to their value. What they have deleted does not come back."""
+    if same(ours, start):
+        return theirs
+    kind: Any = type(ours)
+    if kind not in (list, dict):
+        return ours
+    start, theirs = (kind() if side is _MISSING else side for side in (start, theirs))
+    if type(start) is not kind or type(theirs) is not kind:
+        return ours
+    if kind is list:
+        added = additions(start, ours)
+        return ours + (additions(start, theirs) or []) if added is None else theirs + added
+    sides = start, ours, theirs
+    merged = {key: _merged(*(side.get(key, _MISSING) for side in sides)) for key in theirs | ours}
+    return {key: value for key, value in merged.items() if value is not _MISSING}
+
+
+class Contents(dict[str, Any]):
+    """A dict that knows what was done to it since `_fill` or `_note_saved`."""
+
+    _convert: Callable[[Any], Any] | None = None
+    """Turns each value into the one to store."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._is_open = False
+        self._saved: dict[str, bytes] = {}
+        self._starts: dict[str, _Start] = {}
+
+    def __getitem__(self, key: str) -> Any:
+        self._check_open()
+        value, start = super().__getitem__(key), self._starts.get(key)
+        if start is None:
+            return value
+        start.was_read = True
+        return counted(value, start)
+
+    def __setitem__(self, key: str, value: Any) -> None:
+        self._check_open()
+        _check_key(key)
+        start = self._starts.get(key)
+        if start is None or not _comes_from(value, start):
+            self._starts.pop(key, None)
+            if _is_empty(value):  # as in `if "cart" not in session: session["cart"] = []`
+                self._begin_with(key, uncounted(value))
+        super().__setitem__(key, uncounted(value))
+
+    def get(self, key: str, default: Any = None, /) -> Any:
+        """See `dict.get`."""
+        self._check_open()
+        if key in self:
+            return self[key]
+        start = self._begin_with(key, default) if is_number(default) or _is_empty(default) else None
+        return default if start is None else counted(default, start)
+
+    def setdefault(self, key: str, default: Any = None, /) -> Any:
+        """See `dict.setdefault`."""
+        if key not in self:
+            self[key] = default
+            self._begin_with(key, uncounted(default))
+        return self[key]
+
+    def update(self, *others: Any, **values: Any) -> None:
+        """See `dict.update`."""
+        for key, value in dict(*others, **values).items():
+            self[key] = value
+
+    def __ior__(self, other: Any) -> Self:  # type: ignore[override,misc]
+        self.update(other)
+        return self
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return dict, (dict(self),)  # a copy or a pickle has only the values
+
+    def _check_open(self) -> None:
+        if not self._is_open:
+            raise not_open()
+
+    def _begin_with(self, key: str, default: Any) -> _Start | None:
+        """Make a default the start of a key, unless the request has deleted or replaced a stored value."""
+        if key in self._saved:
+            return None
+        start = self._starts[key] = _Start(self._encode(key, default), default, was_read=True)
+        return start
+
+    def _encode(self, key: str, value: Any) -> bytes:
+        return codec.encode(value if self._convert is None else self._convert(value), f"session[{key!r}]")
+
+    def _fill(self, rows: dict[str, bytes]) -> None:
+        """Replace everything by stored values."""
+        values = {key: codec.decode(raw) for key, raw in rows.items()}
+        super().clear()
+        super().update(values)
+        self._starts = {key: _Start(raw, values[key]) for key, raw in rows.items()}
+        self._saved, self._is_open = rows, True
+
+    def _forget_saved(self) -> None:
+        """Count all values as new."""
+        self._saved, self._starts = {}, {}
+
+    def _writes(self) -> dict[str, Write]:
+        """Return what has changed. Raises InvalidArgumentError if a value can't be stored."""
+        writes = {key: Write(None) for key in self._saved if key not in self}
+        for key, value in self.items():
+            raw, start = self._encode(key, value), self._starts.get(key)
+            if raw != self._saved.get(key):
+                writes[key] = Write(raw, start.raw if start else None, key not in self._saved)
+        return writes
+
+    def _note_saved(self, writes: dict[str, Write]) -> None:
+        """Begin anew from these writes. The dict keeps its own values, without those of other requests."""
+        for key, write in writes.items():
+            if write.raw is None:
+                self._saved.pop(key, None)
+                self._starts.pop(key, None)
+            else:
+                self._saved[key] = write.raw
+                self._starts[key] = _Start(write.raw, super().get(key))
+
+
+def not_open() -> FailedPreconditionError:
+    """Return the error for a session that was not read yet."""
+    return FailedPreconditionError(
+        "the session was not read yet; use it as `with store.session(id) as session:`"
+    )
+
+
+def _comes_from(value: Any, start: _Start) -> bool:
+    if isinstance(value, Counted):
+        return value.origin is start
+    if value is start.value:
+        return isinstance(value, list | dict)
+    if not start.was_read or type(value) is not list or type(start.value) is not list:
+        return False
+    return additions(codec.decode(start.raw), value) is not None  # as in `session["cart"] + ["book"]`
+
+
+def _is_empty(value: Any) -> bool:
+    return type(value) in (list, dict, int, float) and not value
+
+
+def _check_key(key: object) -> None:
+    try:
+        fits = isinstance(key, str) and len(key.encode()) <= KEY_BYTES_MAX
+    except UnicodeEncodeError:
+        fits = False
+    if not fits:
+        raise InvalidArgumentError(
+            f"a key of a session must be a str of up to {KEY_BYTES_MAX} bytes in UTF-8, got {key!r:.80}",
+            field="key",
+        )

@@ -1,0 +1,261 @@
+"""One request's use of a web session: reads it, and saves what the request has changed."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from hmac import compare_digest
+from typing import Any
+
+from msgspec.structs import replace
+
+from raftstate.errors import FailedPreconditionError, InvalidArgumentError, NeededKeyMissingError
+from raftstate.models.base import records
+from raftstate.models.base.change import Change, commit, unmoved
+from raftstate.models.base.middleware import send
+from raftstate.models.base.store import Row, encryption_of
+from raftstate.models.base.tuples import pack
+from raftstate.models.codec import codec
+from raftstate.models.codec.migrations import Migrations
+from raftstate.models.web_session.contents import Contents, Write
+from raftstate.models.web_session.rows import (
+    HANDLE_LENGTH,
+    SECRET_LENGTH,
+    Found,
+    SessionRecord,
+    SessionRows,
+    has_letters,
+    hashed,
+    random_letters,
+)
+from raftstate.protocol.compare import where
+from raftstate.protocol.operations import Delete, Get, Put
+
+_SLACK_MS_MAX = 3_600_000
+
+
+class Visit:
+    """What a request knows of its session, apart from the values.
+
+    Args:
+        rows: all sessions.
+        id: what the visitor has sent, which may be anything.
+        keep_ms: how long the session lives after this request.
+        migrations: see `ModelCalls.session`.
+    """
+
+    def __init__(self, rows: SessionRows, id: str, keep_ms: int, migrations: Migrations | None) -> None:
+        self.rows = rows
+        self.keep_ms = keep_ms
+        self.migrations = migrations
+        id = id if has_letters(id, HANDLE_LENGTH + SECRET_LENGTH) else ""
+        self.handle, self.secret = id[:HANDLE_LENGTH], id[HANDLE_LENGTH:]
+        """The secret is empty if the session comes from a list."""
+        self.owner: str | None = None
+        self.record: SessionRecord | None = None
+        """As it was last read or written; None: the session is not stored."""
+        self._seen: dict[str, Row] = {}
+        """The rows of the values, as far as they are known. A save that finds others tries again."""
+        self._has_new_secret = False
+        self._abandoned = ""
+        """The handle of another owner's session, which the next save ends."""
+
+    async def load(self, contents: Contents) -> None:
+        """Read the session. If it is unknown or has ended, begin a new one."""
+        found = await self.rows.read(self.handle) if self.handle else None
+        if found is None or found.record.has_expired or not self._opens(found.record):
+            self.begin(contents)
+        else:
+            self.take(found, contents)
+
+    def take(self, found: Found, contents: Contents) -> None:
+        """Use a session that was read. Raises FailedPreconditionError if a later program has saved it."""
+        contents._fill(self._migrated(found))
+        self.record, self._seen = found
+        self.handle, self.owner, self._has_new_secret = found.record.id, found.record.owner, False
+
+    def begin(self, contents: Contents) -> None:
+        """Begin a new, empty session. Its id is never one that a visitor has chosen."""
+        contents._fill({})
+        self._take_new_id()
+        self.owner = None
+
+    def _take_new_id(self) -> None:
+        self.handle, self.secret = random_letters(HANDLE_LENGTH), random_letters(SECRET_LENGTH)
+        self.record, self._seen, self._has_new_secret = None, {}, False
+
+    def _opens(self, record: SessionRecord) -> bool:
+        return not self.secret or compare_digest(record.secret_hash, hashed(self.secret))
+
+    def log_in(self, owner: str | None, contents: Contents) -> None:
+        """Change the id and the owner, as of the next save."""
+        if self.owner not in (None, owner):
+            self._abandoned = self.handle if self.record else self._abandoned
+            self.begin(contents)
+        self.owner, self.secret, self._has_new_secret = owner, random_letters(SECRET_LENGTH), True
+
+    async def end(self, contents: Contents) -> bool:
+        """Delete the session, and begin a new one. Return whether it was still stored."""
+        if not contents._is_open:
+            await self.load(contents)
+        await self._end_abandoned()
+        was_there = self.record is not None and await self.rows.end(self.handle)
+        self.begin(contents)
+        return was_there
+
+    async def _end_abandoned(self) -> None:
+        if self._abandoned:
+            await self.rows.end(self._abandoned)
+            self._abandoned = ""
+
+    async def save(self, contents: Contents, *, even_empty: bool = False) -> bool:
+        """Write what has changed. Return False, and write nothing, if the session has ended meanwhile."""
+        contents._check_open()
+        writes = contents._writes()
+        if self.record is None:
+            if not writes and self.owner is None and not even_empty:
+                return True
+            await self._end_abandoned()
+            await self.rows.clear_some()
+        elif writes and self.record.schema < len(self.migrations or ()):
+            await commit(self.rows.store, self._prepare_migration, timeout=self.rows.timeout)
+        if await self._write(writes):
+            contents._note_saved(writes)
+            return True
+        if not self._has_new_secret or (self.record is not None and self.record.owner is not None):
+            return False
+        # A form that was sent twice: the other request has logged in first. This one has the right, too.
+        self._take_new_id()
+        contents._forget_saved()
+        return await self.save(contents, even_empty=even_empty)
+
+    async def _write(self, writes: dict[str, Write]) -> bool:
+        key = self.rows.key_of(self.handle)
+        keys = {name: key + pack((name,)) for name in writes}
+        merged = [name for name, write in writes.items() if write.start is not None]
+        changes_owner = self.record is None or self.owner != self.record.owner
+        while True:
+            old = self.record
+            if writes and old is not None:
+                self._check_schema(old, len(self.migrations or ()))
+            new = self._next_record(old, changes_owner)
+            if new is old and not writes:
+                return True
+            if old is not None and old.has_expired and not new.has_expired:
+                # Lists leave it out, so a logout everywhere may have passed it by. It must not come back.
+                fresh = await self.rows.get(self.handle, timeout=self.rows.timeout)
+                if fresh is None or fresh.secret_hash != old.secret_hash:
+                    return False
+                self.record = fresh  # other requests have kept it alive
+                continue
+            if old is not None and new is old:
+                change = Change((where(key).mod_revision == old.revision,))
+            else:
+                change = self.rows.change(old, new)
+            change += Change(tuple(unmoved(keys[name], self._seen.get(name)) for name in merged))
+            for name, write in writes.items():
+                row = self._seen.get(name)
+                raw = write.onto(row.value if row else None) if old else write.raw
+                change += Change((), (Delete(keys[name]) if raw is None else Put(keys[name], raw),))
+            try:
+                change = await self._with_owner(change, old, new, writes)
+                reads = Get(key), *(Get(keys[name]) for name in merged)
+                done = await send(self.rows.store, change, self.rows.timeout, reads)
+            except NeededKeyMissingError:
+                return False  # its owner was forgotten
+            if done.succeeded:
+                self.record = old if new is old else replace(new, revision=done.revision)
+                self.owner, self._has_new_secret = new.owner, False
+                return True
+            head, *rows = done.responses
+            fresh = None if head is None else self.rows.decode(head.value, head.mod_revision)
+            if old is None and fresh is not None and self._opens(fresh):
+                raise FailedPreconditionError(
+                    "an earlier save of this new session was done, though it failed; open the session again"
+                )
+            if old is None or fresh is None or fresh.secret_hash != old.secret_hash:
+                return False
+            self.record = fresh
+            self._seen = {name: row for name, row in self._seen.items() if name not in merged}
+            self._seen |= {name: row for name, row in zip(merged, rows, strict=True) if row is not None}
+
+    async def _with_owner(
+        self, change: Change, old: SessionRecord | None, new: SessionRecord, written: Collection[str]
+    ) -> Change:
+        """Return a change under the key of the session's owner. A login takes the earlier values along."""
+        encryption, timeout = encryption_of(self.rows.store), self.rows.timeout
+        if encryption is None or await encryption.phase(timeout) == "announced":
+            return change
+        is_same = old is not None and old.owner == new.owner
+        if old is not None and not is_same and (found := await self.rows.read(self.handle)) is not None:
+            puts = [Put(row.key, row.value) for name, row in found.rows.items() if name not in written]
+            changed = {each.key for each in change.operations}
+            puts += (each for each in self.rows.change(None, new).operations if each.key not in changed)
+            change += Change(self._unchanged(found), tuple(puts))
+        return change.owned_by(await encryption.owner(new.owner, timeout, returns=not is_same))
+
+    def _unchanged(self, found: Found) -> tuple[Any, ...]:
+        """Return compares that hold while the values of a session are as they were read."""
+        key = self.rows.key_of(self.handle)
+        newest = max([found.record.revision, *(row.mod_revision for row in found.rows.values())])
+        none_added = where(key, range_end=key + b"\xff").mod_revision < newest + 1
+        return none_added, *(unmoved(row.key, row) for row in found.rows.values())
+
+    def _next_record(self, old: SessionRecord | None, changes_owner: bool) -> SessionRecord:
+        """Return the record to write, or `old` if that will do."""
+        now = records.now_ms()
+        new = old or SessionRecord(self.handle, created_ms=now, schema=len(self.migrations or ()))
+        if old is None or self._has_new_secret:
+            new = replace(new, secret_hash=hashed(self.secret))
+        if changes_owner:
+            new = replace(new, owner=self.owner)
+        keep_ms = self.keep_ms
+        # A look at a session from a list is no use by its visitor.
+        is_due = self.secret and (new.until_ms < now + keep_ms or keep_ms != new.keep_ms)
+        if old is None or is_due:
+            new = replace(new, until_ms=self.deadline(now, keep_ms), used_ms=now, keep_ms=keep_ms)
+        return new
+
+    def deadline(self, now_ms: int, keep_ms: int) -> int:
+        """Return the deadline to write. It is a little late, so that most requests need not move it."""
+        return now_ms + keep_ms + min(keep_ms // 100, _SLACK_MS_MAX)
+
+    # ---- migrations
+
+    def _migrated(self, found: Found) -> dict[str, bytes]:
+        """Return the values in the form of this program."""
+        raws = {name: row.value for name, row in found.rows.items()}
+        if self.migrations is None or found.record.schema == len(self.migrations):
+            return raws
+        self._check_schema(found.record, len(self.migrations))
+        values: Any = {name: codec.decode(raw) for name, raw in raws.items()}
+        for migrate in self.migrations[found.record.schema :]:
+            values = migrate(values)
+            if not isinstance(values, Mapping):
+                raise InvalidArgumentError(
+                    f"a migration of sessions must return a dict, got {values!r:.80}", field="migrations"
+                )
+        checked = Contents()
+        checked._fill({})
+        checked.update(values)
+        return {name: checked._encode(name, value) for name, value in checked.items()}
+
+    async def _prepare_migration(self) -> Change:
+        """Return the change that stores the session in the form of this program, unless somebody has."""
+        found = await self.rows.read(self.handle)
+        schema = len(self.migrations or ())
+        if found is None or found.record.schema >= schema:
+            return Change()
+        raws, key = self._migrated(found), self.rows.key_of(self.handle)
+        deletes = (Delete(row.key) for name, row in found.rows.items() if name not in raws)
+        puts = (Put(key + pack((name,)), raw) for name, raw in raws.items())
+        record = self.rows.change(found.record, replace(found.record, schema=schema))
+        change = record + Change(self._unchanged(found), (*deletes, *puts))
+        return await self._with_owner(change, found.record, found.record, ())
+
+    @staticmethod
+    def _check_schema(record: SessionRecord, known: int) -> None:
+        if record.schema > known:
+            raise FailedPreconditionError(
+                f"session {record.id} was saved by a later version of this program: it has been through"
+                f" {record.schema} migrations, and here there are {known}"
+            )

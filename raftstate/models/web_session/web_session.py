@@ -1,0 +1,214 @@
+"""Web sessions: what a site remembers about a visitor between requests.
+
+They have nothing to do with the client sessions in which the store applies each write once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from datetime import UTC, datetime, timedelta
+from types import EllipsisType, TracebackType
+from typing import Self
+
+from raftstate._util.sync_wrapper import Run
+from raftstate.errors import InvalidArgumentError
+from raftstate.models.base.arguments import owner_component, plain_owner
+from raftstate.models.base.store import Store
+from raftstate.models.codec.migrations import Migrations
+from raftstate.models.web_session.contents import Contents
+from raftstate.models.web_session.request import Visit
+from raftstate.models.web_session.rows import SessionRows
+
+_KEEP_S_MAX = 100 * 365 * 86_400
+
+
+class _Session(Contents):
+    """The part of a session that sends nothing."""
+
+    def __init__(self, visit: Visit) -> None:
+        super().__init__()
+        self._visit = visit
+
+    @property
+    def _opened(self) -> Visit:
+        self._check_open()
+        return self._visit
+
+    @property
+    def id(self) -> str:
+        """The secret text for the visitor's cookie. Read it after the save, since a login changes it. Empty
+        for a session from a list.
+        """
+        visit = self._opened
+        return visit.handle + visit.secret if visit.secret else ""
+
+    @property
+    def handle(self) -> str:
+        """The name of the session in lists and logs. It is of no use as a cookie."""
+        return self._opened.handle
+
+    @property
+    def owner(self) -> str | None:
+        """Who has logged in; None: nobody."""
+        return self._opened.owner
+
+    @property
+    def stored(self) -> bool:
+        """Whether the session was read from the store, or saved to it."""
+        return self._opened.record is not None
+
+    @property
+    def created_at(self) -> datetime | None:
+        """When it was first saved; None: not yet."""
+        record = self._opened.record
+        return None if record is None else time_of(record.created_ms)
+
+    @property
+    def used_at(self) -> datetime | None:
+        """When it was last used, to a hundredth of `keep` or an hour; None: it is not stored."""
+        record = self._opened.record
+        return None if record is None else time_of(record.used_ms)
+
+    @property
+    def expires_at(self) -> datetime | None:
+        """When it ends unless it is used again; None: it is not stored."""
+        record = self._opened.record
+        return None if record is None else time_of(record.until_ms)
+
+    def log_in(self, owner: str) -> None:
+        """Give the session an owner and a new id. The next save writes both, and the old id is then dead.
+
+        The values stay. But if the session had another owner, it ends, and this becomes a new, empty one.
+
+        Raises:
+            InvalidArgumentError: the owner is empty or not a str.
+        """
+        owner_component(owner, "session")
+        self._opened.log_in(plain_owner(owner), self)
+
+
+class AsyncWebSession(_Session):
+    """A visitor's session: a dict that `async with` reads at its start, and saves at its end unless the block
+    raises. `AsyncClient.session` makes it. Each request needs one of its own.
+
+    Keys are of type str, and values are whatever a checkpoint can hold.
+    """
+
+    async def __aenter__(self) -> Self:
+        await self._visit.load(self)
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        if kind is None:
+            await self.save()
+
+    async def save(self) -> bool:
+        """Write what has changed, in one step, merged with what other requests have saved meanwhile.
+
+        A new session without values and without an owner is not stored.
+
+        Returns:
+            False if the session has ended meanwhile, or a login has changed its id. Then nothing was written.
+
+        Raises:
+            InvalidArgumentError: a value can't be stored, or too much has changed for one transaction.
+            FailedPreconditionError: a program with more migrations has saved the session.
+            RaftstateError: otherwise as `AsyncClient.put`.
+        """
+        return await self._visit.save(self)
+
+    async def end(self) -> bool:
+        """Log out: delete the session at once. No request that is still under way can bring it back. This
+        object becomes a new, empty session.
+
+        Returns:
+            Whether the session was still stored.
+        """
+        return await self._visit.end(self)
+
+
+class WebSession(_Session):
+    """A session for threads; see `AsyncWebSession`. `Client.session` makes it."""
+
+    def __init__(self, inner: AsyncWebSession, run: Run) -> None:
+        super().__init__(inner._visit)
+        self._run = run
+        if inner._is_open:
+            self._fill(inner._saved)
+
+    def __enter__(self) -> Self:
+        self._run(self._visit.load(self))
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        if kind is None:
+            self.save()
+
+    def save(self) -> bool:
+        """Write what has changed; see `AsyncWebSession.save`."""
+        return self._run(self._visit.save(self))
+
+    def end(self) -> bool:
+        """Log out; see `AsyncWebSession.end`."""
+        return self._run(self._visit.end(self))
+
+
+def session(
+    store: Store,
+    id: str | None,
+    keep: float | timedelta,
+    migrations: Migrations | None,
+    timeout: float | None,
+) -> AsyncWebSession:
+    """Return a session that is not read yet; see `ModelCalls.session`."""
+    if id is not None and not isinstance(id, str):
+        raise InvalidArgumentError(
+            f"a session's id must be the text of its cookie, or None; got a {type(id).__name__}", field="id"
+        )
+    keep_s = keep.total_seconds() if isinstance(keep, timedelta) else keep
+    if not isinstance(keep_s, int | float) or isinstance(keep_s, bool) or not 0 < keep_s <= _KEEP_S_MAX:
+        raise InvalidArgumentError(
+            f"keep must be a timedelta or a number of seconds, above 0 and up to 100 years; got {keep!r:.80}",
+            field="keep",
+        )
+    visit = Visit(SessionRows(store, timeout), id or "", round(keep_s * 1_000), _checked(migrations))
+    return AsyncWebSession(visit)
+
+
+async def sessions(
+    store: Store, owner: str | EllipsisType, migrations: Migrations | None, timeout: float | None
+) -> AsyncIterator[AsyncWebSession]:
+    """Yield sessions with their values; see `ModelCalls.sessions`."""
+    rows, migrations = SessionRows(store, timeout), _checked(migrations)
+    if owner is not ...:
+        owner_component(owner, "session")
+    async for record in rows.living(None if owner is ... else owner):
+        if (listed := await by_handle(rows, record.id, migrations)) is not None:
+            yield listed
+
+
+async def by_handle(rows: SessionRows, handle: str, migrations: Migrations | None) -> AsyncWebSession | None:
+    """Return a session with its values, and without its id; None: it has ended."""
+    found = await rows.read(handle)
+    if found is None or found.record.has_expired:
+        return None
+    listed = AsyncWebSession(Visit(rows, "", found.record.keep_ms, migrations))
+    listed._visit.take(found, listed)
+    return listed
+
+
+def time_of(ms: int) -> datetime:
+    """Return a time in ms since 1970 as a datetime."""
+    return datetime.fromtimestamp(ms / 1_000, UTC)
+
+
+def _checked(migrations: Migrations | None) -> Migrations | None:
+    if migrations is None or (isinstance(migrations, list | tuple) and all(map(callable, migrations))):
+        return migrations
+    raise InvalidArgumentError(
+        f"migrations must be a list of functions, got {migrations!r:.80}", field="migrations"
+    )

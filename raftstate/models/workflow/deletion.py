@@ -1,0 +1,73 @@
+"""Deletes a workflow, in several steps if it is large.
+
+    ("workflow", name, "ended")    events and step results are still being deleted
+
+Whoever finds a workflow that is deleted in part must not take it for one that is still to be done. So old
+checkpoints go first, and the newest can be restored until a single step ends everything: it deletes the
+checkpoint, closes the log of events, and writes the row above. If the delete is interrupted after that, the
+next claim finishes it. Otherwise some steps would still have results, and others would be done again.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from raftstate.models.base.change import Change, claim_ended, commit
+from raftstate.models.base.scan import delete_in_portions, has_many
+from raftstate.models.base.tuples import pack, prefix_range
+from raftstate.models.workflow.events import AsyncEvents
+from raftstate.models.workflow.pruning import delete_checkpoints
+from raftstate.models.workflow.rows import CheckpointRows
+from raftstate.protocol.operations import Delete, Put
+
+
+async def delete_workflow(rows: CheckpointRows, events: AsyncEvents, timeout: float | None) -> None:
+    """Delete everything that belongs to a workflow. Raises ConflictError if a claim has ended."""
+    if await has_many(rows.store, *rows.span, timeout):
+        await delete_checkpoints(rows, (await rows.ids(timeout))[1:], timeout)
+    start, end = prefix_range(rows.prefix)
+    everything = Delete(start, range_end=end)
+    is_done = False
+
+    async def prepare() -> Change:
+        nonlocal is_done
+        # Without events, nobody needs the right to delete them.
+        has_events = await events.exist(timeout)
+        is_done = not has_events and not await has_many(rows.store, *_steps(rows), timeout)
+        if is_done:
+            return Change((events.missing(),), (everything,))
+        ended = Put(_ended_key(rows), msgspec.msgpack.encode([1, rows.workflow]))
+        spans = (prefix_range((*rows.prefix, kind)) for kind in ("checkpoint", "tag"))
+        change = Change((), (ended, *(Delete(start, range_end=end) for start, end in spans)))
+        return change + (await events.prepare_delete(timeout) if has_events else Change((events.missing(),)))
+
+    await commit(rows.store, prepare, timeout=timeout)
+    if not is_done:
+        await _delete_rest(rows, events, timeout)
+        if not (await rows.store.txn().then(everything).commit(timeout=timeout)).succeeded:
+            raise claim_ended()
+
+
+async def finish_delete(rows: CheckpointRows, events: AsyncEvents) -> None:
+    """Finish an interrupted delete. The caller has claimed the workflow.
+
+    Checkpoints and events that others have added since then stay. Steps need a claim, so none are new.
+    """
+    if await rows.store.get(_ended_key(rows)) is not None:
+        await _delete_rest(rows, events, None)
+        await rows.store.txn().then(Delete(_ended_key(rows))).commit()
+
+
+async def _delete_rest(rows: CheckpointRows, events: AsyncEvents, timeout: float | None) -> None:
+    if await events.exist(timeout):
+        await events.clean(timeout)
+    await delete_in_portions(rows.store, *_steps(rows), timeout)
+    await rows.pieces.clear(timeout)
+
+
+def _steps(rows: CheckpointRows) -> tuple[bytes, bytes]:
+    return prefix_range((*rows.prefix, "step"))
+
+
+def _ended_key(rows: CheckpointRows) -> bytes:
+    return pack((*rows.prefix, "ended"))

@@ -1,0 +1,352 @@
+"""The events of a workflow, in order, kept in a log.
+
+    ("workflow events", name, ...)    see `log`
+    ("workflow", name, "events")      says that there are some, so that the workflow is listed
+
+A fork shares the events from before its checkpoint.
+"""
+
+from __future__ import annotations
+
+import builtins
+from collections.abc import Callable, Sequence
+from contextlib import aclosing
+from datetime import datetime
+from functools import partial
+from typing import TYPE_CHECKING, Any, Required, TypedDict, TypeVar
+
+import msgspec
+
+from raftstate._util.sync_wrapper import SyncFace, blocking, opening
+from raftstate.errors import ConflictError, InvalidArgumentError
+from raftstate.models.base.append_result import Shown
+from raftstate.models.base.arguments import check_whole
+from raftstate.models.base.change import Change, commit
+from raftstate.models.base.filters import Period
+from raftstate.models.base.follow import AsyncFollower, Follower
+from raftstate.models.base.log.follow import follow_log
+from raftstate.models.base.log.log import Append, Entry, Log
+from raftstate.models.base.log.rows import OPEN, Head
+from raftstate.models.base.tuples import pack, prefix_range
+from raftstate.models.codec import codec
+from raftstate.models.codec.datetimes import real_datetime
+from raftstate.models.workflow.rows import CheckpointRows
+from raftstate.protocol.compare import where
+from raftstate.protocol.operations import Put
+
+if TYPE_CHECKING:
+    from raftstate.models.workflow.expiry import WorkflowLife
+
+T = TypeVar("T")
+
+PAGE = 100
+
+
+class Event(Shown, frozen=True):
+    """An event of a workflow.
+
+    Attributes:
+        id: unique within the workflow.
+        position: 1 for the first event.
+        type: the kind of event, chosen by the program.
+        data: plain data.
+        at: the time on the writer's clock.
+        causation_id: the id of its cause, or None.
+        correlation_id: the id of the larger operation that it belongs to, or None.
+    """
+
+    id: str
+    position: int
+    type: str
+    data: Any
+    at: datetime
+    causation_id: str | None = None
+    correlation_id: str | None = None
+
+
+class NewEvent(TypedDict, total=False):
+    """An event to be stored: the arguments of `AsyncEvents.append`."""
+
+    type: Required[str]
+    data: object
+    id: str | None
+    causation_id: str | None
+    correlation_id: str | None
+
+
+class _Row(msgspec.Struct, array_like=True, frozen=True, tag=1):
+    """`kind`: `Event.type`. `at`: a datetime, see `checkpoints.Record`."""
+
+    kind: str
+    data: bytes
+    at: Any
+    causation_id: str | None
+    correlation_id: str | None
+
+
+class AsyncEvents:
+    """The events of a workflow; see `AsyncWorkflow.events`."""
+
+    def __init__(self, rows: CheckpointRows, now: Callable[[], datetime], life: WorkflowLife) -> None:
+        self._life = life
+        self._rows = rows
+        self._now = now
+        self._mark = pack((*rows.prefix, "events"))
+        place = ("workflow events", rows.prefix[1])
+        self.interval = prefix_range(place)
+        """[start, end) for the keys that each new event writes one of."""
+        self._log = Log(
+            rows.store,
+            place,
+            what=f"the events of workflow {rows.workflow!r}",
+            unit="event",
+        )
+
+    async def append(
+        self,
+        type: str,
+        data: object = None,
+        *,
+        id: str | None = None,
+        causation_id: str | None = None,
+        correlation_id: str | None = None,
+        timeout: float | None = None,
+    ) -> Event:
+        """Add an event at the end. When this returns, a majority of the nodes has it on disk.
+
+        Args:
+            type: the kind of event.
+            data: plain data; see `raftstate.models.codec.codec`.
+            id: the event's id. If an event with this id exists, nothing is stored, and that event is
+                returned, with `new` False. None: a new id.
+            causation_id: the id of its cause, for readers.
+            correlation_id: the id of the larger operation that it belongs to, for readers.
+            timeout: seconds for each request to the store.
+
+        Raises:
+            ConflictError: the claim on the workflow has ended.
+            InvalidArgumentError: the event contains something that can't be saved.
+        """
+        event: NewEvent = {
+            "type": type,
+            "data": data,
+            "id": id,
+            "causation_id": causation_id,
+            "correlation_id": correlation_id,
+        }
+        items = [self.encode(event)]
+        await self._life.before_write(timeout)
+        [entry] = await self._log.append(items, beside=self._begin_with, timeout=timeout)
+        return self._event(entry).noted(entry.is_new)
+
+    def encode(self, event: NewEvent) -> tuple[str | None, bytes]:
+        """Encode an event for `prepare_append`. Raises InvalidArgumentError."""
+        if unknown := [name for name in event if name not in NewEvent.__annotations__]:
+            raise InvalidArgumentError(
+                f"an event has no {unknown[0]!r:.80}; it has {', '.join(NewEvent.__annotations__)}",
+                field="events",
+            )
+        for field in ("type", "causation_id", "correlation_id"):
+            value = event.get(field)
+            if not isinstance(value, str) and (value is not None or field == "type"):
+                raise InvalidArgumentError(f"{field} must be a str, got {value!r:.80}", field=field)
+        row = _Row(
+            event["type"],
+            codec.encode(event.get("data"), "data"),
+            real_datetime(self._now()),
+            event.get("causation_id"),
+            event.get("correlation_id"),
+        )
+        return event.get("id"), msgspec.msgpack.encode(row)
+
+    async def prepare_append(
+        self, items: Sequence[tuple[str | None, bytes]], timeout: float | None
+    ) -> Change:
+        """Return the change that adds events at the end, to be combined with others in one transaction."""
+        append = await self._log.prepare_append(items, timeout=timeout)
+        return append.change + await self._begin_with(append)
+
+    async def list(
+        self,
+        *,
+        after: int = 0,
+        before: int | None = None,
+        limit: int = PAGE,
+        type: str | None = None,
+        correlation_id: str | None = None,
+        since: datetime | None = None,
+        until: datetime | None = None,
+        timeout: float | None = None,
+    ) -> list[Event]:
+        """Return up to `limit` events between two positions, in order: the first ones after `after`, or with
+        `before`, the last ones before that.
+
+        `type`, `correlation_id`: only events with these; the others are read, too. `since`, `until`: only
+        events from that moment on, and before that one. These are found by a binary search, which assumes
+        that the writers' clocks never went back.
+        """
+        check_whole(after, "after", 0)
+        check_whole(limit, "limit", 1)
+        period, wanted = Period(since, until).checked(), {"type": type, "correlation_id": correlation_id}
+        wanted = {field: value for field, value in wanted.items() if value is not None}
+        for field, value in wanted.items():
+            if not isinstance(value, str):
+                raise InvalidArgumentError(f"{field} must be a str, got {value!r:.80}", field=field)
+        if await self._life.has_expired(timeout):
+            return []
+        if period.is_open and not wanted:
+            page = await self._log.page(after=after, before=before, limit=limit, timeout=timeout)
+            return [self._event(entry) for entry in page]
+
+        def fits(event: Event) -> bool:
+            return period.has(event.at) and all(getattr(event, each) == wanted[each] for each in wanted)
+
+        while (head := await self._log.head(timeout=timeout)) is not None:
+            positions = range(
+                max(after + 1, head.first), min(OPEN if before is None else before, head.length + 1)
+            )
+            try:
+                if since is not None:
+                    positions = positions[await self._count_before(head, positions, since, timeout) :]
+                if until is not None:
+                    positions = positions[: await self._count_before(head, positions, until, timeout)]
+                return await self._some(head, positions[:: 1 if before is None else -1], fits, limit, timeout)
+            except ConflictError:
+                continue  # the events were deleted meanwhile
+        return []
+
+    def follow(self, *, after: str | int | None = None) -> AsyncFollower:
+        """Return the events in order, and then each new one as it is stored.
+
+        The kinds of updates: "event" with an `Event`, and "deleted".
+
+        Args:
+            after: the id of the last update that you have, or an event's position; None: from the beginning.
+        """
+        has_expired = partial(self._life.has_expired, None)
+        return follow_log(self._rows.store, self._log, after, "event", self._event, has_expired)
+
+    async def _count_before(
+        self, head: Head, positions: range, moment: datetime, timeout: float | None
+    ) -> int:
+        """Return how many of the events at these positions were before a moment."""
+        low, high = 0, len(positions)
+        while low < high:
+            middle = (low + high) // 2
+            [entry] = await self._log.read(head, positions[middle], positions[middle], timeout)
+            low, high = (middle + 1, high) if self._event(entry).at < moment else (low, middle)
+        return low
+
+    async def _some(
+        self, head: Head, positions: range, fits: Callable[[Event], bool], limit: int, timeout: float | None
+    ) -> builtins.list[Event]:
+        """Go through positions until `limit` events fit, and return these in the order of the log."""
+        found: builtins.list[Event] = []
+        while positions and len(found) < limit:
+            part, positions = positions[:PAGE], positions[PAGE:]
+            page = await self._log.read(head, min(part), max(part), timeout)
+            found += filter(fits, map(self._event, page[:: part.step]))
+        return found[:limit][:: positions.step]
+
+    async def last_at(self) -> datetime | None:
+        """Return the time of the last event; None: there is none."""
+        page = await self._log.page(before=OPEN, limit=1) if await self.exist(None) else []
+        return self._event(page[0]).at if page else None
+
+    async def replay(
+        self,
+        reducer: Callable[[T, Event], T],
+        state: T,
+        *,
+        upto: int | None = None,
+        timeout: float | None = None,
+    ) -> T:
+        """Rebuild a state from the events, in order.
+
+        Args:
+            reducer: takes a state and an event, and returns the next state.
+            state: the state before the first event.
+            upto: the position of the last event to include; None: all events.
+            timeout: seconds for each request to the store.
+        """
+        position = 0
+        while page := await self.list(after=position, timeout=timeout):
+            for event in page:
+                if upto is not None and event.position > upto:
+                    return state
+                state = reducer(state, event)
+            position = page[-1].position
+        return state
+
+    async def share(self, fork: AsyncEvents, revision: int, timeout: float | None) -> None:
+        """Let a new workflow begin with the events up to this revision of the store."""
+        async with aclosing(self._log.backwards(timeout=timeout)) as entries:
+            async for entry in entries:
+                if entry.created <= revision:
+                    break
+            else:
+                return
+
+        async def prepare() -> Change:
+            return await self._log.prepare_fork(fork._log, entry.position, timeout=timeout) + fork._begin()
+
+        await commit(fork._rows.store, prepare, timeout=timeout)
+
+    async def delete(self, timeout: float | None) -> None:
+        """Delete all events, except those that a fork shares."""
+        await self._log.delete(timeout=timeout)
+
+    async def prepare_delete(self, timeout: float | None) -> Change:
+        """Return the change that ends the log. After it is done, call `clean` to delete the events."""
+        return await self._log.prepare_delete(timeout=timeout)
+
+    async def clean(self, timeout: float | None) -> None:
+        """Delete the events of a log that has ended, but none that were added since."""
+        await self._log.clean(timeout=timeout)
+
+    async def exist(self, timeout: float | None) -> bool:
+        """Return whether there are events, by the workflow's own rows."""
+        return await self._rows.store.get(self._mark, timeout=timeout) is not None
+
+    def missing(self) -> Any:
+        """Return a compare that holds while there are no events."""
+        return where(self._mark).missing()
+
+    async def _begin_with(self, append: Append) -> Change:
+        return self._begin() if append.begins else Change()
+
+    def _begin(self) -> Change:
+        name = msgspec.msgpack.encode([1, self._rows.workflow])
+        return Change((), (Put(self._mark, name),))
+
+    def _event(self, entry: Entry) -> Event:
+        what = f"event {entry.position} of workflow {self._rows.workflow!r}"
+        row = codec.decode_row(entry.data, _Row, what)
+        data = codec.decode(row.data)
+        return Event(entry.id, entry.position, row.kind, data, row.at, row.causation_id, row.correlation_id)
+
+
+class Events(SyncFace[AsyncEvents]):
+    """A workflow's events, for threads; see `AsyncEvents`."""
+
+    append = blocking(AsyncEvents.append)
+    list = blocking(AsyncEvents.list)
+    follow = opening(AsyncEvents.follow, Follower)
+
+    def replay(
+        self,
+        reducer: Callable[[T, Event], T],
+        state: T,
+        *,
+        upto: int | None = None,
+        timeout: float | None = None,
+    ) -> T:
+        """Rebuild a state from the events; see `AsyncEvents.replay`."""
+        position = 0
+        while page := self.list(after=position, timeout=timeout):
+            for event in page:
+                if upto is not None and event.position > upto:
+                    return state
+                state = reducer(state, event)
+            position = page[-1].position
+        return state

@@ -1,0 +1,60 @@
+"""Follows a workflow's steps and checkpoints; see `AsyncWorkflow.follow` and `base.follow`.
+
+A position is the revision that created the last row, and how many rows of that revision were told.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from itertools import groupby
+
+from raftstate.errors import ConflictError
+from raftstate.models.base.follow import AsyncFollower, Found, News, numbers_in, position_of
+from raftstate.models.base.log.follow import DELETED, PAGE
+from raftstate.models.base.scan import scan
+from raftstate.models.base.store import Row
+from raftstate.models.base.tuples import pack, prefix_range, unpack
+from raftstate.models.workflow.expiry import WorkflowLife
+from raftstate.models.workflow.rows import CheckpointRows
+from raftstate.models.workflow.steps import step_of
+
+
+def follow(rows: CheckpointRows, life: WorkflowLife, after: str | int | None) -> AsyncFollower:
+    """Return a follower of a workflow."""
+
+    async def listed(kind: str, revision: int) -> list[Row]:
+        span = prefix_range((*rows.prefix, kind))
+        keys = [row async for row in scan(rows.store, *span, keys_only=True, revision=revision)]
+        return keys[::-1] if kind == "checkpoint" else keys  # the newest checkpoint has the first key
+
+    async def found(id: str, key: bytes, revision: int) -> Found:
+        row = await rows.store.get(key, revision=revision)
+        if row is None:
+            raise ConflictError("its owner was forgotten while it was read")
+        if unpack(key)[2] == "step":
+            return Found(id, "step", partial(step_of, row))
+        return Found(id, "checkpoint", lambda: rows.read(row)[0])
+
+    async def look(at: str, revision: int) -> News:
+        created, count = numbers_in(at, 2)
+        kinds = () if await life.has_expired(None) else ("step", "checkpoint")
+        stored = [row for kind in kinds for row in await listed(kind, revision)]
+        if created and not stored:
+            return DELETED
+        stored.sort(key=lambda row: row.create_revision)
+        # If no prune explains why all that the reader has seen is gone, this is a new workflow.
+        is_all_new = count and stored and stored[0].create_revision > created
+        if is_all_new and await rows.store.get(rows.pruned_key, revision=revision) is None:
+            return DELETED
+        new = [
+            (f"{made}-{number}", row.key)
+            for made, same in groupby(stored, lambda row: row.create_revision)
+            for number, row in enumerate(same, 1)
+            if made > created or (made == created and 0 < count < number)
+        ]
+        page = await asyncio.gather(*(found(id, key, revision) for id, key in new[:PAGE]))
+        return News(page, more=len(new) > PAGE)
+
+    position = position_of(after, partial(numbers_in, count=2))
+    return AsyncFollower(rows.store, [pack(rows.prefix)], look, position)

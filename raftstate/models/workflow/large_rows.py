@@ -1,0 +1,131 @@
+"""Checkpoints and results of steps whose payload does not fit into their row.
+
+The payload then goes into pieces among the workflow's own keys, and a reference takes its place in the row.
+Earlier releases can read the rest of such a row. They take the payload for damaged: so they refuse to restore
+it, and their prunes keep what it depends on. They also delete rows without their pieces. That is why the note
+of each content stays, and `Pieces.clear` looks at its row.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Awaitable, Callable
+from typing import NamedTuple
+
+from raftstate.errors import DataLossError, InvalidArgumentError
+from raftstate.models.base.change import Change, commit
+from raftstate.models.base.chunks import ID_BYTES, PIECE_BYTES, Draft, Pieces, tidy_up
+from raftstate.models.base.store import Row
+from raftstate.protocol.operations import Put
+
+SMALL_BYTES_MAX = 256 << 10
+"""A payload of this size is never the reason that a store refuses a transaction."""
+_MARK = b"pieces"
+"""No compressed payload begins like this."""
+_REFERENCE = struct.Struct(f">{len(_MARK)}s{ID_BYTES}sQ")
+
+
+class Planned(NamedTuple):
+    """A row that is to be written.
+
+    Attributes:
+        payload: the part that may be large.
+        encode: returns the row with a payload, or a reference. Raises InvalidArgumentError if it is too
+            large.
+        beside: the rest of the transaction.
+    """
+
+    payload: bytes
+    encode: Callable[[bytes], bytes]
+    beside: Change = Change()
+
+
+def bytes_in_pieces(payload: bytes) -> int:
+    """Return the size of what a stored payload refers to; 0: it is no reference."""
+    is_reference = len(payload) == _REFERENCE.size and payload.startswith(_MARK)
+    return _REFERENCE.unpack(payload)[2] if is_reference else 0
+
+
+async def whole_payload(
+    pieces: Pieces, row: Row, payload: bytes, what: str, timeout: float | None
+) -> bytes | None:
+    """Return the payload of a row, from its pieces if it has any. None: the row has changed; read it again.
+
+    Raises DataLossError if a piece is missing. `what`: the row's name in that error.
+    """
+    if not bytes_in_pieces(payload):
+        return payload
+    _, id, size = _REFERENCE.unpack(payload)
+    whole = await pieces.read_all(id, 0, size, timeout)
+    if whole is None:
+        now = await pieces.store.get(row.key, timeout=timeout)
+        if now is not None and now.mod_revision == row.mod_revision:
+            raise DataLossError(f"{what} is stored in pieces, and one of them is missing")
+    return whole
+
+
+class RowWriter:
+    """Writes one row. Its payload goes into pieces only if the row is too large for the store.
+
+    Args:
+        pieces: where pieces are stored.
+        key: the row's key.
+        what: its name in messages.
+        timeout: seconds for each request to the store.
+    """
+
+    def __init__(self, pieces: Pieces, key: bytes, what: str, timeout: float | None) -> None:
+        self._pieces = pieces
+        self._key = key
+        self._what = what
+        self._timeout = timeout
+        self._draft: Draft | None = None
+        self._drafted = b""
+        self.stored_bytes = 0
+        """The size of the row and its pieces, after the commit."""
+
+    async def commit(self, plan: Callable[[], Awaitable[Planned | None]]) -> int:
+        """Write the row as `change.commit` does. `plan` returns None if there is nothing to do."""
+        planned: Planned | None = None
+        too_large: list[Planned] = []
+
+        async def in_one_row() -> Change:
+            nonlocal planned
+            planned = None
+            planned = await plan()
+            return Change() if planned is None else self._change(planned, planned.payload)
+
+        async def in_pieces() -> Change:
+            planned = too_large.pop() if too_large else await plan()
+            return Change() if planned is None else await self._in_pieces(planned)
+
+        try:
+            return await commit(self._pieces.store, in_one_row, timeout=self._timeout)
+        except InvalidArgumentError:
+            # Only the store knows its limit: that of an etcd is a setting.
+            if planned is None or len(planned.payload) <= SMALL_BYTES_MAX:
+                raise
+            too_large.append(planned)
+        try:
+            return await commit(self._pieces.store, in_pieces, timeout=self._timeout)
+        finally:
+            if self._draft is not None:
+                await self._draft.end()
+                await tidy_up(self._pieces.clear(self._timeout))
+
+    def _change(self, planned: Planned, payload: bytes) -> Change:
+        row = planned.encode(payload)
+        self.stored_bytes = len(row) + bytes_in_pieces(payload)
+        return Change((), (Put(self._key, row),)) + planned.beside
+
+    async def _in_pieces(self, planned: Planned) -> Change:
+        payload, draft = planned.payload, self._draft
+        if draft is None or payload != self._drafted:
+            if draft is not None:
+                await draft.end()
+            draft = self._draft = Draft(self._pieces, self._key, self._what, self._timeout)
+            self._drafted = payload
+        change = self._change(planned, _REFERENCE.pack(_MARK, draft.id, len(payload)))
+        while draft.size < len(payload):
+            await draft.add(payload[draft.size : draft.size + PIECE_BYTES])
+        return change + await draft.intact()

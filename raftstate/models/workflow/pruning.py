@@ -1,0 +1,150 @@
+"""Deletes old checkpoints while others keep saving, without waiting for them.
+
+A prune first writes a row that says which checkpoints new ones must no longer build on. Every writer of a
+difference compares that row. From then on, no new checkpoint can depend on one that will be deleted, and all
+that already do can be found. Of these, the ones to keep are stored again, whole.
+
+Concurrent prunes are safe: none takes back another's row, and a checkpoint stored whole depends on nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from datetime import datetime, timedelta
+from functools import partial
+from typing import NamedTuple
+
+import msgspec
+
+from raftstate.errors import DataLossError, InvalidArgumentError, OutOfRangeError
+from raftstate.models.base.arguments import check_whole
+from raftstate.models.base.chain import pack
+from raftstate.models.base.change import Change, claim_ended, commit, commit_all, unmoved
+from raftstate.models.workflow.checkpoints import Pruned, encode_row, link_of, parse_id, with_state
+from raftstate.models.workflow.large_rows import Planned
+from raftstate.models.workflow.rows import TOGETHER, CheckpointRows
+from raftstate.protocol.compare import where
+from raftstate.protocol.operations import Delete, Put
+
+_DELETED_AT_ONCE = 100
+"""Operations per transaction. A store may allow only 120."""
+
+
+class Retention(NamedTuple):
+    """Which checkpoints stay: the arguments of `AsyncWorkflow.prune`."""
+
+    keep: int | None
+    older_than: timedelta | None
+    keep_tagged: bool
+
+    def checked(self) -> Retention:
+        """Return this. Raises InvalidArgumentError if it says nothing, or is malformed."""
+        if self.keep is None and self.older_than is None:
+            raise InvalidArgumentError("say what to keep: prune(keep=10), or older_than=timedelta(days=30)")
+        check_whole(1 if self.keep is None else self.keep, "keep", 1)
+        if self.older_than is not None and not isinstance(self.older_than, timedelta):
+            raise InvalidArgumentError(
+                f"older_than must be a timedelta, got {self.older_than!r:.80}", field="older_than"
+            )
+        return self
+
+
+async def prune(rows: CheckpointRows, retention: Retention, now: datetime, timeout: float | None) -> int:
+    """Delete the checkpoints that are not to stay, and return their number."""
+    ids = (await rows.ids(timeout))[retention.keep or 1 :]
+    if retention.older_than is not None:
+        ids = ids[await rows.index_at(ids, now - retention.older_than, timeout) :]
+    if retention.keep_tagged and ids:
+        tagged = {*(await rows.tags(timeout)).values()}
+        ids = [each for each in ids if each not in tagged]
+    return await delete_checkpoints(rows, ids, timeout)
+
+
+async def delete_checkpoints(rows: CheckpointRows, ids: Sequence[str], timeout: float | None) -> int:
+    """Delete checkpoints and return their number. All that remain can be restored.
+
+    If a remaining checkpoint can't be stored whole, because it is damaged or its metadata fills its row,
+    everything that it depends on stays.
+
+    Args:
+        rows: the workflow's rows.
+        ids: the checkpoints to delete, newest first.
+        timeout: seconds for each request.
+    """
+    if not ids:
+        return 0
+    await _say(rows, parse_id(ids[0])[0], timeout)
+    doomed = set(ids)
+    staying = [each for each in await rows.ids(timeout) if each not in doomed]
+    for start in range(0, len(staying), TOGETHER):
+        few = staying[start : start + TOGETHER]
+        doomed.difference_update(*await asyncio.gather(*(_free(rows, each, doomed, timeout) for each in few)))
+    for tag, holder in (await rows.tags(timeout)).items():
+        if holder in doomed:
+            await _untag(rows, tag, holder, timeout)
+    # Newest first, so that a checkpoint never exists without those that it depends on.
+    deletes = [Change((), (Delete(rows.key(each)),)) for each in ids if each in doomed]
+    if not await commit_all(rows.store, deletes, at_once=_DELETED_AT_ONCE, timeout=timeout):
+        raise claim_ended()
+    await rows.pieces.clear(timeout)
+    return len(deletes)
+
+
+async def _say(rows: CheckpointRows, sequence: int, timeout: float | None) -> None:
+    """Forbid new checkpoints to build on those up to a sequence."""
+
+    async def prepare() -> Change:
+        said, revision = await rows.pruned(timeout)
+        if said.sequence >= sequence:
+            return Change()
+        put = Put(rows.pruned_key, msgspec.msgpack.encode(Pruned(rows.workflow, sequence)))
+        return Change((where(rows.pruned_key).mod_revision == revision,), (put,))
+
+    await commit(rows.store, prepare, timeout=timeout)
+
+
+async def _free(
+    rows: CheckpointRows, checkpoint_id: str, doomed: set[str], timeout: float | None
+) -> set[str]:
+    """If a checkpoint is a difference to one of these, store it whole. Return the checkpoints that it still
+    needs.
+    """
+    needed: set[str] = set()
+
+    async def plan() -> Planned | None:
+        row = await rows.store.get(rows.key(checkpoint_id), timeout=timeout)
+        if row is None:
+            return None
+        try:
+            _, record = rows.read(row)
+        except DataLossError:
+            return None  # it can't be restored anyway
+        if record.base not in doomed:
+            return None
+        try:
+            loaded = await rows.load(checkpoint_id, timeout)
+            whole = with_state(record, await pack(loaded.state, None), "")
+        except (DataLossError, OutOfRangeError):
+            needed.update((record.base, *link_of(checkpoint_id, record).bases))
+            return None
+        return Planned(whole.payload, partial(encode_row, whole), Change((unmoved(row.key, row),)))
+
+    try:
+        await rows.writer(checkpoint_id, timeout).commit(plan)
+    except InvalidArgumentError:  # its metadata leaves no room in the row
+        _, record = await rows.fetch(checkpoint_id, timeout)
+        needed.update(filter(None, (record.base, *link_of(checkpoint_id, record).bases)))
+    return needed
+
+
+async def _untag(rows: CheckpointRows, tag: str, holder: str, timeout: float | None) -> None:
+    """Delete a tag unless another checkpoint has taken it over."""
+
+    async def prepare() -> Change:
+        row = await rows.store.get(rows.tag_key(tag), timeout=timeout)
+        if row is None or rows.read_tag(row).id != holder:
+            return Change()
+        return Change((unmoved(row.key, row),), (Delete(row.key),))
+
+    await commit(rows.store, prepare, timeout=timeout)

@@ -1,0 +1,346 @@
+"""Work on a claimed workflow, in steps whose results are stored.
+
+    ("workflow", name, "owner")    the claim, see `claim`
+
+Each result is written once, in a transaction that compares the claim, and never changes. After a crash, the
+next owner runs the same code. Steps with a stored result return it, and work continues at the first step
+without one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import inspect
+import time
+from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
+from functools import partial
+from types import TracebackType
+from typing import Any, ParamSpec, Self, TypeVar, overload
+
+from raftstate.errors import FailedPreconditionError, InvalidArgumentError
+from raftstate.models.base.arguments import check_seconds, check_whole, name_component
+from raftstate.models.base.change import Change, commit
+from raftstate.models.base.claim import Claim, FencedStore
+from raftstate.models.base.sigterm import Sigterm
+from raftstate.models.base.store import Store
+from raftstate.models.base.tuples import pack
+from raftstate.models.codec.migrations import Migrations
+from raftstate.models.workflow.deletion import finish_delete
+from raftstate.models.workflow.expiry import WorkflowLife
+from raftstate.models.workflow.reports import Listener
+from raftstate.models.workflow.rows import Loaded
+from raftstate.models.workflow.steps import (
+    Kept,
+    Options,
+    get_step,
+    kept_in,
+    put_step,
+    step_key,
+    step_record,
+    step_row,
+)
+from raftstate.models.workflow.workflow import CLAIM_S, AsyncWorkflow
+from raftstate.protocol.operations import Put
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+step_depth: ContextVar[int] = ContextVar("raftstate_step_depth", default=0)
+"""How many nested steps the current code runs in."""
+last_step: ContextVar[str] = ContextVar("raftstate_last_step", default="")
+"""The last step that the current task has done, or else the last one of the task that started it. Steps of
+the task that holds the claim are not recorded.
+"""
+
+
+class AsyncWorkflowRun(AsyncWorkflow):
+    """A workflow that only this worker may change. `AsyncWorkflow.claim` makes it.
+
+        async with store.workflow("ingest-42").claim() as run:
+            files = await run.step("list", list_files)
+            for file in files:
+                await run.step(f"load {file}", load, file)
+            await run.checkpoint({"files": files})
+
+    Entering waits until no other worker has the workflow. If this worker is paused for so long that another
+    one takes over, all its further writes raise `ConflictError`.
+
+    Args:
+        store: the store that holds the workflow.
+        name: the workflow's name.
+        ttl: how long the claim survives a worker that has died or lost its connection, in seconds.
+        timeout: how long to wait for the claim, in seconds; None: for ever.
+        strict: see `AsyncWorkflow.claim`.
+        migrations: see `AsyncClient.workflow`.
+        on_checkpoint: see `AsyncClient.workflow`.
+        life: see `AsyncWorkflow`.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        name: str,
+        ttl: float,
+        timeout: float | None,
+        strict: bool,
+        migrations: Migrations | None,
+        on_checkpoint: Listener | None,
+        life: WorkflowLife | None = None,
+    ) -> None:
+        key = pack(("workflow", name_component(name), "owner"))
+        if timeout is not None:
+            check_seconds(timeout, "timeout")
+        self._unfenced = store
+        self._claim = Claim(store, key, f"workflow {name!r}", ttl)
+        self._timeout_s = timeout
+        self._sigterm = Sigterm()
+        self.options = Options()
+        """The options for steps."""
+        self.task: asyncio.Task[Any] | None = None
+        """The task that has claimed the workflow."""
+        self._strict = strict
+        self._begun: dict[str, float] = {}
+        self._results: list[set[str]] = []
+        """One set of the steps that already had a result before this run; empty: not read yet. Copies of the
+        run share the list.
+        """
+        self._waiting: dict[bytes, bytes] = {}
+        """Rows of results that the next checkpoint will store."""
+        fenced = FencedStore(store, self._claim)
+        life = life or WorkflowLife(store, name)
+        super().__init__(fenced, name, migrations=migrations, on_checkpoint=on_checkpoint, life=life)
+
+    @property
+    def token(self) -> int:
+        """The fencing token, which grows from owner to owner. Pass it to other systems that the steps write
+        to.
+        """
+        return self._claim.token
+
+    async def __aenter__(self) -> Self:
+        self.task = asyncio.current_task()
+        self._sigterm.begin(self.task)
+        try:
+            await self._life.before_write(None, looks=True)
+            await self._claim.take(self._timeout_s)
+        except BaseException:  # if this object is entered twice, the first block keeps the claim
+            async with self._sigterm.closing_task():
+                raise
+        try:
+            await finish_delete(self._rows, self.events)
+        except BaseException:
+            async with self._sigterm.closing_task():
+                await self._claim.give_back()
+                raise
+        last_step.set("")
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        async with self._sigterm.closing_task():
+            try:
+                if error is None and self._waiting:
+                    await commit(self._rows.store, self._prepare_waiting)
+            finally:
+                await self._claim.give_back()
+
+    async def _prepare_waiting(self) -> Change:
+        return Change((), tuple(Put(*row) for row in self._waiting.items()))
+
+    async def _save(
+        self,
+        encoded: bytes,
+        metadata: bytes,
+        tag: str | None,
+        timeout: float | None,
+        beside: Callable[[], Awaitable[Change]],
+    ) -> Loaded:
+        results = Change()
+
+        async def with_results() -> Change:
+            nonlocal results
+            results = await self._prepare_waiting()
+            return results + await beside()
+
+        loaded = await super()._save(encoded, metadata, tag, timeout, with_results)
+        for put in results.operations:
+            self._waiting.pop(put.key, None)
+        return loaded
+
+    def claim(
+        self, *, ttl: float = CLAIM_S, timeout: float | None = None, strict: bool = False
+    ) -> AsyncWorkflowRun:
+        """Raise `FailedPreconditionError`: claiming again would wait for ever."""
+        raise FailedPreconditionError(f"this run of workflow {self.name!r} has a claim already")
+
+    async def delete(self, *, timeout: float | None = None) -> None:
+        """Delete the workflow; see `AsyncWorkflow.delete`. This run can't write any more."""
+        await super().delete(timeout=timeout)
+        self._waiting.clear()
+
+    def _open(self, name: str, store: Store | None = None) -> AsyncWorkflow:
+        return super()._open(name, store or self._unfenced)
+
+    def with_options(
+        self,
+        *,
+        retries: int = 0,
+        wait: float = 1.0,
+        timeout: float | None = None,
+        keep_errors: type[Exception] | tuple[type[Exception], ...] = (),
+        with_checkpoint: bool = False,
+    ) -> Self:
+        """Return this run with other options for its steps.
+
+            patient = run.with_options(retries=5, timeout=30)
+            await patient.step("fetch", fetch, url)
+
+        Args:
+            retries: how often to repeat a step that raised.
+            wait: seconds before the first retry. Each further wait is twice as long, up to a minute.
+            timeout: seconds for each attempt. A longer one is cancelled and fails with `DeadlineError`. A
+                plain function can't be stopped, so call it with `asyncio.to_thread`.
+            keep_errors: exceptions that count as the step's final result. They are stored, and the step is
+                never repeated: from then on it raises `StepFailedError`, in every run.
+            with_checkpoint: store results together with the next `checkpoint`, in one transaction, instead of
+                at once. Without a next checkpoint, the end of the claim's block stores them, unless it ends
+                with an exception: then the steps run again. Use this for a few small results.
+        """
+        check_whole(retries, "retries", 0)
+        check_seconds(wait, "wait")
+        if timeout is not None:
+            check_seconds(timeout, "timeout")
+        changed = copy.copy(self)
+        changed.options = Options(retries, wait, timeout, keep_errors, with_checkpoint)
+        return changed
+
+    @overload
+    async def step(
+        self, name: str, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> T: ...
+    @overload
+    async def step(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    async def step(self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Run a step once: call `function(*args, **kwargs)`, store the result and return it. If the result is
+        already stored, return that.
+
+        If the function raises, nothing is stored (unless `with_options` says so), and the step runs again the
+        next time. It also runs again if the worker dies before the result is stored.
+
+        Args:
+            name: the step's name, unique within the workflow.
+            function: a plain or a coroutine function. A plain one blocks the event loop; if it is slow, call
+                it with `asyncio.to_thread`.
+
+        Returns:
+            The result as restored from the store, as plain data; see `raftstate.models.codec.codec`.
+
+        Raises:
+            ConflictError: another worker has the workflow. The result was not stored.
+            InvalidArgumentError: this run has already done a step with that name, `function` is not callable,
+                or the result can't be saved.
+            StepFailedError: the step has failed for good; see `with_options`.
+        """
+        kept = await self.begin_step(name, function)
+        if kept is None:
+            depth = step_depth.set(step_depth.get() + 1)
+            try:
+                result = await self._attempt(name, partial(function, *args, **kwargs))
+                kept = await self.end_step(name, result)
+            except BaseException:
+                self.forget_step(name)
+                raise
+            finally:
+                step_depth.reset(depth)
+        if asyncio.current_task() is not self.task:
+            last_step.set(name)
+        return kept.result()
+
+    async def _attempt(self, name: str, function: Callable[[], Any]) -> Any:
+        """Call a function, with retries, and return its result."""
+        attempt = 0
+        while True:
+            attempt += 1
+            limit = asyncio.timeout(self.options.timeout_s)
+            try:
+                async with limit:
+                    result = function()
+                    return await result if inspect.isawaitable(result) else result
+            except Exception as error:  # noqa: BLE001 - raised again after the last attempt
+                failure = self.options.overdue(name) if limit.expired() else error
+                await asyncio.sleep(await self.next_attempt(name, attempt, failure))
+
+    async def next_attempt(self, name: str, attempt: int, error: Exception) -> float:
+        """Return how long to wait before retrying a failed step. Raise the error if there is no retry."""
+        pause_s = self.options.pause_s(attempt, error)
+        if pause_s is not None:
+            self._claim.held()  # don't start work whose result can't be stored
+            return pause_s
+        if not isinstance(error, self.options.keep_errors):
+            raise error
+        kept = Kept(name, str(error), type(error).__qualname__)
+        await put_step(self._rows, await step_record(self.name, self._now(), kept, self._took_s(name)), None)
+        raise kept.failure() from error
+
+    def forget_step(self, name: str) -> None:
+        """Allow this run to repeat a failed step."""
+        self._begun.pop(name, None)
+
+    def _took_s(self, name: str) -> float | None:
+        return time.monotonic() - self._begun[name] if name in self._begun else None
+
+    async def begin_step(self, name: str, function: object) -> Kept | None:
+        """Return the step's stored result. None: call the function now."""
+        key = step_key(self._rows, name)
+        if not callable(function):
+            raise InvalidArgumentError(
+                f"step {name!r} takes a function and then its arguments, as in step({name!r}, load, path);"
+                f" got {function!r:.80}",
+                field="function",
+            )
+        if name in self._begun:
+            raise InvalidArgumentError(
+                f"step {name!r} of workflow {self.name!r} was begun by this run already; give each step a"
+                " name of its own",
+                field="name",
+            )
+        self._begun[name] = time.monotonic()
+        try:
+            record = await get_step(self._rows, key, None)
+            if record is not None:
+                return kept_in(record)
+            self._claim.held()  # don't start work whose result can't be stored
+            if self._strict:
+                await self._check_order(name)
+            return None
+        except BaseException:
+            self.forget_step(name)
+            raise
+
+    async def _check_order(self, name: str) -> None:
+        """Raise `FailedPreconditionError` if there are stored results that the code has not asked for yet.
+
+        With `strict=True`, this is checked before each step that has no result.
+        """
+        if not self._results:
+            self._results.append({step.name for step in await self.steps()})
+        unasked = sorted(self._results[0] - self._begun.keys())
+        if unasked:
+            named = ", ".join(map(repr, unasked[:3])) + (", ..." if unasked[3:] else "")
+            raise FailedPreconditionError(
+                f"step {name!r} of workflow {self.name!r} has no result, but {named} has one, which this code"
+                " did not ask for before. If a step was renamed or moved, give it its old name or place; if"
+                " this is meant, claim the workflow without strict=True"
+            )
+
+    async def end_step(self, name: str, result: object) -> Kept:
+        """Store the result of a step, and return it as it will be restored."""
+        record = await step_record(self.name, self._now(), Kept(name, result, None), self._took_s(name))
+        if self.options.with_checkpoint:
+            self._waiting[step_key(self._rows, name)] = step_row(record, record.payload)
+        else:
+            await put_step(self._rows, record, None)
+        return kept_in(record)

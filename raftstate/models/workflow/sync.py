@@ -1,0 +1,164 @@
+"""Workflows for threads."""
+
+from __future__ import annotations
+
+import contextvars
+import inspect
+import threading
+import time
+from collections.abc import Callable
+from functools import partial
+from queue import Empty, SimpleQueue
+from typing import Any, NamedTuple, ParamSpec, TypeVar
+
+from raftstate._util.sync_wrapper import Run, SyncFace, blocking, opening
+from raftstate.errors import InvalidArgumentError
+from raftstate.models.base.follow import Follower
+from raftstate.models.base.sigterm import SyncBlock
+from raftstate.models.workflow.autosave import Autosave
+from raftstate.models.workflow.events import Events
+from raftstate.models.workflow.run import AsyncWorkflowRun
+from raftstate.models.workflow.workflow import CLAIM_S, AsyncWorkflow
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+class Workflow(SyncFace[AsyncWorkflow]):
+    """A workflow for threads; see `AsyncWorkflow`. Threads may share it.
+
+    Args:
+        inner: the async workflow.
+        run: runs a coroutine on the event loop of `inner`.
+    """
+
+    def __init__(self, inner: AsyncWorkflow, run: Run) -> None:
+        super().__init__(inner, run)
+        self.name = inner.name
+        self.events = Events(inner.events, run)
+        """The workflow's events; see `Events`."""
+
+    checkpoint = blocking(AsyncWorkflow.checkpoint)
+    autosave = opening(AsyncWorkflow.autosave, Autosave)
+    restore = blocking(AsyncWorkflow.restore)
+    list = blocking(AsyncWorkflow.list)
+    steps = blocking(AsyncWorkflow.steps)
+    follow = opening(AsyncWorkflow.follow, Follower)
+    owner = blocking(AsyncWorkflow.owner)
+    prune = blocking(AsyncWorkflow.prune)
+    verify = blocking(AsyncWorkflow.verify)
+    diff = blocking(AsyncWorkflow.diff)
+    merge = blocking(AsyncWorkflow.merge)
+    delete = blocking(AsyncWorkflow.delete)
+
+    def fork(
+        self, name: str, id: str | None = None, *, tag: str | None = None, timeout: float | None = None
+    ) -> Workflow:
+        """Create another workflow that continues from a checkpoint of this one. See `AsyncWorkflow.fork`."""
+        return Workflow(self._run(self._async.fork(name, id, tag=tag, timeout=timeout)), self._run)
+
+    def claim(
+        self, *, ttl: float = CLAIM_S, timeout: float | None = None, strict: bool = False
+    ) -> WorkflowRun:
+        """Claim this workflow for one worker at a time; see `AsyncWorkflow.claim`."""
+        return WorkflowRun(self._async.claim(ttl=ttl, timeout=timeout, strict=strict), self._run)
+
+
+class WorkflowRun(SyncBlock[AsyncWorkflowRun], Workflow):
+    """A claimed workflow for threads; see `AsyncWorkflowRun`. `Workflow.claim` makes it. Steps run on the
+    calling thread.
+
+        with store.workflow("ingest-42").claim() as run:
+            files = run.step("list", list_files)
+            for file in files:
+                run.step(f"load {file}", load, file)
+            run.checkpoint({"files": files})
+    """
+
+    _async: AsyncWorkflowRun
+
+    @property
+    def token(self) -> int:
+        """The fencing token; see `AsyncWorkflowRun.token`."""
+        return self._async.token
+
+    def with_options(
+        self,
+        *,
+        retries: int = 0,
+        wait: float = 1.0,
+        timeout: float | None = None,
+        keep_errors: type[Exception] | tuple[type[Exception], ...] = (),
+        with_checkpoint: bool = False,
+    ) -> WorkflowRun:
+        """Return this run with other options for its steps; see `AsyncWorkflowRun.with_options`.
+
+        With a timeout, each function runs on a thread of its own. A function that takes longer can't be
+        stopped. So `DeadlineError` is raised at once, and the function is not called again while the old call
+        may still be running.
+        """
+        changed = self._async.with_options(
+            retries=retries,
+            wait=wait,
+            timeout=timeout,
+            keep_errors=keep_errors,
+            with_checkpoint=with_checkpoint,
+        )
+        return WorkflowRun(changed, self._run)
+
+    def step(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Run a step once and return its stored result; see `AsyncWorkflowRun.step`."""
+        kept = self._run(self._async.begin_step(name, function))
+        if kept is None:
+            try:
+                result = self._attempt(name, partial(function, *args, **kwargs))
+                if inspect.iscoroutine(result):
+                    result.close()  # nobody awaits it
+                    raise InvalidArgumentError(
+                        f"step {name!r} got a coroutine function; only workflows of `raftstate.connect_async`"
+                        " take those. Here it must be a plain function",
+                        field="function",
+                    )
+                kept = self._run(self._async.end_step(name, result))
+            except BaseException:
+                self._async.forget_step(name)
+                raise
+        value: T = kept.result()
+        return value
+
+    def _attempt(self, name: str, function: Callable[[], Any]) -> Any:
+        """Call a function, with retries, and return its result."""
+        options = self._async.options
+        attempt = 0
+        while True:
+            attempt += 1
+            limit_s = options.timeout_s
+            outcome = _outcome(function) if limit_s is None else _outcome_within(limit_s, function)
+            if outcome is None:
+                raise options.overdue(name)
+            if outcome.error is None:
+                return outcome.result
+            time.sleep(self._run(self._async.next_attempt(name, attempt, outcome.error)))
+
+
+class _Outcome(NamedTuple):
+    result: Any
+    error: Exception | None
+
+
+def _outcome(function: Callable[[], Any]) -> _Outcome:
+    try:
+        return _Outcome(function(), None)
+    except Exception as error:  # noqa: BLE001 - raised again after the last attempt
+        return _Outcome(None, error)
+
+
+def _outcome_within(limit_s: float, function: Callable[[], Any]) -> _Outcome | None:
+    """Call a function on a thread. Return None if it does not finish in time."""
+    ended: SimpleQueue[_Outcome] = SimpleQueue()
+    context = contextvars.copy_context()
+    threading.Thread(target=lambda: ended.put(context.run(_outcome, function)), daemon=True).start()
+    try:
+        return ended.get(timeout=limit_s)
+    except Empty:
+        return None

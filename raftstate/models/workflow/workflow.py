@@ -1,0 +1,515 @@
+"""Workflows: named chains of checkpoints. Each checkpoint is a complete state that can be restored.
+
+`rows` defines the layout in the store, `chain` decides which checkpoints are stored as differences, `saving`
+and `pruning` add and delete them, and `run` has the steps of a claimed workflow.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import builtins
+import secrets
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from datetime import UTC, datetime, timedelta
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
+
+import msgspec
+
+from raftstate.errors import (
+    ConflictError,
+    DataLossError,
+    InvalidArgumentError,
+    OutOfRangeError,
+)
+from raftstate.models.base.arguments import Choice, check_whole, name_component
+from raftstate.models.base.change import Change
+from raftstate.models.base.filters import Period, wanted_metadata
+from raftstate.models.base.follow import AsyncFollower
+from raftstate.models.base.ownership import owner_in
+from raftstate.models.base.store import Store
+from raftstate.models.base.tuples import pack
+from raftstate.models.codec import codec
+from raftstate.models.codec.codec import Key
+from raftstate.models.codec.diff import Difference, Undecided, differences, merge
+from raftstate.models.codec.migrations import Migrations
+from raftstate.models.workflow.autosave import AsyncAutosave
+from raftstate.models.workflow.branches import CheckpointRef, common_ancestor
+from raftstate.models.workflow.checkpoints import Checkpoint, is_checkpoint_id, parse_id
+from raftstate.models.workflow.deletion import delete_workflow
+from raftstate.models.workflow.events import AsyncEvents, NewEvent
+from raftstate.models.workflow.expiry import WorkflowLife, owned_workflow
+from raftstate.models.workflow.follow import follow
+from raftstate.models.workflow.lists import checkpoints, find
+from raftstate.models.workflow.migrating import state_in
+from raftstate.models.workflow.pruning import Retention, prune
+from raftstate.models.workflow.reports import Listener, Reporter
+from raftstate.models.workflow.rows import CheckpointRows, Damaged, Loaded
+from raftstate.models.workflow.saving import Saver, encode_state
+from raftstate.models.workflow.steps import Step, copy_steps, list_steps
+
+if TYPE_CHECKING:
+    from raftstate.models.workflow.run import AsyncWorkflowRun
+
+T = TypeVar("T")
+
+LIST_LIMIT_DEFAULT = 100
+"""Few enough to read their rows quickly, states included."""
+CLAIM_S = 10.0
+"""How long a claim can outlast a worker that has died or can't reach the store."""
+
+
+class Restored(msgspec.Struct, Generic[T], frozen=True):
+    """A restored state and its checkpoint."""
+
+    state: T
+    checkpoint: Checkpoint
+
+
+class Merged(msgspec.Struct, frozen=True):
+    """A state with the changes of two sides. `undecided`: the conflicts; these parts are as in ours."""
+
+    state: Any
+    undecided: tuple[Undecided, ...]
+
+
+class AsyncWorkflow:
+    """A workflow's checkpoints in a store. Several tasks may share it; their checkpoints form one chain.
+
+    Args:
+        store: the store that holds it.
+        name: the workflow's name; not empty.
+        now: the clock for `created_at`.
+        writer: random bits that no other object uses.
+        migrations: see `AsyncClient.workflow`.
+        on_checkpoint: see `AsyncClient.workflow`.
+        life: how long it is kept; None: as it is stored.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        name: str,
+        *,
+        now: Callable[[], datetime] = lambda: datetime.now(UTC),
+        writer: bytes | None = None,
+        migrations: Migrations | None = None,
+        on_checkpoint: Listener | None = None,
+        life: WorkflowLife | None = None,
+    ) -> None:
+        self.name = name
+        self._store = store
+        self._now = now
+        self._life = life or WorkflowLife(store, name)
+        self._rows = CheckpointRows(self._life.stamping(store), name)
+        self._migrations = migrations
+        writer = writer or secrets.token_bytes(8)
+        self._saver = Saver(self._rows, self._life, now, writer, len(migrations or ()))
+        self._reporter = Reporter(name, on_checkpoint)
+        self._lock = asyncio.Lock()
+        self._reads_plain = False
+        """Whether the last `restore` was for plain data. Then states need not fit their annotations."""
+        self.events = AsyncEvents(self._rows, now, self._life)
+        """The workflow's events; see `AsyncEvents`."""
+
+    async def checkpoint(
+        self,
+        state: object,
+        metadata: object = None,
+        *,
+        tag: str | None = None,
+        events: Sequence[NewEvent] = (),
+        timeout: float | None = None,
+    ) -> Checkpoint:
+        """Save a state. When this returns, a majority of the nodes has it on disk.
+
+        If this object has not restored anything, its first call continues from the newest existing
+        checkpoint. If that can't be read, the new checkpoint has no parent.
+
+        Args:
+            state: the state to save; see `raftstate.models.codec.codec` for the types.
+            metadata: a small amount of data of the same types, which `list` returns.
+            tag: a name for this checkpoint. If an earlier checkpoint has it, the tag moves to this one.
+            events: up to 50 events to store in the same transaction. Each is a dict of arguments for
+                `events.append`.
+            timeout: seconds for each request to the store.
+
+        Raises:
+            InvalidArgumentError: the state contains something that can't be saved, or is too large (64 MiB
+                encoded).
+            FailedPreconditionError: the last state has been through migrations, and this program has none.
+            IndefiniteError: the answer was lost. If the checkpoint was saved, `list` shows it. The next call
+                saves its state under another id.
+        """
+
+        async def save() -> Loaded:
+            encoded = self._encode(state)
+            raw_metadata = codec.encode(metadata, "metadata")
+            if tag is not None:
+                name_component(tag, "tag")
+            items = [self.events.encode(event) for event in events]
+
+            async def beside() -> Change:
+                return await self.events.prepare_append(items, timeout) if items else Change()
+
+            return await self._save(encoded, raw_metadata, tag, timeout, beside)
+
+        return (await self._reporter.watch("save", save())).checkpoint
+
+    def _encode(self, state: object) -> bytes:
+        return encode_state(state, is_typed=not self._reads_plain)
+
+    async def _save(
+        self,
+        encoded: bytes,
+        metadata: bytes,
+        tag: str | None,
+        timeout: float | None,
+        beside: Callable[[], Awaitable[Change]],
+    ) -> Loaded:
+        async with self._lock:
+            return await self._saver.save(encoded, metadata, tag, timeout, beside=beside)
+
+    def autosave(self, *, every: float = 10.0, timeout: float | None = None) -> AsyncAutosave:
+        """Return a context manager that saves a state at regular intervals.
+
+            async with run.autosave(every=5) as autosave:
+                for number in range(1_000_000):
+                    state = work_on(state, number)
+                    autosave.set(state)
+
+        It saves the latest state every few seconds and at the end of the block. If the program is killed, the
+        changes since the last save are lost: those of the last `every` seconds, plus the duration of a save.
+        A failed save is retried at the next interval. The end of the block raises the last save's error, if
+        it failed.
+
+        Args:
+            every: seconds from the end of one save to the next.
+            timeout: seconds for each request to the store.
+        """
+
+        async def save(encoded: bytes) -> Loaded:
+            async with self._lock:
+                return await self._saver.save(encoded, codec.encode(None), None, timeout)
+
+        watch = self._reporter.watch
+        return AsyncAutosave(self._encode, lambda encoded: watch("save", save(encoded), autosave=True), every)
+
+    @overload
+    async def restore(
+        self,
+        id: str | None = None,
+        *,
+        revision: int | None = None,
+        tag: str | None = None,
+        at: datetime | None = None,
+        keys: Collection[Key] | None = None,
+        timeout: float | None = None,
+    ) -> Restored[Any] | None: ...
+    @overload
+    async def restore(
+        self,
+        id: str | None = None,
+        *,
+        type: type[T],
+        revision: int | None = None,
+        tag: str | None = None,
+        at: datetime | None = None,
+        keys: Collection[Key] | None = None,
+        timeout: float | None = None,
+    ) -> Restored[T] | None: ...
+    async def restore(
+        self,
+        id: str | None = None,
+        *,
+        type: Any = Any,
+        revision: int | None = None,
+        tag: str | None = None,
+        at: datetime | None = None,
+        keys: Collection[Key] | None = None,
+        timeout: float | None = None,
+    ) -> Restored[Any] | None:
+        """Return the newest saved state, or the one selected by an argument.
+
+        It becomes the parent of the next checkpoint. If a fork has several newest checkpoints, the last one
+        written is used.
+
+        Args:
+            id: a `Checkpoint.id` of this workflow.
+            type: return an instance of this type (a dataclass, a Struct, ...); None: return plain data.
+            revision: the newest checkpoint at this revision of the store.
+            tag: the checkpoint that has this tag.
+            at: the newest checkpoint at this moment, by the writers' clocks. Needs a time zone.
+            keys: return only these keys of the state, which is a dict. For a large state, this is much faster
+                to decode. To continue from the state, restore all of it (None).
+            timeout: seconds for each request to the store.
+
+        Returns:
+            None if the workflow has no checkpoint (at that revision or moment).
+
+        Raises:
+            OutOfRangeError: no checkpoint has that id or tag.
+            InvalidArgumentError: more than one of id, revision, tag and at was given, one of them is
+                malformed, or the state does not fit `type`.
+            DataLossError: the stored data does not match its checksum, or a checkpoint that it depends on was
+                deleted.
+            FailedPreconditionError: the state has been through more migrations than this program has.
+        """
+        choice = Choice(id, revision, tag, at).checked()
+        if isinstance(keys, str | bytes):
+            raise InvalidArgumentError(f"keys must be a list of keys, got {keys!r:.80}", field="keys")
+        self._reads_plain = type in (Any, None)
+        return await self._reporter.watch("restore", self._restore(choice, type, keys, timeout))
+
+    async def _restore(
+        self, choice: Choice, type: Any, keys: Collection[Key] | None, timeout: float | None
+    ) -> Restored[Any] | None:
+        async with self._lock:
+            newest = choice == Choice()
+            found = await find(self._rows, self._life, choice, timeout)
+            if found is None:
+                return None
+            while True:
+                try:
+                    loaded = await self._rows.load(found, timeout, self._saver.last)
+                    break
+                except (DataLossError, OutOfRangeError):
+                    # Another worker may have saved and pruned meanwhile.
+                    newer = await self._rows.newest(None, timeout) if newest else found
+                    if newer is None:
+                        return None
+                    if newer == found:
+                        raise
+                    found = newer
+            state = state_in(loaded, self._migrations, type, keys)
+            self._saver.last = loaded
+            # After restoring an old checkpoint, the newest sequence is unknown, but the next checkpoint must
+            # still come after it.
+            self._saver.sequence = parse_id(found)[0] if newest else None
+            return Restored(state, loaded.checkpoint)
+
+    async def list(
+        self,
+        limit: int = LIST_LIMIT_DEFAULT,
+        *,
+        tag: str | None = None,
+        metadata: Mapping[Any, Any] | None = None,
+        since: datetime | None = None,
+        until: datetime | None = None,
+        timeout: float | None = None,
+    ) -> list[Checkpoint]:
+        """Return up to `limit` checkpoints, newest first.
+
+        `tag`: only the one with this tag. `metadata`: only those whose metadata has these keys and values.
+        `since`, `until`: only those saved from that moment on, and before that one.
+        """
+        check_whole(limit, "limit", 1)
+        wanted, period = wanted_metadata(metadata), Period(since, until).checked()
+        if await self._life.has_expired(timeout):
+            return []
+        return await checkpoints(self._rows, limit, tag, wanted, period, timeout)
+
+    async def steps(self, *, timeout: float | None = None) -> builtins.list[Step]:
+        """Return the steps with a stored result, in the order of completion."""
+        return [] if await self._life.has_expired(timeout) else await list_steps(self._rows, timeout)
+
+    def follow(self, *, after: str | int | None = None) -> AsyncFollower:
+        """Return the workflow's steps and checkpoints in order, and then each new one as it is stored.
+
+        The kinds of updates: "step" with a `Step`, "checkpoint" with a `Checkpoint`, and "deleted".
+
+        Args:
+            after: the id of the last update that you have, or a revision; None: from the beginning.
+        """
+        return follow(self._rows, self._life, after)
+
+    async def owner(self, *, timeout: float | None = None) -> str | None:
+        """Return who has claimed the workflow, as readable text: process and machine. None: nobody."""
+        row = await self._store.get(pack((*self._rows.prefix, "owner")), timeout=timeout)
+        return None if row is None else row.value.decode(errors="replace")
+
+    async def prune(
+        self,
+        keep: int | None = None,
+        *,
+        older_than: timedelta | None = None,
+        keep_tagged: bool = True,
+        timeout: float | None = None,
+    ) -> int:
+        """Delete old checkpoints. Others can keep saving meanwhile.
+
+        All remaining checkpoints can be restored. For that, the oldest of them is stored whole, so every
+        prune costs about as much as one large checkpoint.
+
+        Args:
+            keep: always keep this many of the newest, at least 1 (the default with `older_than`).
+            older_than: of the rest, delete only those saved longer ago than this; None: delete all.
+            keep_tagged: also keep checkpoints with a tag.
+            timeout: seconds for each request to the store.
+
+        Returns:
+            The number of deleted checkpoints.
+
+        Raises:
+            InvalidArgumentError: neither `keep` nor `older_than` was given, or one of them is malformed.
+        """
+        retention = Retention(keep, older_than, keep_tagged).checked()
+        async with self._lock:
+            await self._life.clear(timeout)
+            return await prune(self._rows, retention, self._now(), timeout)
+
+    async def verify(self, *, timeout: float | None = None) -> builtins.list[Damaged]:
+        """Read every checkpoint, and return those that can't be restored, because they are damaged or depend
+        on a deleted one.
+        """
+        return [] if await self._life.has_expired(timeout) else await self._rows.damaged(timeout)
+
+    async def fork(
+        self, name: str, id: str | None = None, *, tag: str | None = None, timeout: float | None = None
+    ) -> AsyncWorkflow:
+        """Create another workflow that continues from a checkpoint of this one.
+
+        It begins with the checkpoint's state, and with the step results and events from before it. So the
+        same code repeats only the later steps there. It has the same `keep`.
+
+        Args:
+            name: the new workflow's name.
+            id: the checkpoint's id. Without `id` and `tag`: the newest.
+            tag: the checkpoint's tag.
+            timeout: seconds for each request to the store.
+
+        Raises:
+            ConflictError: a workflow of that name exists.
+            OutOfRangeError: the checkpoint does not exist.
+        """
+        choice = Choice(id, tag=tag).checked()
+        found = await self._rows.load(await self._id_of(choice, timeout), timeout)
+        fork = self._open(name)
+        await fork._life.before_write(timeout)
+        if await fork._rows.exists(timeout):
+            raise ConflictError(
+                f"there is a workflow {name!r} already: fork to another name, or delete that one first"
+            )
+        # The checkpoint is written last, so a fork that has it is complete.
+        await copy_steps(self._rows, fork._rows, found.checkpoint.revision, timeout)
+        await self.events.share(fork.events, found.checkpoint.revision, timeout)
+        metadata = found.record.metadata
+        await fork._reporter.watch("save", fork._saver.save(found.state, metadata, None, timeout, found))
+        fork._life.leave_as_stored()
+        return fork
+
+    async def diff(
+        self, old: str, new: str | None = None, *, timeout: float | None = None
+    ) -> builtins.list[Difference]:
+        """Return the differences between the states of two checkpoints.
+
+        Args:
+            old: the id or tag of a checkpoint.
+            new: the id or tag of another one; None: the newest.
+            timeout: seconds for each request to the store.
+
+        Returns:
+            The parts that differ, as small as possible. `str()` of a part gives a readable line.
+
+        Raises:
+            OutOfRangeError: a checkpoint does not exist.
+        """
+        states = []
+        for each in (old, new):
+            is_id = each is not None and is_checkpoint_id(each)
+            found = await self._id_of(Choice(each) if is_id else Choice(tag=each), timeout)
+            states.append(state_in(await self._rows.load(found, timeout), self._migrations))
+        return differences(*states)
+
+    async def merge(
+        self,
+        other: str | None = None,
+        *,
+        id: str | None = None,
+        combine: bool = True,
+        timeout: float | None = None,
+    ) -> Merged:
+        """Return the newest state merged with changes made elsewhere. Nothing is saved.
+
+        Items that both sides have appended to a list are joined, and changes of a number are added up. Other
+        parts that both have changed differently stay as they are here, and are reported as `undecided`.
+
+        Args:
+            other: a workflow forked from this one, or the one that this was forked from; None: this workflow,
+                if two writers have saved concurrently.
+            id: the other checkpoint's id; None: the newest of `other`.
+            combine: False: such lists and numbers are undecided, too.
+            timeout: seconds for each request to the store.
+
+        Raises:
+            InvalidArgumentError: the two have no common ancestor.
+            OutOfRangeError: a checkpoint does not exist.
+            DataLossError: their common ancestor was deleted.
+        """
+        if other is None and id is None:
+            raise InvalidArgumentError("name the workflow, or the id of the checkpoint, to merge", field="id")
+        theirs_in = self._rows if other is None else CheckpointRows(self._store, other)
+        ours = CheckpointRef(self._rows, await self._id_of(Choice(), timeout))
+        theirs = CheckpointRef(
+            theirs_in, id or await self._open(theirs_in.workflow)._id_of(Choice(), timeout)
+        )
+        base = await common_ancestor(ours, theirs, timeout)
+        sides = [await place.rows.load(place.id, timeout) for place in (ours, theirs)]
+        before, here, there = (state_in(each, self._migrations) for each in (base, *sides))
+        state, undecided = merge(before, here, there, combine)
+        return Merged(state, tuple(undecided))
+
+    def _open(self, name: str, store: Store | None = None) -> AsyncWorkflow:
+        """Return a workflow in the same store, unless another is given. A new one gets this one's owner."""
+        store = store or self._store
+        store = owned_workflow(store, name, None if name == self.name else owner_in(store))
+        return AsyncWorkflow(
+            store,
+            name,
+            now=self._now,
+            migrations=self._migrations,
+            on_checkpoint=self._reporter.listener,
+            life=WorkflowLife(store, name, self._life.keep_ms),
+        )
+
+    async def _id_of(self, choice: Choice, timeout: float | None) -> str:
+        """Return the id of a checkpoint that must exist."""
+        found = await find(self._rows, self._life, choice, timeout)
+        if found is None:
+            raise OutOfRangeError(f"workflow {self.name!r} has no checkpoint", field="id")
+        return found
+
+    async def delete(self, *, timeout: float | None = None) -> None:
+        """Delete the workflow with its checkpoints, events and step results.
+
+        A worker that has claimed it can't write any more, so the workflow does not come back.
+        """
+        async with self._lock:
+            has_events = await self.events.exist(timeout)
+            await delete_workflow(self._rows, self.events, timeout)
+            if has_events:
+                # Delete what others have added meanwhile. This workflow's own claim, if any, is gone by now.
+                await self._open(self.name).events.delete(timeout)
+            self._saver.last, self._saver.sequence = None, None
+
+    def claim(
+        self, *, ttl: float = CLAIM_S, timeout: float | None = None, strict: bool = False
+    ) -> AsyncWorkflowRun:
+        """Claim this workflow for one worker at a time. Use the result in `async with`.
+
+        Args:
+            ttl: how long the claim survives a worker that has died or lost its connection, in seconds.
+            timeout: how long to wait while another worker has the workflow, in seconds; 0: don't wait; None:
+                wait for ever.
+            strict: refuse a step without a result while there are stored results that this run has not asked
+                for. So renaming a step can't repeat its work. Use it if your code always runs its steps in
+                the same order.
+
+        Returns:
+            A `raftstate.models.AsyncWorkflowRun`, whose steps run only once.
+        """
+        from raftstate.models.workflow.run import AsyncWorkflowRun  # it is a workflow itself
+
+        listener = self._reporter.listener
+        return AsyncWorkflowRun(
+            self._store, self.name, ttl, timeout, strict, self._migrations, listener, self._life
+        )

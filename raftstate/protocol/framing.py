@@ -1,0 +1,283 @@
+"""Messages over a plain TCP connection, the fast path between the Python client and a node.
+
+A frame consists of a kind (1 byte), the length of its body (4 bytes, big-endian) and the body. One connection
+carries one stream, so TCP's flow control applies to the stream:
+
+    client                        node
+    OPEN  token, method,
+          user's token      ->
+                            <-    OPENED
+    MESSAGE                 <->   MESSAGE        any number, either way
+                            <-    END | REFUSED  status, error
+
+A client ends a stream by closing the connection. The token is a random number that the node draws when it
+starts, and only reveals on its client port. So this port is useless to anybody who can't reach the client
+port, and a client notices if another node now uses the port.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+import struct
+from collections import deque
+from enum import IntEnum
+from typing import cast
+
+import msgspec
+
+from raftstate._util.address import join_end
+
+_HEAD = struct.Struct("!BI")
+_TOKEN = struct.Struct("!Q")
+_READ_AHEAD_BYTES = 1 << 20
+"""The maximum size of received frames that nobody has taken yet. Then the connection is not read further."""
+_TURN_BYTES, _TURN_FRAMES = 16 << 10, 8
+"""A sender gives other tasks a turn after this much, because a fast reader would never make it wait."""
+OPENING_BYTES_MAX = 16 << 10
+"""The maximum size of the frame that opens a stream. gRPC accepts no longer tokens, either."""
+_SILENT_S = 10
+"""After this much silence, the system checks whether the connection is still alive."""
+_ANSWER_S = 5
+"""How long the answer to that check may take."""
+_STUCK_MS = 15_000
+"""How long sent data may remain unacknowledged. A program that does not read for a moment is not a broken
+connection.
+"""
+
+
+class Kind(IntEnum):
+    """The kind of a frame."""
+
+    OPEN = 1
+    OPENED = 2
+    MESSAGE = 3
+    END = 4
+    REFUSED = 5
+
+
+class Frame(msgspec.Struct, frozen=True):
+    """A received frame."""
+
+    kind: int
+    body: bytes
+
+
+def opening(token: int, method: str, user_token: str = "") -> bytes:
+    """Return the body of the frame that opens a stream. `user_token`: the user's token; empty: none."""
+    return _TOKEN.pack(token) + "\0".join((method, user_token) if user_token else (method,)).encode()
+
+
+def opened_by(body: bytes) -> tuple[int, str, str]:
+    """Return the token, the method and the user's token. This is the inverse of `opening`. Raises
+    `ValueError` if the body is malformed.
+    """
+    if len(body) < _TOKEN.size:
+        raise ValueError(f"{len(body)} bytes open no stream")
+    method, _, user_token = body[_TOKEN.size :].decode().partition("\0")
+    return _TOKEN.unpack_from(body)[0], method, user_token
+
+
+class FrameTooLongError(Exception):
+    """The other end sent a frame over the limit, or speaks another protocol."""
+
+
+class Frames(asyncio.Protocol):
+    """One end of a connection. Only one task may receive, but any may send.
+
+    Args:
+        body_bytes_max: the maximum body size of received frames.
+        is_admitted: whether this end trusts the other one from the start. If not, it reads only one frame of
+            up to `OPENING_BYTES_MAX`, until `admit` is called.
+    """
+
+    def __init__(self, body_bytes_max: int, *, is_admitted: bool = True) -> None:
+        self._body_bytes_max = body_bytes_max
+        self._is_admitted = is_admitted
+        self._is_ignored = False
+        self._transport: asyncio.Transport | None = None
+        self._received = bytearray()
+        self._frames: deque[Frame] = deque()
+        self._waiting_bytes = 0
+        self._turn_bytes = 0
+        self._is_paused = False
+        self._reader: asyncio.Future[None] | None = None
+        self._writable: asyncio.Future[None] | None = None
+        self._too_long: FrameTooLongError | None = None
+        self.closed = asyncio.get_running_loop().create_future()
+        """Done when the connection has ended, whichever end closed it."""
+
+    # ---- for users of the connection
+
+    @property
+    def is_open(self) -> bool:
+        """Whether sent data can still arrive."""
+        return self._transport is not None and not self._transport.is_closing()
+
+    @property
+    def peer(self) -> str:
+        """The other end's host:port."""
+        return join_end(None if self._transport is None else self._transport.get_extra_info("peername"))
+
+    @property
+    def certificate_name(self) -> str:
+        """The common name in the other end's certificate; empty: it has shown none."""
+        shown = None if self._transport is None else self._transport.get_extra_info("peercert")
+        subject = shown.get("subject", ()) if shown else ()
+        return next((value for part in subject for name, value in part if name == "commonName"), "")
+
+    async def receive(self) -> Frame | None:
+        """Return the next frame; None: the connection has ended. Raises `FrameTooLongError`."""
+        if self._frames:
+            # Thousands of frames may be waiting. Let other tasks run between them, as if each had just
+            # arrived.
+            await asyncio.sleep(0)
+        while not self._frames:
+            if self._too_long is not None:
+                raise self._too_long
+            if self.closed.done():
+                return None
+            self._reader = asyncio.get_running_loop().create_future()
+            await self._reader
+        frame = self._frames.popleft()
+        self._waiting_bytes -= _HEAD.size + len(frame.body)
+        if self._is_admitted and self._waiting_bytes < _READ_AHEAD_BYTES:
+            self._read_on()
+        return frame
+
+    def admit(self) -> None:
+        """Read on after the first frame, because the other end has shown who it is."""
+        if not self._is_admitted:
+            self._is_admitted = True
+            self._read_on()
+            self.data_received(b"")  # some data may have arrived together with the first frame
+
+    async def ignore_rest(self, timeout_s: float) -> None:
+        """Drop everything that the other end still sends, until it closes the connection. If this end closed
+        it with unread data, the system might discard what was sent last.
+        """
+        self._is_ignored = True
+        self._received.clear()
+        self._read_on()
+        await asyncio.wait([self.closed], timeout=timeout_s)
+
+    def send(self, kind: Kind, body: bytes = b"") -> None:
+        """Send a frame. If the connection has ended, this does nothing; `receive` reports it."""
+        if self._transport is not None and self.is_open:
+            self._transport.write(_HEAD.pack(kind, len(body)) + body)
+            self._turn_bytes += max(len(body), _TURN_BYTES // _TURN_FRAMES)
+
+    async def drain(self) -> None:
+        """Wait while the other end accepts no more."""
+        if self._turn_bytes >= _TURN_BYTES:
+            self._turn_bytes = 0
+            await asyncio.sleep(0)
+        while self._writable is not None:
+            await asyncio.shield(self._writable)
+
+    def close(self) -> None:
+        """Close the connection once all sent data has left."""
+        if self._transport is not None:
+            self._transport.close()
+
+    def abort(self) -> None:
+        """Close the connection at once."""
+        if self._transport is not None:
+            self._transport.abort()
+
+    def leave_to_parent(self) -> None:
+        """Release the connection in a forked child. Otherwise the other end would not notice when the parent
+        closes it.
+        """
+        if self._transport is None or not self.is_open:
+            return
+        nowhere = os.open(os.devnull, os.O_RDWR)
+        # Keep the descriptor's number in use, because the transport still closes it.
+        os.dup2(nowhere, self._transport.get_extra_info("socket").fileno(), inheritable=False)
+        os.close(nowhere)
+
+    # ---- for asyncio
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """See `asyncio.Protocol`."""
+        self._transport = cast(asyncio.Transport, transport)
+        _notice_cuts(transport.get_extra_info("socket"))
+
+    def data_received(self, data: bytes) -> None:
+        """See `asyncio.Protocol`."""
+        if self._is_ignored:
+            return
+        received = self._received
+        received += data
+        start, end = 0, len(received)
+        bytes_max = self._body_bytes_max if self._is_admitted else OPENING_BYTES_MAX
+        while end - start >= _HEAD.size:
+            kind, length = _HEAD.unpack_from(received, start)
+            if length > bytes_max:
+                self._too_long = FrameTooLongError(
+                    f"a message of {length:,} bytes; the limit is {bytes_max:,}"
+                )
+                self._stop_reading()
+                break
+            body = start + _HEAD.size
+            if end < body + length:
+                break
+            start = body + length
+            self._frames.append(Frame(kind, bytes(received[body:start])))
+            self._waiting_bytes += _HEAD.size + length
+            if not self._is_admitted:
+                self._stop_reading()
+                break
+        if start:
+            del received[:start]
+        if self._waiting_bytes >= _READ_AHEAD_BYTES:
+            self._stop_reading()
+        self._wake()
+
+    def connection_lost(self, error: Exception | None) -> None:
+        """See `asyncio.Protocol`."""
+        if not self.closed.done():
+            self.closed.set_result(None)
+        self._wake()
+        self.resume_writing()
+
+    def pause_writing(self) -> None:
+        """See `asyncio.Protocol`."""
+        self._writable = asyncio.get_running_loop().create_future()
+
+    def resume_writing(self) -> None:
+        """See `asyncio.Protocol`."""
+        writable, self._writable = self._writable, None
+        if writable is not None and not writable.done():
+            writable.set_result(None)
+
+    def _stop_reading(self) -> None:
+        if not self._is_paused and self._transport is not None:
+            self._is_paused = True
+            self._transport.pause_reading()
+
+    def _read_on(self) -> None:
+        if self._is_paused and self._transport is not None:
+            self._is_paused = False
+            self._transport.resume_reading()
+
+    def _wake(self) -> None:
+        if self._reader is not None and not self._reader.done():
+            self._reader.set_result(None)
+
+
+def _notice_cuts(connection: socket.socket) -> None:
+    """Make the system notice if the other end disappears, as gRPC does on its connections."""
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    # Each system has only some of these constants.
+    for name, value in (
+        ("TCP_KEEPIDLE", _SILENT_S),
+        ("TCP_KEEPALIVE", _SILENT_S),
+        ("TCP_KEEPINTVL", _ANSWER_S),
+        ("TCP_KEEPCNT", 1),
+        ("TCP_USER_TIMEOUT", _STUCK_MS),
+    ):
+        option = getattr(socket, name, None)
+        if option is not None:
+            connection.setsockopt(socket.IPPROTO_TCP, option, value)

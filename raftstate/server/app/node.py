@@ -1,0 +1,478 @@
+"""A running node: its parts, how they are connected, and in which order they start and stop.
+
+Every part gets its dependencies here and nowhere else. So parts only know what they are given.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import importlib.metadata
+import random
+import secrets
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING
+
+from raftstate._util.address import split_address
+from raftstate._util.logs import get_logger, name_nodes
+from raftstate.config.settings import NodeSettings
+from raftstate.errors import FailedPreconditionError, StorageError
+from raftstate.server.app.configured import peer_addresses
+from raftstate.server.app.ports import client_server, open_metrics, open_streams
+from raftstate.server.app.security import NO_PORTS, port_security
+from raftstate.server.app.stores import Stores
+from raftstate.server.machine.types import MACHINE_VERSION, Birth, EntryResult, Member
+from raftstate.server.node.clock import LoopClock
+from raftstate.server.node.consensus.driver import Driver
+from raftstate.server.node.consensus.driver_part import DriverPart
+from raftstate.server.node.consensus.leader_news import LeaderNews
+from raftstate.server.node.environment import GoneError, Timing, World
+from raftstate.server.node.files.applier import ApplierEvents, StateApplier
+from raftstate.server.node.files.defragment import Defragmenter
+from raftstate.server.node.files.disk_space import DiskSettings, DiskWatch
+from raftstate.server.node.files.erase import Eraser
+from raftstate.server.node.files.erase_files import NodeFiles
+from raftstate.server.node.files.state_swap import StateRebuilder
+from raftstate.server.node.local_service import LocalService
+from raftstate.server.node.members.founding import read_founding
+from raftstate.server.node.members.known import note_members, noted_birth, noted_members
+from raftstate.server.node.members.membership import Membership
+from raftstate.server.node.members.peer_access import OwnMember
+from raftstate.server.node.members.wiped_peers import WipedPeers
+from raftstate.server.node.peers.links import LinkEvents, LocalPeer, PeerLinks
+from raftstate.server.node.repair.copied_state import NodeRepair
+from raftstate.server.node.repair.integrity import Integrity
+from raftstate.server.node.repair.log_repair import LOST, Refill
+from raftstate.server.node.repair.scrub import Scrubber
+from raftstate.server.node.snapshots.disk import StateSnapshots
+from raftstate.server.node.startup import StartStorage, core_config
+from raftstate.server.raft.rawnode import RawNode
+from raftstate.server.raft.roles import Role
+from raftstate.server.raft.types import NONE
+from raftstate.server.storage.log.writer import LogWriter
+
+if TYPE_CHECKING:
+    from raftstate.server.metrics.server import OpsServer
+    from raftstate.server.rpc.server import RpcServer
+
+log = get_logger("raftstate.server.node")
+
+HANDOVER_S_MAX = 0.3
+"""How long a stopping leader tries to hand leadership over. It takes about 10 ms if the other node is alive,
+and is impossible if all nodes stop at once.
+"""
+
+
+class Node(DriverPart):
+    """The moving parts of a node. Call `start`, then `hand_over` and `stop`.
+
+    Args:
+        settings: the node's settings.
+        stores: the open stores. The caller closes them after `stop`.
+        on_halt: called when the node can't continue; `failure` then has the reason.
+        listen_clients, listen_peers: whether to open these ports. A node embedded in a program needs neither.
+        default_metrics: whether to open a metrics port even if the settings don't mention one.
+    """
+
+    def __init__(
+        self,
+        settings: NodeSettings,
+        stores: Stores,
+        on_halt: Callable[[], None],
+        *,
+        listen_clients: bool = True,
+        listen_peers: bool = True,
+        default_metrics: bool = True,
+    ) -> None:
+        self.failure: BaseException | None = None
+        self._settings = settings
+        self._stores = stores
+        self._on_halt = on_halt
+        self._listen_clients = listen_clients
+        self._listen_peers = listen_peers
+        self._default_metrics = default_metrics
+        self._rpc: RpcServer | None = None
+        self._ops: OpsServer | None = None
+        loop = asyncio.get_running_loop()
+        self._clock = LoopClock(loop)
+        opens_ports = listen_clients or listen_peers or settings.listen_metrics is not None
+        self._security = port_security(settings) if opens_ports else NO_PORTS
+        # Each step uses the results of the ones before.
+        self._make_writers(loop)
+        self._make_driver(random.Random(secrets.randbits(64)))
+        self._make_membership()
+        self._make_repair()
+        self._make_renewal()
+        self._make_service()
+        self._watch_disk()
+        self.driver.add(self)
+
+    def applied(self, results: Sequence[EntryResult]) -> None:
+        """See `DriverPart.applied`."""
+        if self._links.birth != self.membership.peer_access.identity.own:
+            self._members_changed()
+
+    def leader_changed(self, leader: int) -> None:
+        """See `DriverPart.leader_changed`."""
+        self.fitness_changed()
+
+    def fitness_changed(self) -> None:
+        """See `DriverPart.fitness_changed`."""
+        if self._rpc is not None:
+            self._rpc.health_changed()
+
+    # -- wiring
+
+    def _make_writers(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Create the writers of the log and the state."""
+        settings, stores = self._settings, self._stores
+        self._log_writer = LogWriter(
+            stores.log,
+            loop.call_soon_threadsafe,
+            clock_ns=self._clock.monotonic_ns,
+            release=stores.reserve.release,
+        )
+        self._snapshot_disk = StateSnapshots(stores.state, stores.directory.path, stores.machine.cluster_id)
+        self._applier = StateApplier(
+            stores.machine,
+            stores.state,
+            self._log_writer,
+            self._clock,
+            self._halt,
+            log_margin_bytes=stores.log_margin_bytes,
+            log_margin_entries=settings.log_margin_entries,
+            log_boundary=stores.log.first_index() - 1,
+            # The parts that answer these calls are created later.
+            events=ApplierEvents(
+                changed=lambda: self.service.watch_hub.applied(),
+                damaged=lambda error: self.integrity.damaged(error),
+                needs_before=lambda revision: self.service.watch_hub.groups.needs_before(revision),
+                log_needed_from=self._log_needed_from,
+                may_cut=lambda: self._scrubber.may_cut_log(),
+            ),
+        )
+
+    def _make_driver(self, rng: random.Random) -> None:
+        """Create the core on the node's stored data, and its driver."""
+        settings, machine = self._settings, self._stores.machine
+        self._links = self._make_links(seed=rng.getrandbits(64))
+        world = World(
+            self._clock,
+            self._links,
+            self._log_writer,
+            self._applier,
+            rng,
+            self._halt,
+            self._snapshot_disk,
+        )
+        timing = Timing(settings.cluster.heartbeat_ms, settings.cluster.election_timeout_ms)
+        storage = StartStorage(
+            self._stores.log,
+            machine.conf_state(),
+            machine.applied_index,
+            lambda: self.driver.snapshots.own.snapshot(),
+        )
+        raw = RawNode(core_config(settings.node_id, storage, timing, machine.applied_index, rng))
+        retention_ns = settings.cluster.history_retention_s * 1_000_000_000
+        self.driver = Driver(raw, machine, world, timing, history_retention_ns=retention_ns)
+        LeaderNews(self.driver)
+
+    def _make_links(self, *, seed: int) -> PeerLinks:
+        """Return the links to the peers. Their messages go to parts that are created later."""
+        settings, stores = self._settings, self._stores
+        return PeerLinks(
+            LocalPeer(
+                settings.cluster.cluster_id,
+                settings.node_id,
+                stores.directory.identity.incarnation,
+                MACHINE_VERSION,
+                security=self._security.peers if self._listen_peers else None,
+                birth=stores.machine.birth or self._noted_birth(),
+                peer_address=settings.own_peer_address,
+            ),
+            peer_addresses(settings, stores.machine.members or self._noted_members()),
+            LinkEvents(
+                body=lambda sender, body: self.driver.receive(sender, body),
+                turn=lambda: self.driver.turn(),
+                met=lambda peer, version: self.driver.link_made(peer, version),
+                lost=lambda peer: self.driver.link_lost(peer),
+                refused=lambda peer, welcome: self.membership.peer_access.refused(peer, welcome),
+                admit=lambda hello: self.membership.peer_access.admit(hello),
+                takes=lambda peer, incarnation, body: self.membership.peer_access.takes(
+                    peer, incarnation, body
+                ),
+            ),
+            seed=seed,
+        )
+
+    def _make_membership(self) -> None:
+        """Create the parts that track the members, this node's membership, and admissions."""
+        settings = self._settings
+        own = OwnMember(
+            settings.cluster.cluster_id,
+            settings.node_id,
+            self._stores.directory.identity.incarnation,
+            settings.name,
+            settings.own_peer_address,
+            settings.client_address,
+            alone=not self._listen_peers,
+            birth=self._noted_birth(),
+            others=frozenset(peer_addresses(settings, self._noted_members())),
+        )
+        self.membership = Membership(self.driver, own, self._members_changed)
+
+    def _make_repair(self) -> None:
+        """Create the parts that find and repair damage, here and on peers."""
+        stores = self._stores
+        WipedPeers(self.driver, self._links, self.membership, read_founding(self._stores.directory.path))
+        Refill(
+            self.driver,
+            durable_index=lambda: stores.state.durable_applied_index,
+            need_snapshot=self._need_snapshot,
+        )
+        self._rebuilder = StateRebuilder(stores.state, stores.log, self._applier, self.driver, self._halt)
+        self._repair = NodeRepair(self._rebuilder, stores.state, stores.log)
+        self.integrity = Integrity(self.driver, self._repair, distrusted=stores.state.distrusted())
+        self._scrubber = Scrubber(
+            stores.machine,
+            stores.state,
+            stores.log,
+            self._applier,
+            self._clock,
+            rate_bytes_per_s=self._settings.scrub_rate_bytes_per_s,
+            on_damage=lambda error, hidden: self.integrity.damaged(error, hidden=hidden),
+            on_log_damage=self.driver.look_at_log,
+            on_log_lost=self.driver.halt,
+            may_scrub=lambda: not self.integrity.quarantined and not self.driver.is_installing,
+        )
+        self.driver.add(self._scrubber)
+
+    def _make_renewal(self) -> None:
+        """Create the parts that rewrite the state's and the log's files, to free space and to remove erased
+        data.
+        """
+        stores = self._stores
+        self._defragmenter = Defragmenter(
+            stores.state,
+            self._rebuilder,
+            self._clock,
+            stores.directory.path,
+            why_not=self._why_not_copied,
+            on_halt=self._halt,
+            bytes_min=self._settings.defragment_bytes_min,
+        )
+        self._erase_files = NodeFiles(
+            self.driver,
+            stores.state,
+            stores.log,
+            self._log_writer,
+            self._defragmenter,
+            cut_index=lambda: self._applier.log.cut_index(closely=True),
+        )
+        self._eraser = Eraser(stores.machine, self._erase_files, self._clock, stores.directory.path)
+        self.driver.add(self._eraser)
+
+    def _make_service(self) -> None:
+        """Create the service for clients, whatever carries their calls."""
+        self.service = LocalService(
+            self.driver,
+            self.membership,
+            self._stores.log,
+            self._stores.state,
+            on_damage=self.integrity.damaged,
+            applier=self._applier,
+            scrubber=self._scrubber,
+            defragmenter=self._defragmenter,
+            eraser=self._eraser,
+            name=self._settings.name,
+            version=importlib.metadata.version("raftstate"),
+        )
+
+    def _watch_disk(self) -> None:
+        """Monitor the disk's free space and write latency."""
+        settings, stores = self._settings, self._stores
+        self.disk_watch = DiskWatch(
+            self.driver,
+            stores.log,
+            stores.state,
+            self._log_writer,
+            self._applier,
+            stores.reserve,
+            path=stores.directory.path,
+            settings=DiskSettings(
+                settings.disk_soft_floor_bytes, settings.disk_hard_floor_bytes, settings.quota_bytes
+            ),
+        )
+
+    # -- life
+
+    async def start(self) -> None:
+        """Open the ports and join the cluster. Call `stop` afterwards, even if this fails."""
+        if self._listen_clients:
+            self._rpc = client_server(self.service, self._settings, self._security.clients)
+        self._note_members(self._stores.machine.members)
+        if self._listen_peers:
+            host, port = split_address(self._settings.peer_listener)
+            await self._links.start(host, port)
+        self._applier.start()
+        self.disk_watch.start()
+        self.driver.start()
+        self._defragmenter.start()
+        self._eraser.start()
+        self.integrity.start()
+        self._scrubber.start()
+        if self._rpc is not None:
+            self.service.stream_port = await open_streams(self._rpc.streams, self._settings)
+            self.service.stream_token = self._rpc.streams.token
+            await self._rpc.start()
+        await self._start_ops()
+        log.info(
+            "serving",
+            node=self._settings.name,
+            client=self._settings.client_listener if self._rpc is not None else None,
+            peer=self._settings.peer_listener if self._listen_peers else None,
+            metrics=self.service.metrics_address or None,
+            applied=self._stores.machine.applied_index,
+        )
+
+    async def _start_ops(self) -> None:
+        """Open the port for metrics and probes."""
+        settings = self._settings
+        listener = settings.metrics_listener
+        if listener is None or not (self._default_metrics or settings.listen_metrics):
+            return
+        # Imported here, because nodes without that port don't need it.
+        from raftstate.server.metrics.metric_types import Parts
+
+        parts = Parts(
+            name=settings.name,
+            version=importlib.metadata.version("raftstate"),
+            driver=self.driver,
+            service=self.service,
+            applier=self._applier,
+            links=self._links,
+            log=self._stores.log,
+            log_writer=self._log_writer,
+            state=self._stores.state,
+            meter=self._rpc.meter if self._rpc is not None else None,
+            certificates=self._security.certificates,
+        )
+        opened = await open_metrics(
+            settings, listener, parts, self._clock.monotonic_ns, self._security.metrics
+        )
+        if opened is not None:
+            self._ops, self.service.metrics_address = opened
+
+    async def hand_over(self) -> None:
+        """If this node leads others, hand leadership over before stopping."""
+        raft = self.driver.raw.raft
+        if (
+            self.driver.running
+            and raft.state is Role.LEADER
+            and len(self._stores.machine.conf_state().voters) > 1
+        ):
+            try:
+                await self.service.transfer_leader(NONE, timeout_s=HANDOVER_S_MAX)
+            except FailedPreconditionError as error:
+                log.warning("stopping while leading", reason=str(error))
+
+    async def stop(self) -> None:
+        """Leave the cluster's work, close ports and threads, and take a checkpoint of the state."""
+        self.driver.stop()
+        self._eraser.close()
+        self._rebuilder.close()
+        self.integrity.stop()
+        try:
+            if self._rpc is not None:
+                await self._rpc.stop_serving()
+                await self._rpc.stop(grace_s=1.0)
+            await self._links.close()
+            if self._ops is not None:
+                await self._ops.close()
+        finally:
+            self.disk_watch.close()
+            try:
+                self._log_writer.close()
+            except StorageError as error:
+                # Only the commit index was left to be written, and the leader will send it again.
+                log.warning("commit index not saved", node=self._settings.name, reason=str(error))
+            finally:
+                self.service.close()
+                await self._defragmenter.close()
+                await self._repair.close()
+                await self._scrubber.close()
+                clean = await self._applier.close()
+                self._rebuilder.join()
+                self._erase_files.close()
+                self._snapshot_disk.close()
+                # If a new state was installed but not adopted, the next start opens it.
+                self._stores.clean = (
+                    clean
+                    and self.failure is None
+                    and self._stores.state.is_settled
+                    and not self.driver.is_installing
+                )
+
+    # -- what parts ask of the node
+
+    def _why_not_copied(self) -> str:
+        if self.driver.is_installing or self.driver.applied.is_blank:
+            return "another node's state is being installed here"
+        return self.driver.fitness.why_not_read()
+
+    def _log_needed_from(self) -> int | None:
+        """Return the first index that must stay in the log: for copies that will replace the state, and, as
+        long as there is room, for followers that are receiving a snapshot.
+        """
+        needed = [self._rebuilder.log_needed_from()]
+        if self._stores.log.size_bytes() <= self._settings.log_map_bytes // 2:
+            needed.append(self.driver.snapshots.log_needed_from())
+        return min((index for index in needed if index is not None), default=None)
+
+    def _halt(self, error: BaseException) -> None:
+        if self.failure is None:
+            self.failure = error
+            if not isinstance(error, GoneError):  # not a failure, and already reported
+                log.error("halted", node=self._settings.name, error=str(error), kind=type(error).__name__)
+            self._on_halt()
+
+    def _need_snapshot(self, min_index: int) -> None:
+        # The other nodes can't supply more than the damaged part of the log. This is so rare that an operator
+        # decides, because starting over takes a vote from the cluster for a while.
+        self.driver.fitness.limit(
+            LOST,
+            f"entries of this node's log, up to {min_index}, are damaged, and the other nodes have compacted "
+            "them. Stop the node, move its data away, and replace it: `raftstate member replace "
+            f"{self._settings.name} --out DIR`",
+            may_lead=False,
+        )
+
+    def _members_changed(self) -> None:
+        members = self.driver.applied.members
+        self._note_members(members)
+        known = members or self._noted_members()
+        self._links.birth = self.membership.peer_access.identity.own
+        self._links.set_peers(peer_addresses(self._settings, known, self.membership.addresses.announced))
+
+    def _noted_members(self) -> list[Member]:
+        identity = self._stores.directory.identity
+        return noted_members(self._stores.directory.path, identity.cluster_id)
+
+    def _noted_birth(self) -> Birth | None:
+        identity = self._stores.directory.identity
+        return noted_birth(self._stores.directory.path, identity.cluster_id)
+
+    def _note_members(self, members: Sequence[Member]) -> None:
+        if members:
+            name_nodes({member.id: member.name for member in members})
+            identity = self._stores.directory.identity
+            birth = self.driver.applied.birth
+            note_members(self._stores.directory.path, identity.cluster_id, members, birth)
+        if len(members) > 1 and self._settings.begins_alone:
+            # While the other nodes are down, nobody could stop it, and data that only this node had
+            # acknowledged would be lost.
+            log.warning(
+                "a lost disk could make this node begin a second cluster: name all members in its settings,"
+                " or start it with --require-data and its directory below the mount point",
+                node=self._settings.name,
+                members=[member.name for member in members],
+            )

@@ -1,0 +1,205 @@
+"""Runs a node as a process, from its start to a signal, and restarts it after a disk failure.
+
+This module handles signals, interpreter settings and restarts. It knows nothing about a node's parts.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import gc
+import signal
+import sys
+from collections.abc import Callable
+
+from raftstate._util.address import is_loopback, split_address
+from raftstate._util.logs import get_logger
+from raftstate.config.settings import NodeSettings
+from raftstate.errors import StorageError
+from raftstate.server.app.configured import with_told_addresses
+from raftstate.server.app.node import Node
+from raftstate.server.app.opening import open_stores
+from raftstate.server.app.security import warn_if_open
+from raftstate.server.node.environment import GoneError
+from raftstate.server.node.members.known import noted_members
+from raftstate.server.storage.files import is_full
+from raftstate.server.storage.log.renewal import must_copy
+
+log = get_logger("raftstate.server.serving")
+
+SWITCH_INTERVAL_S = 0.0005
+"""How long a thread may run while another waits for the interpreter. Python's default of 5 ms is a third of a
+heartbeat. With one busy thread, it delays the loop by 5 ms at p50, and this setting by 1.9 ms at p99.
+"""
+RESTART_S_MIN, RESTART_S_MAX = 0.2, 10.0
+"""The wait before restarting a node that its disk has stopped. It is short at first, because the cluster
+needs the node. A disk that needs repair does not come back faster if it is tried more often.
+"""
+
+
+async def serve(settings: NodeSettings, *, ready: Callable[[], None] | None = None) -> None:
+    """Run a node until SIGTERM, SIGINT or cancellation, or until it is removed from its cluster or replaced.
+
+    A node stopped by its disk is restarted, as often as necessary. The restart copies the data that the disk
+    failed to write (`log.renewal`, `state.start`).
+
+    Args:
+        settings: the node's settings.
+        ready: called once the ports are open. There may be no leader yet.
+
+    Raises:
+        ConfigError, WrongClusterError, FailedPreconditionError, DataLossError, StorageError: the node can't
+            start.
+        RaftstateError: the node has halted. The message says why, and what to do.
+    """
+    stop = asyncio.Event()
+    loop = asyncio.get_running_loop()
+
+    def end(number: signal.Signals) -> None:
+        if not stop.is_set():
+            log.info("stopping", node=settings.name, signal=number.name)
+            stop.set()
+
+    for number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(number, end, number)
+    sys.setswitchinterval(SWITCH_INTERVAL_S)
+    settings = reachable(settings)
+    restarts = Restarts(settings)
+    while True:
+        try:
+            await _serve_once(settings, stop, restarts, ready)
+        except GoneError as error:
+            # Don't raise: a supervisor that restarts failed nodes must leave this one alone.
+            log.warning(
+                "this node is not needed any more: disable its service, or remove its container, so that"
+                " nothing starts it again",
+                node=settings.name,
+                reason=error.message,
+            )
+            return
+        except StorageError as error:
+            if not restarts.may_follow(error):
+                raise
+            await restarts.wait(stop)
+            if stop.is_set():
+                raise
+        else:
+            return
+        gc.unfreeze()
+
+
+def reachable(settings: NodeSettings) -> NodeSettings:
+    """Return the settings with the announced addresses, and warn about addresses that may not work."""
+    found = with_told_addresses(settings, noted_members(settings.data_path, settings.cluster.cluster_id))
+    clients = (found.client_listener, found.client_address, settings.client_address, settings.advertise)
+    peers = (found.peer_listener, found.own_peer_address, settings.own_peer_address, settings.advertise_peer)
+    for listen, advertise, addresses in (
+        ("--listen", "--advertise", clients),
+        ("--peer", "--advertise-peer", peers),
+    ):
+        listener, told, by_settings, by_option = addresses
+        is_local = is_loopback(split_address(listener)[0])
+        if is_local:
+            is_doubtful = told != by_settings  # the cluster knows another address from an earlier start
+        else:
+            is_doubtful = by_option is None and is_loopback(split_address(told)[0])
+        if is_doubtful:
+            log.warning(
+                "other machines may not reach this node: start it with "
+                f"{listen if is_local else advertise} HOST:PORT",
+                listens_on=listener,
+                tells=told,
+            )
+    return found
+
+
+async def _serve_once(
+    settings: NodeSettings, stop: asyncio.Event, restarts: Restarts, ready: Callable[[], None] | None
+) -> None:
+    """Run a node until it is told to stop. Raises the errors of `serve`, and the reason for a halt."""
+    stores = await open_stores(settings, stop, restarts.distrust)
+    if stores is None:
+        return
+    halted = asyncio.Event()
+    try:
+        node = Node(settings, stores, halted.set)
+        try:
+            await node.start()
+            # Everything that exists now lives as long as the node, so the garbage collector need not check it
+            # again and again.
+            gc.collect()
+            gc.freeze()
+            if ready is not None and not restarts.has_run:
+                ready()
+            restarts.started()
+            warning = asyncio.create_task(warn_if_open(node.service, settings), name="raftstate-open")
+            await either(stop, halted)
+            warning.cancel()
+            await node.hand_over()
+        finally:
+            await node.stop()
+    finally:
+        stores.close()
+    if node.failure is not None:
+        raise node.failure
+
+
+async def either(*events: asyncio.Event) -> None:
+    """Wait until one of these events is set."""
+    tasks = [asyncio.ensure_future(event.wait()) for event in events]
+    try:
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        for task in tasks:
+            task.cancel()
+
+
+class Restarts:
+    """Decides when to restart a node, within this process, after its disk has stopped it."""
+
+    def __init__(self, settings: NodeSettings) -> None:
+        self.settings = settings
+        self.has_run = False
+        """Whether the node has ever run."""
+        self.distrust: set[str] = set()
+        """Data that must be copied ("log", "state"), because the disk failed to write it in this process. The
+        marker on disk may be missing.
+        """
+        self._pause_s = RESTART_S_MIN
+
+    def started(self) -> None:
+        """Record that the node runs, so earlier problems are solved."""
+        self.has_run = True
+        self.distrust.clear()
+        self._pause_s = RESTART_S_MIN
+
+    def may_follow(self, failure: StorageError) -> bool:
+        """Return whether to start the node again after this failure.
+
+        If it has never run, this is only true in two cases. Either some data is damaged, and the next start
+        repairs it or finds it lost. Or the disk has no room for the copy that an earlier disk failure
+        requires. The person who starts the node must see every other error.
+        """
+        if "distrust" in failure.detail:
+            self.distrust.add(str(failure.detail["distrust"]))
+        is_damage = "distrust" in failure.detail and not failure.detail.get("errno")
+        if (
+            not self.has_run
+            and not is_damage
+            and (not is_full(failure) or not must_copy(self.settings.data_path))
+        ):
+            return False
+        log.error(
+            "the disk has stopped this node; it starts again",
+            node=self.settings.name,
+            reason=str(failure),
+            in_s=self._pause_s,
+        )
+        return True
+
+    async def wait(self, stop: asyncio.Event) -> None:
+        """Wait before the next start, longer each time, or until `stop` is set."""
+        pause_s, self._pause_s = self._pause_s, min(RESTART_S_MAX, 2 * self._pause_s)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(pause_s):
+                await stop.wait()

@@ -1,0 +1,1 @@
+"""Checks the commands of a log entry, and runs them."""

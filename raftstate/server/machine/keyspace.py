@@ -1,0 +1,342 @@
+"""Gathers the writes of one call of apply, so that each table is written once, in key order.
+
+A write needs the key's index row (from the gathered writes, or else from the table) and makes a change. Index
+rows are packed only when they are flushed, once for each key. This module also assigns the revisions.
+
+A put that is a command of its own is handled here. All other commands are a `Step`
+(raftstate.server.machine.commands.step).
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Sequence
+from itertools import islice, repeat
+
+from raftstate.protocol.wrapped_keys import PREFIX, REQUIRED
+from raftstate.server.machine.commands.budget import Budget
+from raftstate.server.machine.digest import BUCKET_MASK, SUM_MASK
+from raftstate.server.machine.history import key_value
+from raftstate.server.machine.leases import Leases
+from raftstate.server.machine.rows.layout import (
+    CHANGE_HEADER,
+    CHECKSUM,
+    DELETION_HEADER,
+    MILESTONE_BODY,
+    MILESTONE_VERSIONS,
+    Change,
+    ChangeKind,
+    IndexRow,
+    change_key,
+    change_row,
+    checksum,
+    index_row,
+    milestone_key,
+    milestone_row,
+    name_key,
+    read_change,
+    read_index,
+    read_index_links,
+    read_live_change,
+    seal_many,
+)
+from raftstate.server.machine.rows.tables import Table, WriteTables
+from raftstate.server.machine.types import KEYS_SINCE, Code, Fault, KeyValue, covers, failed_precondition
+
+# Looking up a member of an enum costs as much as packing a row.
+_INDEX = Table.INDEX
+_PUT, _DELETE = ChangeKind.PUT, int(ChangeKind.DELETE)
+
+NEVER: IndexRow = (0, 0, 0, 0, 0, 0)
+"""The index row of a missing key: no previous change, version 0, nothing to subtract from the sums."""
+_NEVER_ENCRYPTED = (b"\x07keys", b"raftstate/admin/backup/")
+"""The prefixes of wrapped keys, of notes about them, and of the notes of backups, which run without keys."""
+
+
+class Keyspace:
+    """The keys as one call of apply sees and changes them.
+
+    Args:
+        tables: the caller's transaction.
+        sums: the bucket sums, changed in place.
+        leases: all leases.
+        revision: the latest one.
+        compacted_revision: the last compaction's.
+        budget: the limits for reading.
+    """
+
+    def __init__(
+        self,
+        tables: WriteTables,
+        sums: list[int],
+        leases: Leases,
+        *,
+        revision: int,
+        compacted_revision: int = 0,
+        budget: Budget | None = None,
+    ) -> None:
+        self.tables = tables
+        self.leases = leases
+        self.revision = revision
+        self.compacted_revision = compacted_revision
+        self.budget = budget or Budget()
+        self.sums = sums
+        # Unflushed writes, in the order of writing.
+        self.live: dict[bytes, IndexRow | None] = {}
+        """Index rows; None: the key was deleted."""
+        self.changes: dict[bytes, bytes] = {}
+        self.milestones: list[tuple[bytes, bytes]] = []
+        self.erased: list[bytes] = []
+        """Erased keys that stored answers must not contain, until `take_erased`."""
+        self.to_erase: list[bytes] = []
+        """Wrapped keys that the current command has deleted, even if it was undone later."""
+        self.sum_changes: list[tuple[bytes, int]] | None = None
+        """If not None: each changed key, with the difference that it made to its bucket's sum."""
+        self.checksums: list[int] = []
+        """The checksums of changes that the digest does not cover yet."""
+        self._guards_wrapped_keys = False
+        self.requires_needs = False
+        """Whether the store was encrypted when the batch began, so that each put must need a key."""
+        self._found_in_table: set[bytes] = set()
+        """Needed keys that the index has had since the last flush. Many puts need the same one."""
+
+    def begin_batch(self, machine_version: int) -> None:
+        """Choose the rules about encryption keys for the next batch."""
+        self._guards_wrapped_keys = machine_version >= KEYS_SINCE
+        self.requires_needs = self._guards_wrapped_keys and self._exists(REQUIRED)
+
+    def put(
+        self, key: bytes, value: bytes, want_previous: bool, lease: int, sub: int = 0
+    ) -> KeyValue | Fault | None:
+        """Write one key. Return the previous pair if it is wanted and there was one.
+
+        Args:
+            key: the key. The whole command is already checked.
+            value: its new value.
+            want_previous: whether the pair is wanted.
+            lease: the lease to attach the key to. It replaces the key's previous lease; 0: no lease.
+            sub: the number of the change in its revision. With the first one, 0, the next revision begins.
+
+        Returns a fault, with nothing done, if the lease does not exist or can't take another key.
+        """
+        # Nearly all commands come through here, so it inlines code instead of sharing it.
+        if key in self.live:
+            live = self.live[key] or NEVER
+        else:
+            row = self.tables.get(_INDEX, key)
+            live = NEVER if row is None else read_index(key, row)
+        previous_revision, previous_sub, create, version, old_lease, previous_checksum = live
+        if lease and lease != old_lease:
+            fault = self.leases.check_room(lease)
+            if fault is not None:
+                return fault
+        previous = self.pair(key, live) if want_previous and version else None
+        if not sub:
+            self.revision += 1
+        revision = self.revision
+        version += 1
+        create = create or revision
+        row_key = change_key(revision, sub)
+        row, own = change_row(
+            row_key, _PUT, key, value, (create, version, lease), (previous_revision, previous_sub)
+        )
+        self.changes[row_key] = row
+        self.live[key] = (revision, sub, create, version, lease, own)
+        self.checksums.append(own)
+        bucket = checksum(key) & BUCKET_MASK
+        self.sums[bucket] = (self.sums[bucket] + own - previous_checksum) & SUM_MASK
+        if self.sum_changes is not None:
+            self.sum_changes.append((key, own - previous_checksum))
+        if not version % MILESTONE_VERSIONS:
+            row_key = milestone_key(key, revision)
+            self.milestones.append((row_key, milestone_row(row_key, sub, _PUT, version)))
+        if lease != old_lease:
+            self.leases.move(key, old_lease, lease)
+        return previous
+
+    def bury(self, found: Sequence[tuple[bytes, IndexRow]], first_sub: int) -> None:
+        """Delete keys, given with their current index rows.
+
+        `first_sub`: the number of the first of these changes in its revision, as in `put`.
+        """
+        if not found:
+            return
+        if not first_sub:
+            self.revision += 1
+        # A range may have 100,000 keys while everything else waits, so every saved call counts.
+        revision, sums, leases = self.revision, self.sums, self.leases
+        changes, milestones, checksums, sum_changes = {}, [], [], self.sum_changes
+        for sub, (key, live) in enumerate(found, first_sub):
+            row_key = change_key(revision, sub)
+            body = CHANGE_HEADER.pack(_DELETE, len(key), 0, 0, 0, live[0], live[1]) + key
+            own = checksum(body, checksum(row_key))
+            changes[row_key] = CHECKSUM.pack(own) + body
+            checksums.append(own)
+            bucket = checksum(key) & BUCKET_MASK
+            sums[bucket] = (sums[bucket] - live[5]) & SUM_MASK
+            if sum_changes is not None:
+                sum_changes.append((key, -live[5]))
+            # The index no longer leads to a deleted key, so a read of the past needs this milestone to find
+            # it.
+            row_key = milestone_key(key, revision)
+            body = MILESTONE_BODY.pack(sub, _DELETE, 0)
+            milestones.append((row_key, CHECKSUM.pack(checksum(body, checksum(row_key))) + body))
+            if live[4]:
+                leases.move(key, live[4], 0)
+        self.changes.update(changes)
+        self.live.update(dict.fromkeys([key for key, _ in found]))
+        self.checksums += checksums
+        self.milestones += milestones
+
+    def delete_range(self, key: bytes, range_end: bytes) -> int | Fault:
+        """Delete all keys of a range, as a separate command that wants no pairs. Return their number.
+
+        It writes the same rows as `bury`, but faster, because all other writers wait. It can't be undone,
+        because the rows go straight to the tables.
+
+        Returns a RESOURCE_EXHAUSTED fault, with nothing deleted, if the batch has covered too many keys, and
+        the fault of `check_range_delete`.
+
+        Raises `LongApply`.
+        """
+        self.flush()
+        self.budget.begin_command()
+        found = list(islice(self.tables.scan(_INDEX, *covers(key, range_end)), self.budget.deletes_end))
+        fault = self.budget.meet_deletes(len(found)) or self.check_range_delete(found)
+        if fault is not None or not found:
+            return fault or 0
+        self.revision += 1
+        sums, sum_changes, keys, bodies = self.sums, self.sum_changes, [], []
+        for each, row in found:
+            hashed = checksum(each)
+            previous, lease, live_checksum = read_index_links(each, row, hashed)
+            keys.append(each)
+            bodies.append(DELETION_HEADER.pack(_DELETE, len(each), 0, 0, 0, previous) + each)
+            sums[hashed & BUCKET_MASK] -= live_checksum
+            if sum_changes is not None:
+                sum_changes.append((each, -live_checksum))
+            if lease:
+                self.leases.move(each, lease, 0)
+        sums[:] = [total & SUM_MASK for total in sums]
+        subs = range(len(keys))
+        changes, checksums = seal_many(list(map(change_key, repeat(self.revision), subs)), bodies)
+        self.checksums += checksums
+        milestones, _ = seal_many(
+            list(map(milestone_key, keys, repeat(self.revision))),
+            list(map(MILESTONE_BODY.pack, subs, repeat(_DELETE), repeat(0))),
+        )
+        self.tables.delete_many(_INDEX, keys)
+        self.tables.put_many(Table.CHANGES, changes, append=True)
+        self.tables.put_many(Table.MILESTONES, milestones)
+        return len(found)
+
+    def check_range_delete(self, found: Sequence[tuple[bytes, object]]) -> Fault | None:
+        """Refuse to delete these keys, given in order, if a wrapped key is among them.
+
+        Otherwise one careless delete would destroy all encrypted values, and after the next backup all their
+        copies, too.
+        """
+        at = bisect_left(found, (PREFIX,))
+        if not self._guards_wrapped_keys or at == len(found) or not found[at][0].startswith(PREFIX):
+            return None
+        return failed_precondition(
+            f"this range holds encryption keys, under {PREFIX!r}, and without them no encrypted"
+            " value or backup can be read; nothing was deleted; delete the ranges before and after them",
+            "range_end",
+        )
+
+    def note_delete(self, key: bytes) -> None:
+        """Note that a command deletes a single key that exists, because a wrapped key is then erased, too."""
+        if self._guards_wrapped_keys and key.startswith(PREFIX):
+            self.to_erase.append(key)
+
+    def erase(self, key: bytes) -> bool:
+        """Delete a key, if it exists, and add a revision that changes nothing. Return whether it existed.
+
+        The caller removes the key's history.
+        """
+        live = self.find(key)
+        if live is not None:
+            self.bury([(key, live)], 0)
+        # A compaction keeps the changes at its own revision. That must not be the deletion, which names the
+        # key. Without a compaction, this change tells readers that the history before it was altered.
+        self.revision += 1
+        row_key = change_key(self.revision, 0)
+        row, own = change_row(row_key, ChangeKind.NOTHING, b"", b"", (0, 0, 0), (0, 0))
+        self.changes[row_key] = row
+        self.checksums.append(own)
+        self.erased.append(key)
+        return live is not None
+
+    def take_erased(self) -> set[bytes]:
+        """Return the keys that were erased since this was last called."""
+        taken, self.erased = set(self.erased), []
+        return taken
+
+    def take_checksums(self) -> list[int]:
+        """Return the checksums of all changes made since this was last called, in order."""
+        taken, self.checksums = self.checksums, []
+        return taken
+
+    def flush(self) -> None:
+        """Write the gathered rows to the tables."""
+        written = sorted(self.live.items())
+        rows = [(key, index_row(key, live)) for key, live in written if live is not None]
+        deleted = [key for key, live in written if live is None]
+        if deleted:
+            self.tables.delete_many(Table.INDEX, deleted)
+        if rows:
+            self.tables.put_many(Table.INDEX, rows)
+        if self.changes:
+            self.tables.put_many(Table.CHANGES, list(self.changes.items()), append=True)
+        if self.milestones:
+            self.tables.put_many(Table.MILESTONES, sorted(self.milestones))
+        self.live.clear()
+        self.changes.clear()
+        self.milestones.clear()
+        self._found_in_table.clear()
+
+    # -- looking
+
+    def find(self, key: bytes) -> IndexRow | None:
+        """Return the current index row of a key; None: the key does not exist."""
+        if key in self.live:
+            return self.live[key]
+        row = self.tables.get(_INDEX, key)
+        return None if row is None else read_index(key, row)
+
+    def check_needs(self, key: bytes, needs: bytes) -> Fault | None:
+        """Return the refusal of a put if the key that it needs does not exist, or if it must need one."""
+        if needs:
+            if self._exists(needs):
+                return None
+            message = f"a put needs {name_key(needs)}, which does not exist; nothing was written"
+            return Fault(Code.NEEDED_KEY_MISSING, message, "needs")
+        if not self.requires_needs or key.startswith(_NEVER_ENCRYPTED):
+            return None
+        return failed_precondition(
+            "this store is encrypted, and the client has no keys; nothing was written; set RAFTSTATE_KEYS or"
+            " RAFTSTATE_KEYS_FILE, or pass keys= to connect",
+            "value",
+        )
+
+    def _exists(self, key: bytes) -> bool:
+        if key in self.live:
+            return self.live[key] is not None
+        if key not in self._found_in_table:
+            if self.find(key) is None:
+                return False
+            self._found_in_table.add(key)
+        return True
+
+    def change(self, key: bytes, live: IndexRow) -> Change:
+        """Return the change that an index row of `key` names."""
+        row_key = change_key(live[0], live[1])
+        row = self.changes.get(row_key)
+        return read_live_change(self.tables, key, live) if row is None else read_change(row_key, row)
+
+    def pair(self, key: bytes, live: IndexRow) -> KeyValue:
+        """Return the previous pair of a key for an answer, and count it."""
+        pair = key_value(self.change(key, live), live[0])
+        self.budget.add_previous(pair)
+        return pair

@@ -1,0 +1,432 @@
+"""The state machine. It applies log entries within the caller's transaction, and returns each entry's
+results.
+
+The results depend on the entries alone. Every client request gets an answer, if only a refusal, and the index
+moves on. Environmental problems (disk, memory, a damaged row) are raised and never become a result. If the
+transaction does not commit, the caller loads the machine again and applies the same entries, with the same
+results.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from struct import Struct
+from types import MappingProxyType
+
+import msgspec
+
+from raftstate.errors import FailedPreconditionError, InvariantError
+from raftstate.server.machine import compaction
+from raftstate.server.machine.commands.budget import Budget
+from raftstate.server.machine.commands.items import Items
+from raftstate.server.machine.compaction import Sweeper
+from raftstate.server.machine.digest import BUCKETS, SumChanges, next_digest
+from raftstate.server.machine.keyspace import Keyspace
+from raftstate.server.machine.leases import Leases
+from raftstate.server.machine.rows.hot_rows import (
+    META_KEY,
+    SUMS_KEY,
+    USERS_KEY,
+    Meta,
+    Point,
+    meta_row,
+    read_meta,
+    read_sums,
+    read_times,
+    read_users,
+    sums_row,
+    users_row,
+)
+from raftstate.server.machine.rows.layout import CHECKSUM_BYTES
+from raftstate.server.machine.rows.tables import ReadTables, Table, WriteTables
+from raftstate.server.machine.rows.user_records import Directory
+from raftstate.server.machine.sessions import Sessions
+from raftstate.server.machine.times import Times
+from raftstate.server.machine.types import (
+    MACHINE_VERSION,
+    OLDEST_MACHINE_VERSION,
+    TIMES_SINCE,
+    EntryResult,
+    Envelope,
+    ItemResult,
+    Member,
+    MemberChange,
+    SessionId,
+)
+from raftstate.server.machine.users import Users
+from raftstate.server.raft.conf_change import decode_conf_change
+from raftstate.server.raft.membership import conf_change_as_v2
+from raftstate.server.raft.types import ConfChange, ConfChangeV2, ConfState, Entry, EntryType
+
+_COMPACTED_FACT = Struct("<BQ")
+_COMPACTED = 4
+"""Follows the facts of leases."""
+_NO_CONF_STATES: Mapping[int, ConfState] = MappingProxyType({})
+_envelope_decoder = msgspec.msgpack.Decoder(Envelope)
+_member_change_decoder = msgspec.msgpack.Decoder(MemberChange)
+_encoder = msgspec.msgpack.Encoder()
+
+
+class NewerStateError(FailedPreconditionError):
+    """Newer software has written the state, by rules that this one doesn't know."""
+
+
+class Machine(Items):
+    """The state machine of one node. One thread applies; other threads may read its attributes.
+
+    Args:
+        tables: the committed state, after `bootstrap`.
+        before_move: called with the new machine version before anything is written by its rules. If it
+            raises an error, nothing is applied.
+
+    Raises `DataLossError` if the state is damaged or was never bootstrapped, and `NewerStateError` if newer
+    software has written it.
+    """
+
+    def __init__(
+        self, tables: ReadTables, before_move: Callable[[int], None] = lambda _machine_version: None
+    ) -> None:
+        self.before_move = before_move
+        self._sweeper = Sweeper()
+        self._swept_last = False
+        self._sum_changes: SumChanges | None = None
+        self.load(tables)
+
+    @staticmethod
+    def bootstrap(
+        tables: WriteTables,
+        cluster_id: int,
+        members: Sequence[Member],
+        machine_version: int = MACHINE_VERSION,
+    ) -> None:
+        """Write the state before the first log entry. It must be the same on every node of a new cluster.
+
+        Args:
+            tables: empty ones.
+            cluster_id: 64 random bits.
+            members: the first members.
+            machine_version: known to all of them.
+
+        Raises `FailedPreconditionError` if a state already exists.
+        """
+        if tables.get(Table.HOT, META_KEY) is not None:
+            raise FailedPreconditionError(
+                "the state holds a cluster already; bootstrap only an empty directory"
+            )
+        meta = Meta(
+            cluster_id=cluster_id,
+            applied_index=0,
+            applied_term=0,
+            revision=1,
+            machine_version=machine_version,
+            lease_clock_ms=0,
+            wall_clock_ms=0,
+            digest=0,
+            conf_state=conf_state_of(members),
+            members=sorted(members, key=lambda member: member.id),
+        )
+        tables.put(Table.HOT, META_KEY, meta_row(meta))
+        tables.put(Table.HOT, SUMS_KEY, sums_row([0] * BUCKETS))
+
+    @staticmethod
+    def blank(tables: WriteTables, cluster_id: int) -> None:
+        """Write the state of a node that joins a cluster: only the cluster's id.
+
+        It has no members and the oldest machine version. A snapshot will bring the rest.
+
+        Args:
+            tables: empty ones.
+            cluster_id: the cluster's id.
+
+        Raises `FailedPreconditionError` if a state already exists.
+        """
+        Machine.bootstrap(tables, cluster_id, [], OLDEST_MACHINE_VERSION)
+
+    def load(self, tables: ReadTables) -> None:
+        """Load everything from the committed tables. Raises `DataLossError` if a row is damaged."""
+        meta = read_meta(tables)
+        if meta.machine_version > MACHINE_VERSION:
+            raise NewerStateError(
+                f"the state is of machine version {meta.machine_version}, and this software knows none above"
+                f" {MACHINE_VERSION}: use the newer one"
+            )
+        self.cluster_id = meta.cluster_id
+        self.applied_index = meta.applied_index
+        self.applied_term = meta.applied_term
+        self.revision = meta.revision
+        self.machine_version = meta.machine_version
+        self.birth = meta.birth
+        self.lease_clock_ms = meta.lease_clock_ms
+        self.wall_clock_ms = meta.wall_clock_ms
+        self.digest = meta.digest
+        self.members = meta.members
+        self.last_member_id = max(meta.last_member_id, *(member.id for member in meta.members), 0)
+        """The highest member id ever used."""
+        self.compacted_revision = meta.compacted_revision
+        self.last_erase_index = meta.last_erase_index
+        """The index of the last erase's entry; 0: none."""
+        self.sweep_pending = compaction.pending(tables, self.compacted_revision)
+        """Whether `sweep` has work left."""
+        if self._swept_last:
+            self._sweeper = Sweeper()  # its transaction did not commit
+        self._conf_state = meta.conf_state
+        self._sums = read_sums(tables)
+        self._times = Times(read_times(tables), Point(meta.revision, meta.revision_ms))
+        self.users = Users(read_users(tables))
+        """The users and their rights, as of the applied index."""
+        self._sessions = Sessions(tables)
+        self._leases = Leases(tables)
+        if self._sum_changes is not None:
+            self._sum_changes.go_back_to(self.applied_index)
+        self._as_committed = True
+
+    def record_sum_changes(self, changes: SumChanges | None) -> None:
+        """Start recording how later calls of `apply` change the bucket sums; None: stop."""
+        self._sum_changes = changes
+
+    def lose_sum_changes(self) -> None:
+        """Mark the recorded sum changes as useless, because another state is about to replace the tables.
+        Call this before any reader can see the new state.
+        """
+        if self._sum_changes is not None:
+            self._sum_changes.is_lost = True
+            self._sum_changes = None
+
+    def adopt(self, tables: ReadTables) -> None:
+        """Switch to another state of the same cluster, as `load` does for this one.
+
+        Raises `DataLossError` if a row is damaged.
+        """
+        self._sweeper = Sweeper()  # it remembers rows of the old state
+        self.lose_sum_changes()
+        self.load(tables)
+
+    def conf_state(self) -> ConfState:
+        """Return the configuration at the applied index."""
+        return self._conf_state
+
+    @property
+    def is_blank(self) -> bool:
+        """Whether this is a joining node that still waits for its first snapshot."""
+        return self.applied_index == 0 and self._conf_state == ConfState()
+
+    @property
+    def session_count(self) -> int:
+        """How many client sessions are open."""
+        return len(self._sessions)
+
+    def expired_sessions(self, clock_ms: int) -> list[SessionId]:
+        """Return the sessions that have expired at lease clock `clock_ms`. A leader may propose to end
+        them.
+        """
+        return self._sessions.due(clock_ms)
+
+    @property
+    def lease_count(self) -> int:
+        """How many leases there are."""
+        return len(self._leases)
+
+    def expired_leases(self, clock_ms: int) -> list[int]:
+        """Return leases that have expired at lease clock `clock_ms`, oldest first, at most 1,000. A leader
+        may propose to end them. Only one thread may call this; another may apply meanwhile.
+        """
+        return self._leases.due(clock_ms)
+
+    def lease_key_count(self, id: int) -> int:
+        """Return how many keys are attached to a lease; 0 if it does not exist."""
+        lease = self._leases.get(id)
+        return 0 if lease is None else lease.key_count
+
+    def apply(
+        self,
+        tables: WriteTables,
+        entries: Sequence[Entry],
+        conf_states: Mapping[int, ConfState] = _NO_CONF_STATES,
+        keys_at_once_max: int | None = None,
+    ) -> list[EntryResult]:
+        """Apply committed entries. All writes go into `tables`, including the applied index.
+
+        Args:
+            tables: the caller's transaction. If it does not commit, call `load` before the next `apply`.
+            entries: in order. Those at or below the applied index are skipped and have no results.
+            conf_states: the configuration after each membership change among the entries, by index, as
+                computed by the core.
+            keys_at_once_max: the maximum number of keys that their ranges and revoked leases may cover before
+                the call gives up; None: no limit. It does not affect the results.
+
+        Raises:
+            LongApply: `keys_at_once_max` was exceeded. Nothing was applied; abort the transaction.
+            StorageError, DataLossError, MemoryError: the environment failed. Nothing was applied; abort the
+                transaction.
+            InvariantError: an entry or a configuration is missing, a term decreases, or an entry moves the
+                cluster to a machine version unknown to this code.
+        """
+        self._begin()
+        self._swept_last = False
+        keyspace = Keyspace(
+            tables,
+            self._sums,
+            self._leases,
+            revision=self.revision,
+            compacted_revision=self.compacted_revision,
+            budget=Budget(keys_at_once_max),
+        )
+        if self._sum_changes is not None:
+            keyspace.sum_changes = []
+        results = [
+            self._apply_entry(keyspace, entry, conf_states)
+            for entry in entries
+            if entry.index > self.applied_index
+        ]
+        if results:
+            keyspace.flush()
+            self._leases.flush(tables)
+            self._sessions.flush(tables)
+            self._times.flush(tables)
+            tables.put(Table.HOT, SUMS_KEY, sums_row(self._sums))
+            tables.put(Table.HOT, META_KEY, meta_row(self._meta()))
+        if self._sum_changes is not None and keyspace.sum_changes:
+            self._sum_changes.add(self.applied_index, keyspace.sum_changes)
+        self._as_committed = True
+        return results
+
+    def sweep(self, tables: WriteTables, changes_max: int) -> int:
+        """Delete some of the rows that compaction has made unreachable, on this node only.
+
+        Args:
+            tables: a transaction of its own. If it does not commit, call `load` before the next call.
+            changes_max: the maximum number of changes to walk or delete, at least 1.
+
+        Returns how many there were. Afterwards, `sweep_pending` says whether work is left.
+
+        Raises `DataLossError` if a change is damaged or missing.
+        """
+        self._begin()
+        self._swept_last = True
+        done = self._sweeper.sweep(tables, self.compacted_revision, changes_max)
+        self.sweep_pending = compaction.pending(tables, self.compacted_revision)
+        self._as_committed = True
+        return done
+
+    def _begin(self) -> None:
+        if not self._as_committed:
+            raise InvariantError("the machine was not loaded again after an apply or a sweep that failed")
+        self._as_committed = False
+
+    def _meta(self) -> Meta:
+        return Meta(
+            cluster_id=self.cluster_id,
+            applied_index=self.applied_index,
+            applied_term=self.applied_term,
+            revision=self.revision,
+            machine_version=self.machine_version,
+            lease_clock_ms=self.lease_clock_ms,
+            wall_clock_ms=self.wall_clock_ms,
+            digest=self.digest,
+            conf_state=self._conf_state,
+            members=self.members,
+            compacted_revision=self.compacted_revision,
+            last_member_id=self.last_member_id,
+            last_erase_index=self.last_erase_index,
+            revision_ms=self._times.newest.time_ms,
+            has_users=self.users.directory != Directory(),
+            birth=self.birth,
+        )
+
+    # -- one entry
+
+    def _apply_entry(
+        self, keyspace: Keyspace, entry: Entry, conf_states: Mapping[int, ConfState]
+    ) -> EntryResult:
+        if entry.index != self.applied_index + 1 or entry.term < self.applied_term:
+            raise InvariantError(
+                f"entry {entry.index} of term {entry.term} can't follow applied index {self.applied_index} "
+                f"of term {self.applied_term}"
+            )
+        items: list[ItemResult] = []
+        facts = b""
+        if entry.type != EntryType.NORMAL:
+            facts = self._change_membership(entry, conf_states)
+        elif entry.data:
+            users, birth = self.users, self.birth
+            items = self._apply_envelope(keyspace, entry)
+            facts = self._sessions.take_facts() + self._leases.take_facts() + self._compact(keyspace)
+            if self.machine_version >= TIMES_SINCE:
+                facts += self._times.note(keyspace.revision, self.wall_clock_ms)
+            if self.users is not users:
+                row = users_row(self.users.directory)
+                keyspace.tables.put(Table.HOT, USERS_KEY, row)
+                facts += row[:CHECKSUM_BYTES]
+            if self.birth is not birth:
+                facts += _encoder.encode(self.birth)
+        self.applied_index = entry.index
+        self.applied_term = entry.term
+        self.revision = keyspace.revision
+        self.digest = next_digest(
+            self.digest,
+            index=entry.index,
+            term=entry.term,
+            machine_version=self.machine_version,
+            clocks_ms=(self.lease_clock_ms, self.wall_clock_ms),
+            changes=keyspace.take_checksums(),
+            facts=facts,
+            results=_encoder.encode(items),
+        )
+        return EntryResult(entry.index, entry.term, self.revision, items, self.digest)
+
+    def _compact(self, keyspace: Keyspace) -> bytes:
+        """Apply the compactions of an entry, and return the data for the digest."""
+        if keyspace.compacted_revision == self.compacted_revision:
+            return b""
+        self.compacted_revision = keyspace.compacted_revision
+        self._times.compact(self.compacted_revision)
+        self.sweep_pending = True
+        return _COMPACTED_FACT.pack(_COMPACTED, self.compacted_revision)
+
+    def _change_membership(self, entry: Entry, conf_states: Mapping[int, ConfState]) -> bytes:
+        if entry.index not in conf_states:
+            raise InvariantError(
+                f"entry {entry.index} changes the membership, and no conf state was given for it"
+            )
+        state = self._conf_state = conf_states[entry.index]
+        learners = {*state.learners, *state.learners_next}
+        records = {
+            member.id: member for member in (*self.members, *member_records(decode_conf_change(entry)))
+        }
+        self.members = [
+            msgspec.structs.replace(records[id], learner=id in learners)
+            for id in sorted({*state.voters, *state.voters_outgoing, *learners} & records.keys())
+        ]
+        self.last_member_id = max(self.last_member_id, *(member.id for member in self.members), 0)
+        return _encoder.encode((state, self.members))
+
+    def _apply_envelope(self, keyspace: Keyspace, entry: Entry) -> list[ItemResult]:
+        try:
+            envelope = _envelope_decoder.decode(entry.data)
+        except (msgspec.DecodeError, UnicodeDecodeError):
+            # No leader of this version proposes such bytes. If one ever did, all nodes ignore them alike.
+            return []
+        self.lease_clock_ms = max(self.lease_clock_ms, envelope.lease_clock_ms)
+        may_go_back = self.machine_version >= TIMES_SINCE
+        self.wall_clock_ms = max(0 if may_go_back else self.wall_clock_ms, envelope.wall_clock_ms)
+        return [
+            self._apply_item(keyspace, entry.index, position, item)
+            for position, item in enumerate(envelope.items)
+        ]
+
+
+def conf_state_of(members: Sequence[Member]) -> ConfState:
+    """Return the configuration of a cluster that begins with these members."""
+    return ConfState(
+        voters=tuple(sorted(member.id for member in members if not member.learner)),
+        learners=tuple(sorted(member.id for member in members if member.learner)),
+    )
+
+
+def member_records(change: ConfChange | ConfChangeV2) -> list[Member]:
+    """Return the new member records in a membership change."""
+    context = conf_change_as_v2(change).context
+    try:
+        return _member_change_decoder.decode(context).records if context else []
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        return []  # no leader of this version proposes such bytes, and all nodes ignore them alike

@@ -1,0 +1,335 @@
+"""Reads keys, at the latest revision or an earlier one, and leases, within one read transaction.
+
+Every row read is verified. raftstate.server.machine.history finds the past; this module builds the replies.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from enum import IntEnum
+from typing import NamedTuple
+
+import msgspec
+
+from raftstate.errors import OutOfRangeError, ResourceExhaustedError
+from raftstate.server.machine.history import (
+    FoundRow,
+    change_rows,
+    check_revision,
+    find_at,
+    key_value,
+    rows_at,
+)
+from raftstate.server.machine.limits import PAIR_OVERHEAD_BYTES_MAX, SORT_KEYS_MAX
+from raftstate.server.machine.rows.hot_rows import (
+    LEASES_END,
+    Point,
+    attachments,
+    lease_key,
+    read_attachment,
+    read_lease,
+    read_lease_key,
+    read_meta,
+    read_times,
+)
+from raftstate.server.machine.rows.layout import (
+    ChangeKind,
+    IndexRow,
+    change_key,
+    read_head,
+    read_index,
+    read_live_value,
+)
+from raftstate.server.machine.rows.tables import CommittedTables, ReadTables, Table
+from raftstate.server.machine.times import TimeFound, find_time
+from raftstate.server.machine.types import KeyValue
+
+SORT_VALUES_BYTES_MAX = 64 << 20
+"""The maximum size of the values in a range sorted by value, because all of them are held in memory."""
+
+
+_KEYS_PER_CHANGE = 16
+"""Reading a change with its value may take as long as skipping this many keys."""
+
+
+class RangePage(msgspec.Struct, frozen=True):
+    """Pairs of a range in order, and the number of keys in the range. `more`: there are further pairs."""
+
+    kvs: list[KeyValue]
+    more: bool
+    count: int
+
+
+class SortTarget(IntEnum):
+    """The sort key of a range. The numbers are those of SortTarget on the wire."""
+
+    KEY = 0
+    VERSION = 1
+    CREATE_REVISION = 2
+    MOD_REVISION = 3
+    VALUE = 4
+
+
+class Sort(NamedTuple):
+    """A sort order. Ties stay in ascending key order, as in etcd."""
+
+    target: SortTarget
+    descending: bool
+
+
+class LeaseStatus(msgspec.Struct, frozen=True):
+    """A lease. `remaining_ms`: the rest of its time to live at the given lease clock, at least 0.
+    `owner`: the user that it belongs to, if any.
+    """
+
+    id: int
+    ttl_ms: int
+    remaining_ms: int
+    key_count: int
+    owner: str = ""
+
+
+class Reader:
+    """Reads one state. Counting reads no rows, so it also counts keys whose rows are damaged.
+
+    Args:
+        tables: a read transaction, open for as long as the reader is used.
+
+    All methods raise `DataLossError` if a row is damaged or missing.
+    """
+
+    def __init__(self, tables: CommittedTables) -> None:
+        meta = read_meta(tables)
+        self.revision = meta.revision
+        self.compacted_revision = meta.compacted_revision
+        self.applied_index = meta.applied_index
+        self._meta = meta
+        self._tables = tables
+
+    def get(self, key: bytes, *, revision: int = 0) -> KeyValue | None:
+        """Return the pair of a key at a revision (0: the latest), or None if it did not exist.
+
+        Raises `OutOfRangeError` if the revision is compacted or lies in the future.
+        """
+        revision = self._past(revision)
+        if revision:
+            found = find_at(self._tables, key, revision)
+            return None if found is None else key_value(found[1], found[0])
+        row = self._tables.get(Table.INDEX, key)
+        return None if row is None else _pair(self._tables, key, read_index(key, row))
+
+    def range(
+        self,
+        start: bytes,
+        end: bytes | None,
+        *,
+        limit: int = 0,
+        keys_only: bool = False,
+        count_only: bool = False,
+        bytes_max: int | None = None,
+        revision: int = 0,
+        sort: Sort | None = None,
+        skip_count: bool = False,
+    ) -> RangePage:
+        """Return the pairs of start <= key < end at a revision.
+
+        Args:
+            start: the first key. It may be longer than a key can be.
+            end: the first key after the range; None: no end.
+            limit: the maximum number of pairs; 0: no limit.
+            keys_only: leave the values empty.
+            count_only: only count the keys; `more` is then False.
+            bytes_max: stop before the pairs would exceed this size in a reply, but return at least one.
+            revision: the revision to read; 0: the latest.
+            sort: the order of the pairs; None: ascending by key.
+            skip_count: leave `count` at 0, and don't look beyond the page.
+
+        Raises:
+            OutOfRangeError: the revision is compacted or lies in the future. The detail has the
+                `compacted_revision` and the latest `revision`.
+            ResourceExhaustedError: `sort` is not by ascending keys, and the range has over 100,000 keys, or
+                over 64 MiB of values if sorted by value.
+        """
+        past = self._past(revision)
+        count = None if skip_count and not count_only else self._count(start, end, past)
+        if count is not None and count_only:
+            return RangePage([], more=False, count=count)
+        page = page_of(
+            self._tables,
+            rows_at(self._tables, start, end, past),
+            limit=limit,
+            keys_only=keys_only,
+            count_only=count_only,
+            bytes_max=bytes_max,
+            sort=sort,
+            skip_count=skip_count or count is not None,
+        )
+        return page if count is None else msgspec.structs.replace(page, count=count)
+
+    def _count(self, start: bytes, end: bytes | None, past: int) -> int | None:
+        """Return the number of keys in an interval at a revision (0: the latest), without walking over them.
+        None: so much has changed since that walking is just as fast, or a key was erased since.
+        """
+        count = self._tables.count_between(Table.INDEX, start, end)
+        if not past:
+            return count
+        changes = self._tables.count_between(Table.CHANGES, change_key(past + 1, 0), None)
+        if changes * _KEYS_PER_CHANGE > count:
+            return None
+        for row_key, row in change_rows(self._tables, past + 1, 0):
+            (_, kind, _, _, version, _, _, _), key = read_head(row_key, row)
+            if kind == ChangeKind.NOTHING:
+                return None  # an erase: a key that was deleted since may be gone from the past, too
+            if start <= key and (end is None or key < end):
+                if kind == ChangeKind.DELETE:
+                    count += 1
+                elif version == 1:
+                    count -= 1
+        return count
+
+    def revision_at(self, time_ms: int) -> TimeFound:
+        """Return what is known about the latest revision at a wall clock time.
+
+        Raises `OutOfRangeError` if the time is too long ago, and `UnimplementedError` if the cluster does not
+        record times yet.
+        """
+        meta = self._meta
+        points = read_times(self._tables)
+        if meta.revision_ms:
+            points.append(Point(meta.revision, meta.revision_ms))
+        return find_time(points, time_ms, meta.machine_version)
+
+    def lease(self, lease_id: int, clock_ms: int) -> LeaseStatus | None:
+        """Return a lease as of lease clock `clock_ms`; None: there is no such lease."""
+        row_key = lease_key(lease_id)
+        row = self._tables.get(Table.HOT, row_key)
+        return None if row is None else _lease_status(row_key, row, clock_ms)
+
+    def leases(
+        self, above: int, limit: int, clock_ms: int, owner: str | None = None
+    ) -> tuple[list[LeaseStatus], bool]:
+        """Return the leases with an id above `above`, in order, and whether there are more.
+
+        Args:
+            above: a lease id, used or not.
+            limit: the maximum number of leases, at least 1.
+            clock_ms: the lease clock for computing the time left.
+            owner: only leases of this user; None: all.
+        """
+        found: list[LeaseStatus] = []
+        for row_key, row in self._tables.scan(Table.HOT, lease_key(above) + b"\x00", LEASES_END):
+            status = _lease_status(row_key, row, clock_ms)
+            if owner is not None and status.owner != owner:
+                continue
+            if len(found) == limit:
+                return found, True
+            found.append(status)
+        return found, False
+
+    def lease_keys(self, lease_id: int, bytes_max: int) -> list[bytes]:
+        """Return the keys attached to a lease, in order, up to `bytes_max` bytes in total."""
+        keys = []
+        for row_key, row in self._tables.scan(Table.HOT, *attachments(lease_id)):
+            key = read_attachment(row_key, row)
+            bytes_max -= len(key)
+            if bytes_max < 0:
+                break
+            keys.append(key)
+        return keys
+
+    def _past(self, revision: int) -> int:
+        """Return `revision`, or 0 when that is the latest. Raises `OutOfRangeError`."""
+        fault = check_revision(revision, self.compacted_revision, self.revision)
+        if fault is not None:
+            raise OutOfRangeError(
+                fault.message,
+                field=fault.field,
+                detail={"compacted_revision": self.compacted_revision, "revision": self.revision},
+            )
+        return 0 if revision == self.revision else revision
+
+
+def page_of(
+    tables: ReadTables,
+    rows: Iterable[FoundRow],
+    *,
+    limit: int,
+    keys_only: bool,
+    count_only: bool,
+    bytes_max: int | None,
+    sort: Sort | None,
+    skip_count: bool = False,
+) -> RangePage:
+    """Build a page of a range from the rows that `history.rows_at` yields for the same tables.
+
+    Arguments and errors as in `Reader.range`.
+    """
+    if sort is not None and sort != _BY_KEY and not count_only:
+        rows = _sorted(tables, rows, sort)
+    kvs: list[KeyValue] = []
+    count = used_bytes = 0
+    full = count_only
+    skip_count = skip_count and not count_only
+    for key, live, change in rows:
+        count += 1
+        if not full:
+            if keys_only:
+                pair = KeyValue(key, b"", live[2], live[0], live[3], live[4])
+            elif change is None:
+                pair = _pair(tables, key, live)
+            else:
+                pair = key_value(change, live[0])
+            used_bytes += len(key) + len(pair.value) + PAIR_OVERHEAD_BYTES_MAX
+            if not kvs or bytes_max is None or used_bytes <= bytes_max:
+                kvs.append(pair)
+                full = len(kvs) == limit
+                continue
+            full = True
+        if skip_count:
+            break  # there are more, and nobody wants to know how many
+    return RangePage(kvs, more=not count_only and count > len(kvs), count=0 if skip_count else count)
+
+
+_BY_KEY = Sort(SortTarget.KEY, descending=False)
+
+_FIELDS = {SortTarget.VERSION: 3, SortTarget.CREATE_REVISION: 2, SortTarget.MOD_REVISION: 0}
+"""The position of each sort key in an index row."""
+
+
+def _sorted(tables: ReadTables, rows: Iterable[FoundRow], sort: Sort) -> Iterator[FoundRow]:
+    """Yield the rows in the order of `sort`. Only the sort keys are held in memory, not the changes."""
+    held: list[tuple[bytes | int, bytes, IndexRow]] = []
+    values_bytes = 0
+    for key, live, change in rows:
+        if len(held) == SORT_KEYS_MAX:
+            raise ResourceExhaustedError(
+                f"a range sorted otherwise than by ascending keys may hold {SORT_KEYS_MAX} keys, this one "
+                "holds more; read it in order of its keys, or in parts",
+                field="sort_target",
+            )
+        if sort.target is SortTarget.VALUE:
+            value = (change or _pair(tables, key, live)).value
+            values_bytes += len(value)
+            if values_bytes > SORT_VALUES_BYTES_MAX:
+                raise ResourceExhaustedError(
+                    f"the values of a range sorted by them may have {SORT_VALUES_BYTES_MAX} bytes, these "
+                    "have more; read it in order of its keys, or in parts",
+                    field="sort_target",
+                )
+            held.append((value, key, live))
+        else:
+            held.append((key if sort.target is SortTarget.KEY else live[_FIELDS[sort.target]], key, live))
+    held.sort(key=lambda row: row[0], reverse=sort.descending)
+    for _, key, live in held:
+        yield key, live, None
+
+
+def _pair(tables: ReadTables, key: bytes, live: IndexRow) -> KeyValue:
+    (_, _, _, create, version, lease, _, _), value = read_live_value(tables, key, live)
+    return KeyValue(key, value, create, live[0], version, lease)
+
+
+def _lease_status(row_key: bytes, row: bytes, clock_ms: int) -> LeaseStatus:
+    renewed_ms, ttl_ms, key_count, owner = read_lease(row_key, row)
+    remaining_ms = max(0, renewed_ms + ttl_ms - clock_ms)
+    return LeaseStatus(read_lease_key(row_key), ttl_ms, min(ttl_ms, remaining_ms), key_count, owner)

@@ -1,0 +1,1 @@
+"""The machine's tables, and the format of their rows."""

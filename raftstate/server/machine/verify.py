@@ -1,0 +1,395 @@
+"""Checks a complete state: the checksum of each row, and that the rows fit together.
+
+A checksum can't show that a row is missing or outdated: a damaged tree page hides rows and leaves the others
+intact. So every table is walked, and every reference from one row to another is checked:
+
+    CHANGES      none is missing from the compacted revision to the latest; the change that each one replaced
+                 exists, and is the previous version; each change that must have a milestone has one
+    INDEX        the change that each row names exists and belongs to it; its lease has the key; the
+                 recomputed bucket sums match the stored ones, so no key has vanished or reappeared
+    MILESTONES   each belongs to a change that must have one
+    HOT          answers belong to a session, and keys to a lease, which has as many as its row says
+
+Changes before the compacted revision may exist or be swept.
+
+`check_state` checks a state at rest. It also counts the rows of each table, because nothing else shows that
+answers are missing, or a lease without keys.
+
+A `Scrub` checks a state while it is in use, in slices of a millisecond or two. A transaction over a whole
+pass would keep LMDB from reusing pages, and the file would grow by everything written meanwhile. So each
+slice has its own transaction and continues, by key, where the last one ended. Only data of one transaction is
+compared.
+
+The stored bucket sums cover all keys at one moment, but a pass takes many transactions. So the scrub keeps
+the sums of the keys up to its cursor current. The machine records how each changed key changes its sum
+(`SumChanges`). Before the next slice, the scrub adds the changes to keys below the cursor, as far as its
+transaction includes them; it will see the other keys itself. After the last slice, it has the sums of all
+keys at one transaction, and compares them with the stored sums there. If a damaged page has hidden a key, the
+key is missing from the sums, whatever was written meanwhile.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable, Iterator
+
+import msgspec
+
+from raftstate.errors import DataLossError
+from raftstate.server.machine.digest import BUCKET_MASK, BUCKETS, SUM_MASK, SumChanges
+from raftstate.server.machine.history import FIRST_REVISION, check_next
+from raftstate.server.machine.limits import KEY_BYTES_MAX
+from raftstate.server.machine.rows.hot_rows import (
+    ANSWERS_START,
+    LEASES_START,
+    META_KEY,
+    SESSIONS_START,
+    SUMS_KEY,
+    SWEEP_KEY,
+    TIMES_KEY,
+    USERS_KEY,
+    Meta,
+    attachment_key,
+    attachments,
+    lease_key,
+    read_answers,
+    read_answers_key,
+    read_attachment,
+    read_attachment_lease,
+    read_lease,
+    read_lease_key,
+    read_meta,
+    read_session,
+    read_session_key,
+    read_sums,
+    read_sweep,
+    read_times,
+    read_users,
+    session_key,
+)
+from raftstate.server.machine.rows.layout import (
+    ATTACHMENTS_START,
+    CHANGE_HEADER,
+    CHECKSUM_BYTES,
+    MILESTONE_VERSIONS,
+    ChangeKind,
+    VanishedError,
+    change_key,
+    checksum,
+    milestone_key,
+    name_key,
+    name_row,
+    read_change_key,
+    read_head,
+    read_index,
+    read_milestone,
+    read_milestone_key,
+    verified_head,
+)
+from raftstate.server.machine.rows.tables import ReadTables, Table
+
+ROW_WORK = 1_024
+"""The fixed cost of a row, in bytes."""
+SLICE_WORK = 512 << 10
+"""The work of a slice in bytes, including `ROW_WORK` for each row: a millisecond or two."""
+
+_PUT, _DELETE, _NOTHING = int(ChangeKind.PUT), int(ChangeKind.DELETE), int(ChangeKind.NOTHING)
+_ERASED = int(ChangeKind.ERASED)
+_CHANGES, _INDEX, _MILESTONES, _HOT = _TABLES = tuple(Table)
+_READ_SINGLE: dict[bytes, Callable[[ReadTables], object]] = {
+    META_KEY: read_users,  # the machine's own record says whether there must be users
+    SUMS_KEY: read_sums,
+    SWEEP_KEY: read_sweep,
+    TIMES_KEY: read_times,
+    USERS_KEY: read_users,
+}
+"""Reads the rows of HOT that exist only once."""
+
+
+def check_state(tables: ReadTables, pause: Callable[[], None] = lambda: None) -> Meta:
+    """Check a complete state. This takes some seconds for a million rows, so run it on a thread that nobody
+    waits for.
+
+    Args:
+        tables: one read transaction.
+        pause: called after each millisecond or two of work, so that other threads can run. It may raise to
+            stop the check.
+
+    Returns:
+        The machine's own record, which the rows confirm.
+
+    Raises:
+        DataLossError: a row is damaged, missing, or contradicts another one; the message names it.
+        StorageError: the disk or LMDB failed.
+    """
+    scrub = Scrub(SumChanges)
+    while not scrub.is_done:
+        scrub.step(tables)
+        pause()
+    for table, found in scrub.rows.items():
+        if found != tables.count(table):
+            raise VanishedError(
+                f"table {table.name} has {found} rows, and its record says {tables.count(table)}"
+            )
+    return read_meta(tables)
+
+
+class Scrub:
+    """One pass. Only one thread may use it at a time.
+
+    Args:
+        begin_sums: makes the machine record its changes to the sums from now on, and returns the record.
+            Called before the first slice of the index.
+    """
+
+    def __init__(self, begin_sums: Callable[[], SumChanges]) -> None:
+        self._begin_sums = begin_sums
+        self.rows = dict.fromkeys(_TABLES, 0)
+        """How many rows of each table were checked."""
+        self._left = list(_TABLES)
+        """The tables that are not done yet, in order. Each can rely on the ones before."""
+        self._at = b""
+        """The start of the next slice. All keys before it are checked."""
+        self._expected = (0, 0)
+        """(revision, sub) of the next change to check."""
+        self._last_revision: int | None = None
+        """The latest revision at the first slice. Later changes are left to the next pass, because they may
+        come faster than they can be checked.
+        """
+        self._sums = [0] * BUCKETS
+        self._changes: SumChanges | None = None
+        self._work = 0
+        self._reading = _HOT, META_KEY
+        """The table and key of the row that is being checked."""
+
+    @property
+    def is_done(self) -> bool:
+        """Whether everything is checked."""
+        return not self._left
+
+    @property
+    def wants_sums(self) -> bool:
+        """Whether the next slice calls `begin_sums`."""
+        return self._left[:1] == [_INDEX] and self._changes is None
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether too much has changed meanwhile to compare the sums. Then begin another pass."""
+        return self._changes is not None and self._changes.is_lost
+
+    def step(self, tables: ReadTables) -> int:
+        """Check a slice. Return its work in bytes, including `ROW_WORK` for each row.
+
+        Args:
+            tables: a read transaction, later than that of the previous slice.
+
+        Raises:
+            VanishedError: rows are missing, or have reappeared.
+            DataLossError: a row is damaged, or contradicts another one; the message names it.
+            StorageError: the disk or LMDB failed.
+        """
+        try:
+            return self._step(tables)
+        except (struct.error, msgspec.DecodeError, UnicodeDecodeError, IndexError) as error:
+            table, row_key = self._reading
+            # Nobody writes such rows.
+            raise DataLossError(
+                f"row {name_row(table, row_key)} of table {table.name} can't be read, though its checksum "
+                f"matches: {error}"
+            ) from error
+
+    def _step(self, tables: ReadTables) -> int:
+        self._reading = _HOT, META_KEY
+        meta = read_meta(tables)
+        if not 0 <= meta.compacted_revision <= meta.revision:
+            raise DataLossError(
+                f"the state is compacted at revision {meta.compacted_revision}, and its latest one is "
+                f"{meta.revision}"
+            )
+        self._work = 0
+        match self._left[0]:
+            case Table.CHANGES:
+                self._step_changes(tables, meta)
+            case Table.INDEX:
+                self._step_index(tables, meta)
+            case Table.MILESTONES:
+                for row_key, row in self._rows(tables, _MILESTONES):
+                    _check_milestone(tables, row_key, row)
+            case Table.HOT:
+                for row_key, row in self._rows(tables, _HOT):
+                    self._work += _check_hot(tables, meta, row_key, row)
+        return max(self._work, 1)
+
+    def _rows(
+        self, tables: ReadTables, table: Table, end: bytes | None = None
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the rows of a slice. At the end of a table, move on to the next one."""
+        found = 0
+        for key, row in tables.scan(table, self._at, end):
+            if self._work >= SLICE_WORK:
+                self._at = key
+                self.rows[table] += found
+                return
+            self._work += ROW_WORK + len(key) + len(row)
+            found += 1
+            self._reading = table, key
+            yield key, row
+        self.rows[table] += found
+        self._at = b""
+        del self._left[0]
+
+    def _step_changes(self, tables: ReadTables, meta: Meta) -> None:
+        if self._last_revision is None:
+            self._last_revision = meta.revision
+        end = (self._last_revision + 1, 0)
+        expected = max(self._expected, (max(meta.compacted_revision, FIRST_REVISION), 0))
+        for row_key, row in self._rows(tables, _CHANGES, change_key(*end)):
+            at = read_change_key(row_key)
+            if at >= expected:
+                expected = check_next(expected, at)
+            _check_change(tables, meta.compacted_revision, at, row_key, row)
+        self._expected = expected
+        if self._left[0] is _CHANGES:
+            return
+        if expected < end:
+            check_next(expected, end)
+        for row_key, _ in tables.scan(_CHANGES, change_key(meta.revision + 1, 0)):
+            raise DataLossError(
+                f"there is a change at revision {read_change_key(row_key)[0]}, and the latest one is "
+                f"{meta.revision}"
+            )
+
+    def _step_index(self, tables: ReadTables, meta: Meta) -> None:
+        if self._changes is None:
+            self._changes = self._begin_sums()
+        sums = self._sums
+        for key, difference in self._changes.take(meta.applied_index):
+            if key < self._at:
+                sums[checksum(key) & BUCKET_MASK] += difference
+        for key, row in self._rows(tables, _INDEX):
+            sums[checksum(key) & BUCKET_MASK] += _check_key(tables, key, row)
+        if self._left[0] is _INDEX or self._changes.is_lost:
+            return
+        self._reading = _HOT, SUMS_KEY
+        stored = read_sums(tables)
+        wrong = [n for n, total in enumerate(sums) if total & SUM_MASK != stored[n]]
+        if wrong:
+            raise VanishedError(
+                f"keys have vanished, or came back: in {len(wrong)} of {BUCKETS} buckets, the first being "
+                f"{wrong[0]}, the keys add up to {sums[wrong[0]] & SUM_MASK:016x}, and should to "
+                f"{stored[wrong[0]]:016x}"
+            )
+
+
+# ---- single rows, and those that they refer to
+
+
+def _check_change(
+    tables: ReadTables, compacted_revision: int, at: tuple[int, int], row_key: bytes, row: bytes
+) -> None:
+    head, key = read_head(row_key, row)
+    _, kind, key_bytes, create, version, lease, previous_revision, previous_sub = head
+    if kind in (_PUT, _ERASED):
+        sound = 0 < create <= at[0] and version > 0 and (version == 1) == (previous_revision == 0)
+    else:
+        sound = kind in (_DELETE, _NOTHING) and not (create or version or lease)
+        sound = sound and (previous_revision > 0) == (kind == _DELETE)
+    has_key = 0 < key_bytes <= KEY_BYTES_MAX if kind != _NOTHING else not key_bytes and not at[1]
+    if not sound or not has_key or previous_revision > at[0]:
+        head_bytes = row[: CHECKSUM_BYTES + CHANGE_HEADER.size]  # without the key
+        raise DataLossError(f"change {at[0]}.{at[1]} can't be: it begins with {head_bytes.hex()}")
+    if _has_milestone(kind, version) and tables.get(_MILESTONES, milestone_key(key, at[0])) is None:
+        raise VanishedError(f"change {at[0]}.{at[1]} of {name_key(key)} has lost its milestone")
+    if not previous_revision or at[0] <= compacted_revision:
+        return  # the replaced change may be swept
+    previous = tables.get(_CHANGES, change_key(previous_revision, previous_sub))
+    if previous is None:
+        raise VanishedError(
+            f"change {at[0]}.{at[1]} of {name_key(key)} replaced change {previous_revision}.{previous_sub}, "
+            "which is missing and not compacted"
+        )
+    (_, found_kind, _, found_create, found_version, _, _, _), found = verified_head(previous)
+    follows = kind == _DELETE or (create, version) == (found_create, found_version + 1)
+    # An erase takes all puts between a key's creation and its deletion, so the two kinds never mix there.
+    is_alike = found_kind in (_PUT, _ERASED) if kind == _DELETE else found_kind == kind
+    if found != key or not is_alike or not follows:
+        raise DataLossError(
+            f"change {at[0]}.{at[1]} of {name_key(key)} can't have replaced change "
+            f"{previous_revision}.{previous_sub}, which is of {name_key(found)}, version {found_version}"
+        )
+
+
+def _has_milestone(kind: int, version: int) -> bool:
+    return kind == _DELETE or (kind in (_PUT, _ERASED) and not version % MILESTONE_VERSIONS)
+
+
+def _check_key(tables: ReadTables, key: bytes, row: bytes) -> int:
+    """Check a row of INDEX. Return the checksum of its change."""
+    revision, sub, create, version, lease, own = read_index(key, row)
+    change = tables.get(_CHANGES, change_key(revision, sub))
+    if change is None:
+        raise DataLossError(
+            f"the index says that {name_key(key)} is at revision {revision}.{sub}, but there is no such "
+            "change"
+        )
+    head, found = verified_head(change)
+    if found != key or head[:2] != (own, _PUT) or head[3:6] != (create, version, lease):
+        raise DataLossError(
+            f"the index says that {name_key(key)} is at revision {revision}.{sub} with checksum "
+            f"{own:016x}, but that change is of {name_key(found)} and has checksum {head[0]:016x}, or its "
+            "versions or lease differ"
+        )
+    if lease and tables.get(_HOT, attachment_key(lease, key)) is None:
+        raise VanishedError(f"{name_key(key)} is attached to lease {lease} by the index alone")
+    return own
+
+
+def _check_milestone(tables: ReadTables, row_key: bytes, row: bytes) -> None:
+    revision, sub, kind, version = read_milestone(row_key, row)
+    key = read_milestone_key(row_key)
+    change = tables.get(_CHANGES, change_key(revision, sub))
+    head, found = (None, b"") if change is None else verified_head(change)
+    agrees = head is not None and (found, head[1], head[4]) == (key, kind, version)
+    if not agrees or not _has_milestone(kind, version) or milestone_key(key, revision) != row_key:
+        raise DataLossError(
+            f"{name_key(key)} has a milestone at revision {revision}.{sub}, but no such change that makes one"
+        )
+
+
+def _check_hot(tables: ReadTables, meta: Meta, row_key: bytes, row: bytes) -> int:
+    """Check a row of HOT. Return the additional work that it took."""
+    kind = row_key[:1]
+    if row_key in _READ_SINGLE:
+        _READ_SINGLE[row_key](tables)
+    elif kind == SESSIONS_START:
+        read_session(row_key, row)
+        opened = read_session_key(row_key).index
+        if opened > meta.applied_index:
+            raise DataLossError(f"session {opened} was opened after the applied index {meta.applied_index}")
+    elif kind == ANSWERS_START:
+        owner, answers = read_answers_key(row_key), read_answers(row_key, row)
+        if tables.get(_HOT, session_key(owner)) is None:
+            raise VanishedError(
+                f"row {row_key.hex()} of table HOT holds answers of {owner}, and there is no such session"
+            )
+        if len(answers.serials) != len(answers.revisions) or not (answers.serials or answers.answers):
+            raise DataLossError(f"row {row_key.hex()} of table HOT holds no answers, or not whole ones")
+    elif kind == ATTACHMENTS_START:
+        key, lease = read_attachment(row_key, row), read_attachment_lease(row_key)
+        live = tables.get(_INDEX, key)
+        held = 0 if live is None else read_index(key, live)[4]
+        if held != lease:
+            raise VanishedError(
+                f"{name_key(key)} is attached to lease {lease}, and by the index to {held or 'none'}"
+            )
+        if tables.get(_HOT, lease_key(lease)) is None:
+            raise VanishedError(f"{name_key(key)} is attached to lease {lease}, and there is none")
+    elif kind == LEASES_START:
+        lease, (_, _, count, _) = read_lease_key(row_key), read_lease(row_key, row)
+        found = sum(1 for _ in tables.scan(_HOT, *attachments(lease)))
+        if found != count:
+            raise VanishedError(f"lease {lease} has {count} keys by its own row, and {found} by theirs")
+        return found * ROW_WORK // 8
+    else:
+        raise DataLossError(f"table HOT has a row {name_row(_HOT, row_key)} of no known kind")
+    return 0

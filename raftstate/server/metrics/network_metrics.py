@@ -1,0 +1,131 @@
+"""The metrics of a node's connections: with clients, with the other nodes, and for snapshots."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from raftstate.server.metrics.metric_types import Found, Metric, Parts, all_in, counter, gauge, histogram
+
+_CALL = ("grpc_type", "grpc_service", "grpc_method")
+
+
+def _peers(parts: Parts) -> Iterator[int]:
+    own = parts.driver.raw.raft.id
+    return (member.id for member in parts.driver.applied.members if member.id != own)
+
+
+def _code(status: str) -> str:
+    """Return the name of a gRPC status as Go writes it."""
+    return {"OK": "OK", "CANCELLED": "Canceled"}.get(status, status.title().replace("_", ""))
+
+
+@counter("To")
+def raftstate_network_peer_sent_bytes_total(p: Parts) -> Found:
+    """Bytes sent to a peer."""
+    return [((str(peer),), p.links.traffic[peer].sent_bytes) for peer in _peers(p)]
+
+
+@counter("From")
+def raftstate_network_peer_received_bytes_total(p: Parts) -> Found:
+    """Bytes received from a peer."""
+    return [((str(peer),), p.links.traffic[peer].received_bytes) for peer in _peers(p)]
+
+
+@counter("To")
+def raftstate_network_peer_sent_failures_total(p: Parts) -> Found:
+    """Messages not sent to a peer, because there was no connection or its queue was full."""
+    return [((str(peer),), p.links.traffic[peer].not_sent) for peer in _peers(p)]
+
+
+@gauge("To")
+def raftstate_network_peer_connected(p: Parts) -> Found:
+    """1: both connections to the peer are up."""
+    return [((str(peer),), int(p.links.connected(peer))) for peer in _peers(p)]
+
+
+@counter()
+def raftstate_network_client_grpc_received_bytes_total(p: Parts) -> Found:
+    """Size of messages from clients, serialized."""
+    return p.meter.received_bytes if p.meter is not None else None
+
+
+@counter()
+def raftstate_network_client_grpc_sent_bytes_total(p: Parts) -> Found:
+    """Size of messages to clients, serialized."""
+    return p.meter.sent_bytes if p.meter is not None else None
+
+
+@counter(*_CALL)
+def grpc_server_started_total(p: Parts) -> Found:
+    """Calls started."""
+    calls = p.meter.started if p.meter is not None else {}
+    return [((kind.type, kind.service, kind.method), count) for kind, count in calls.items()]
+
+
+@counter(*_CALL, "grpc_code")
+def grpc_server_handled_total(p: Parts) -> Found:
+    """Calls finished, by status code."""
+    calls = p.meter.handled if p.meter is not None else {}
+    return [
+        ((kind.type, kind.service, kind.method, _code(status)), count)
+        for (kind, status), count in calls.items()
+    ]
+
+
+@histogram(*_CALL)
+def grpc_server_handling_seconds(p: Parts) -> Found:
+    """Duration of unary calls within the node."""
+    times = p.meter.seconds if p.meter is not None else {}
+    return [((kind.type, kind.service, kind.method), times[kind].snapshot()) for kind in times]
+
+
+@gauge()
+def raftstate_network_snapshot_send_inflights_total(p: Parts) -> Found:
+    """Followers that are receiving a snapshot."""
+    return p.driver.snapshots.sender.under_way
+
+
+@gauge()
+def raftstate_network_snapshot_send_inflights(p: Parts) -> Found:
+    """The same as raftstate_network_snapshot_send_inflights_total."""
+    return p.driver.snapshots.sender.under_way
+
+
+@histogram()
+def raftstate_network_snapshot_send_total_duration_seconds(p: Parts) -> Found:
+    """Duration of sending a snapshot, until the follower has installed it."""
+    return p.driver.snapshots.sender.sent_seconds.snapshot()
+
+
+# Etcd's name. Prometheus' client requires that counters end in _total.
+@gauge()
+def raftstate_network_snapshot_send_failures(p: Parts) -> Found:
+    """Snapshots that this node failed to send since it started."""
+    return p.driver.snapshots.sender.failed
+
+
+@counter()
+def raftstate_network_snapshot_send_failures_total(p: Parts) -> Found:
+    """The same as raftstate_network_snapshot_send_failures."""
+    return p.driver.snapshots.sender.failed
+
+
+@histogram()
+def raftstate_network_snapshot_receive_total_duration_seconds(p: Parts) -> Found:
+    """Duration of receiving a snapshot, until this node has installed it."""
+    return p.driver.snapshots.receiver.installed_seconds.snapshot()
+
+
+@gauge()
+def raftstate_network_snapshot_receive_failures(p: Parts) -> Found:
+    """Snapshots that this node failed to receive or install since it started."""
+    return p.driver.snapshots.receiver.given_up
+
+
+@counter()
+def raftstate_network_snapshot_receive_failures_total(p: Parts) -> Found:
+    """The same as raftstate_network_snapshot_receive_failures."""
+    return p.driver.snapshots.receiver.given_up
+
+
+NETWORK: tuple[Metric, ...] = all_in(vars())

@@ -1,0 +1,84 @@
+"""A node's HTTP endpoints: /metrics, /livez and /readyz."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable
+from http import HTTPStatus
+
+from raftstate._util.threads import Workers
+from raftstate._util.tls_listener import Security
+from raftstate.server.metrics.exposition import CONTENT_TYPE, Exposition
+from raftstate.server.metrics.http import HttpServer, Query, Response
+from raftstate.server.metrics.metric_types import Parts, read_all
+from raftstate.server.metrics.metrics import METRICS
+from raftstate.server.metrics.probes import Check, alive, ready
+
+
+class OpsServer:
+    """The HTTP port of a node.
+
+    Args:
+        parts: the parts of the node that metrics and probes read.
+        now_ns: the driver's monotonic clock.
+        security: see `HttpServer`.
+        token: the token that /metrics requires; empty: none.
+    """
+
+    def __init__(
+        self, parts: Parts, now_ns: Callable[[], int], security: Security | None = None, token: str = ""
+    ) -> None:
+        self._parts = parts
+        self._now_ns = now_ns
+        self._exposition = Exposition()
+        self._thread = Workers("raftstate-metrics")
+        handlers = {"/metrics": self._metrics, "/livez": self._livez, "/readyz": self._readyz}
+        self._http = HttpServer(handlers, security, {"/metrics": token})
+
+    async def start(self, host: str, port: int) -> int:
+        """Start listening and return the port. Raises `ConfigError` if the address can't be bound."""
+        return await self._http.start(host, port)
+
+    async def close(self) -> None:
+        """Stop listening."""
+        await self._http.close()
+        self._thread.shutdown(cancel_futures=True)
+
+    async def _metrics(self, _query: Query) -> Response:
+        readings = read_all(METRICS, self._parts)
+        loop = asyncio.get_running_loop()
+        text = await loop.run_in_executor(self._thread, self._exposition.text, readings)
+        return Response(HTTPStatus.OK, text, CONTENT_TYPE)
+
+    async def _livez(self, query: Query) -> Response:
+        return _judged("livez", alive(self._parts.driver, self._now_ns()), query)
+
+    async def _readyz(self, query: Query) -> Response:
+        return _judged("readyz", ready(self._parts.driver), query)
+
+
+def waiting_server(reason: str, security: Security | None = None) -> HttpServer:
+    """Return an HTTP server for a node that is still waiting for other nodes. It reports the node as live, so
+    that nobody restarts it, but not as ready.
+    """
+
+    async def livez(query: Query) -> Response:
+        return _judged("livez", [Check("process", "")], query)
+
+    async def readyz(query: Query) -> Response:
+        return _judged("readyz", [Check("place", reason)], query)
+
+    return HttpServer({"/livez": livez, "/readyz": readyz}, security)
+
+
+def _judged(what: str, checks: Iterable[Check], query: Query) -> Response:
+    """Answer a probe: "ok", or one line for each check with `verbose` or if a check fails."""
+    looked_at = list(checks)
+    good = not any(check.reason for check in looked_at)
+    lines = [
+        f"[-]{check.name} failed: {check.reason}" if check.reason else f"[+]{check.name} ok"
+        for check in looked_at
+    ]
+    verdict = f"{what} check {'passed' if good else 'failed'}"
+    body = "ok\n" if good and "verbose" not in query else "\n".join([*lines, verdict]) + "\n"
+    return Response(HTTPStatus.OK if good else HTTPStatus.SERVICE_UNAVAILABLE, body.encode())

@@ -1,0 +1,67 @@
+"""A read-only view of the applied state."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from raftstate.server.machine.machine import Machine
+from raftstate.server.machine.types import Birth, Member
+from raftstate.server.machine.users import Users
+from raftstate.server.raft.types import ConfState
+
+
+class AppliedState(NamedTuple):
+    """The machine's state between two transactions.
+
+    Use this for everything told to clients or peers, which must be committed and consistent. The machine
+    itself can be in between while a thread applies entries, and may even go back.
+    """
+
+    revision: int
+    compacted_revision: int
+    digest: int
+    machine_version: int
+    lease_clock_ms: int
+    sessions: int
+    leases: int
+    conf_state: ConfState
+    members: tuple[Member, ...]
+    last_member_id: int
+    last_erase_index: int
+    users: Users
+    birth: Birth | None
+
+    @classmethod
+    def of(cls, machine: Machine) -> AppliedState:
+        """Return the state of a machine that nobody is modifying."""
+        return cls(
+            machine.revision,
+            machine.compacted_revision,
+            machine.digest,
+            machine.machine_version,
+            machine.lease_clock_ms,
+            machine.session_count,
+            machine.lease_count,
+            machine.conf_state(),
+            tuple(machine.members),
+            machine.last_member_id,
+            machine.last_erase_index,
+            machine.users,
+            machine.birth,
+        )
+
+    def member(self, id: int) -> Member | None:
+        """Return a member's record; None: no such member."""
+        return next((member for member in self.members if member.id == id), None)
+
+    @property
+    def is_blank(self) -> bool:
+        """Whether this node is joining and has not received a state yet. It has no voters then, unlike any
+        cluster.
+        """
+        return not self.conf_state.voters
+
+    @property
+    def needs_lease_clock(self) -> bool:
+        """Whether there are leases or sessions, which depend on the lease clock."""
+        return bool(self.sessions or self.leases)

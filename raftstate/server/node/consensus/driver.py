@@ -1,0 +1,590 @@
+"""Runs the Raft core: gives it messages, ticks and requests, and does the work that it returns.
+
+In each turn, the driver first hands waiting requests and reads to the core, then does the core's work
+(`consensus.ready`). A turn applies at most one batch of committed entries, so that sockets and timers get
+their share of the event loop.
+
+If the driver can't continue (a failed log write, a broken invariant), it halts. It then answers everything
+that is waiting, acknowledges nothing more, and reports the reason to `on_halt`.
+
+The driver only uses the clock, disk, network and random source that it is given.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, TypeVarTuple
+
+from raftstate._util.logs import get_logger
+from raftstate.errors import DataLossError, InvariantError, StorageError
+from raftstate.server.machine.machine import Machine
+from raftstate.server.machine.types import Code, Item
+from raftstate.server.node.applied import AppliedState
+from raftstate.server.node.clock import LeaseClock
+from raftstate.server.node.consensus.driver_part import DriverPart
+from raftstate.server.node.consensus.leadership import Leadership
+from raftstate.server.node.consensus.read_index import ReadDone, Reads
+from raftstate.server.node.consensus.ready import ReadyWork
+from raftstate.server.node.consensus.replication import LogAges
+from raftstate.server.node.consensus.requests import Request, Requests, last_stamp
+from raftstate.server.node.consensus.upkeep import Upkeep
+from raftstate.server.node.environment import Timing, World
+from raftstate.server.node.fitness import Fitness
+from raftstate.server.node.peers.frames import FrameError
+from raftstate.server.node.peers.messages import (
+    Forward,
+    ForwardReply,
+    LeaseStamp,
+    PeerBody,
+    Rejected,
+    Reply,
+    TransferLeader,
+    refused,
+)
+from raftstate.server.node.snapshots.transfers import Snapshots
+from raftstate.server.raft.errors import Damaged, StepLocalMessage, StepPeerNotFound
+from raftstate.server.raft.rawnode import RawNode
+from raftstate.server.raft.roles import Role
+from raftstate.server.raft.storage import NO_LIMIT
+from raftstate.server.raft.types import NONE, Message, MessageType
+
+log = get_logger("raftstate.node.consensus.driver")
+
+Ts = TypeVarTuple("Ts")
+
+STAMP_NS = 150_000_000
+"""The interval at which a leader sends its lease clock, while there are leases or sessions. So the next
+leader's clock is only a little behind.
+"""
+DEADLINES_NS = 20_000_000
+"""The time between two checks of the deadlines, while requests or reads are waiting."""
+_NOT_FOR_PEERS = frozenset({MessageType.PROP, MessageType.FORGET_LEADER, MessageType.SNAP})
+"""Messages that the core must not get from peers, besides its own list of local messages. Proposals are
+forwarded by `Requests`, not by the core. A snapshot's message travels in an offer, because the core must not
+get it before the snapshot's data is here.
+"""
+
+
+class Driver:
+    """Runs `raw` in `world`. All methods are called on one thread, and none blocks."""
+
+    def __init__(
+        self,
+        raw: RawNode,
+        machine: Machine,
+        world: World,
+        timing: Timing,
+        *,
+        history_retention_ns: int = 0,
+    ) -> None:
+        self._tick_ns = timing.heartbeat_ms * 1_000_000
+        self.timing = timing
+        self.history_retention_ns = history_retention_ns
+        """The age from which a revision's history may be deleted; 0: never."""
+        self.raw = raw
+        self.machine = machine
+        self.world = world
+        self._clock = world.clock
+        now_ns = world.clock.monotonic_ns()
+        self.lease_clock = LeaseClock(now_ns, machine.lease_clock_ms)
+        self.parts: list[DriverPart] = []
+        self.fitness = Fitness(self._fitness_changed)
+        """The problems that keep this node from leading or from serving its data."""
+        self.leadership = Leadership(self)
+        self.requests = Requests(self)
+        self.upkeep = Upkeep(self)
+        nonce = world.random.getrandbits(64).to_bytes(8, "big")
+        self.reads = Reads(raw, world.clock.boot_ns, nonce, self.leadership.describe_leader)
+        self.applied_index = raw.raft.raft_log.applied
+        self.applied = AppliedState.of(machine)
+        """The machine's state at `applied_index`."""
+        self._turn_scheduled = False
+        self._taking_turn = False
+        self._minds_deadlines = False
+        self.halted: BaseException | None = None
+        self.running = True
+        """False once the driver was stopped or has halted."""
+        self._retired = ""
+        self._role = raw.raft.state
+        self._lead = raw.raft.lead
+        self.ticked_ns = now_ns
+        """The time of the last tick (monotonic)."""
+        self.log_ages = LogAges()
+        """On a leader: the ages of log entries, which tell how far its followers are behind."""
+        self._tick_due_ns = now_ns
+        self._stamp_due_ns = now_ns
+        self.damaged: Sequence[int] = ()
+        """The indexes of the damaged log records found so far."""
+        self.snapshots = Snapshots(
+            raw,
+            world,
+            self.fitness,
+            cluster_id=machine.cluster_id,
+            applied_index=lambda: self.applied_index,
+            is_blank=lambda: self.applied.is_blank,
+            can_read=self.upkeep.can_read_state,
+            step=self._step_snapshot,
+            on_damaged=self._snapshot_damaged,
+        )
+        self._ready = ReadyWork(self)
+        self._handlers: dict[type, Callable[[int, Any], None]] = {
+            Message: self._receive_message,
+            Forward: self.requests.receive,
+            ForwardReply: self.requests.replied,
+            LeaseStamp: lambda sender, stamp: self._go_by(sender, stamp.lease_clock_ms),
+            TransferLeader: self._receive_transfer,
+        }
+        self._handlers.update(self.snapshots.handlers)
+
+    def add(self, part: DriverPart) -> None:
+        """Register a part of the node. It is notified of events, and gets the messages that it has handlers
+        for.
+        """
+        self.parts.append(part)
+        self._handlers.update(part.handlers)
+
+    def _fitness_changed(self) -> None:
+        for part in self.parts:
+            self.guard(part.fitness_changed)
+
+    def look_at_room(self) -> None:
+        """See `DriverPart.look_at_room`."""
+        for part in self.parts:
+            self.guard(part.look_at_room)
+
+    def _snapshot_damaged(self) -> None:
+        for part in self.parts:
+            self.guard(part.snapshot_damaged)
+
+    def is_followed(self) -> bool:
+        """Return whether any part needs committed entries at once: see `DriverPart.is_followed`."""
+        return any(part.is_followed() for part in self.parts)
+
+    # -- starting and stopping
+
+    def start(self) -> None:
+        """Start ticking. A sole voter stands for election at once, because it has nobody to wait for."""
+        self.look_at_log()
+        self.raw.raft.may_campaign = self.fitness.may_lead
+        if self.applied.conf_state.voters == (self.raw.raft.id,):
+            self.guard(self.raw.campaign)
+        self._schedule_tick()
+        self.schedule_turn()
+
+    def stop(self) -> None:
+        """Stop: answer everything that is waiting, and do nothing more."""
+        self.running = False
+        self._answer_all("this node is stopping")
+
+    def retire(self, reason: str) -> None:
+        """Refuse new requests, because this node is about to stop and clients would lose time with it."""
+        self._retired = reason
+
+    def halt(self, error: BaseException) -> None:
+        """Stop for good, because `error` keeps this node from continuing."""
+        if self.halted is None:
+            self.halted = error
+            self.running = False
+            self._answer_all(f"this node has halted: {error}")
+            self.world.on_halt(error)
+
+    def _answer_all(self, reason: str) -> None:
+        self.requests.stop(reason)
+        self.reads.stop(reason)
+        self.snapshots.stop()
+        for part in self.parts:
+            part.stopped(reason)
+
+    # -- damage to the log
+
+    def met_damage(self, error: Damaged) -> None:
+        """Handle a damaged log record that was found by a read. The operation that needed the record did not
+        happen, and will be repeated.
+        """
+        log.error("damaged log record", node=self.raw.raft.id, error=str(error))
+        self.look_at_log()
+
+    def look_at_log(self) -> None:
+        """Adapt to changes in the known damage to the log."""
+        damaged = self.world.log_disk.damaged
+        if damaged is self.damaged:
+            return
+        self.damaged = damaged
+        raft_log = self.raw.raft.raft_log
+        ahead = [index for index in damaged if index > raft_log.applying]
+        raft_log.readable_to = ahead[0] - 1 if ahead else NO_LIMIT
+        for part in self.parts:
+            self.guard(part.log_damaged, damaged)
+        if not damaged and self.raw.raft.state is Role.LEADER:
+            # The leader has acknowledged nothing from the damage on. It must do so now, because there may be
+            # no new append whose acknowledgement would cover it.
+            self._ready.acknowledge_own(raft_log.unstable.offset - 1)
+        self.schedule_turn()
+
+    @property
+    def is_installing(self) -> bool:
+        """Whether a snapshot is being installed in place of the state."""
+        return self._ready.is_installing
+
+    # -- requests and messages
+
+    def submit(self, item: Item, commands: int, timeout_ns: int, reply: Reply) -> Request | None:
+        """Apply an item, and call `reply` once with the outcome. Return the request; None: it was refused."""
+        if not self.running or self._retired:
+            reply(self._not_running())
+            return None
+        request = self.requests.submit(item, commands, timeout_ns, reply)
+        self.schedule_turn()
+        return request
+
+    def read(self, timeout_ns: int, done: ReadDone) -> None:
+        """Confirm a linearizable read, and call `done` once."""
+        if not self.running or self._retired:
+            done(self._not_running())
+            return
+        self.reads.submit(timeout_ns, done)
+        self.schedule_turn()
+
+    def wait_for(self, index: int, timeout_ns: int, done: ReadDone) -> None:
+        """Wait until the entry at `index` is applied here, and call `done` once."""
+        if not self.running or self._retired:
+            done(self._not_running())
+            return
+        self.world.applier.apply_now()
+        self.reads.wait_for(index, timeout_ns, self.applied_index, done)
+        self.ask_for_commits()
+        self._mind_deadlines()
+
+    def ask_for_commits(self) -> None:
+        """As a follower, let the leader tell each new commit index at once for a while; see `Appends`."""
+        if self.running and self.raw.raft.state is not Role.LEADER and self.reads.ask():
+            self.schedule_turn()
+
+    def _not_running(self) -> Rejected:
+        reason = self._retired or "this node is not running"
+        return refused(Code.NO_LEADER, reason)
+
+    def receive(self, sender: int, body: PeerBody) -> None:
+        """Handle a message from a peer. Call `turn` after all messages that arrived together.
+
+        Raises `FrameError`, which closes the peer's connection, if the message can't be handled. So no peer
+        can stop this node by what it sends. This node's own failures, such as a failed disk, halt it as
+        everywhere.
+        """
+        if not self.running:
+            return
+        try:
+            self._handlers[type(body)](sender, body)
+        except (StorageError, DataLossError, InvariantError) as error:
+            self._failed(error)
+        except Exception as error:
+            kind = type(body).__name__
+            log.exception("message not handled", sender=sender, kind=kind)
+            raise FrameError(f"{kind} could not be handled: {error!r}") from error
+
+    @property
+    def knows_users(self) -> bool:
+        """Whether this node knows that the cluster has users and is closed to everybody else."""
+        return not self.applied.users.is_open
+
+    @property
+    def committed_index(self) -> int:
+        """The index of the last entry that this node knows to be committed."""
+        return self.raw.raft.raft_log.committed
+
+    def came_to(self, index: int) -> None:
+        """Take note that the machine has applied the entries up to `index`, and maybe more."""
+        self.applied = AppliedState.of(self.machine)
+        self.applied_index = index
+
+    def state_rebuilt(self, index: int) -> None:
+        """Continue with a state that was rebuilt from a copy at `index`.
+
+        If `index` is beyond the entries applied here, the core will still deliver the entries up to it. The
+        machine skips them, so their results remain unknown.
+        """
+        self.applied = AppliedState.of(self.machine)
+        for part in self.parts:
+            self.guard(part.state_exchanged)
+        self.requests.passed_over(index, "this node's state was rebuilt, and the write may be in it")
+        self.schedule_turn()
+
+    def _receive_transfer(self, _sender: int, transfer: TransferLeader) -> None:
+        # Only a leader acts on the request. Two followers that take each other for the leader would pass it
+        # back and forth. A leader with users ignores it if the sender doesn't know about users, because such
+        # a node accepts the request from anybody.
+        if self.raw.raft.state is Role.LEADER and (transfer.knows_users or not self.knows_users):
+            self.transfer_leader(transfer.target)
+
+    def _receive_message(self, sender: int, message: Message) -> None:
+        # The core takes a message without a term for one of its own, and does not check its term.
+        is_own = not message.term and message.type is not MessageType.READ_INDEX
+        is_ours = message.from_ == sender and message.to == self.raw.raft.id
+        if is_own or not is_ours or message.type in _NOT_FOR_PEERS:
+            log.warning(
+                "message ignored",
+                sender=sender,
+                type=message.type.name,
+                from_=message.from_,
+                to=message.to,
+                term=message.term,
+            )
+            return
+        if self.applied.is_blank and self._is_beyond_blank(message):
+            return
+        if message.type is MessageType.READ_INDEX:
+            self._ready.appends.asked(sender)
+        self.guard(self._step_peer, message)
+        if sender == self.raw.raft.lead:
+            self.leadership.heard_leader()
+            if message.type is MessageType.APP and message.term == self.raw.raft.term:
+                self._go_by(sender, last_stamp(message.entries))
+
+    def _is_beyond_blank(self, message: Message) -> bool:
+        """Whether to ignore a message because this node is joining and has no state yet."""
+        if message.type is MessageType.APP:
+            # The leader's log may still begin with the first entry, but this node lacks the initial state to
+            # which that entry was applied. It doesn't answer until the leader has a snapshot to send.
+            return message.index == 0
+        # The leader doesn't know yet that this node has started anew, and relies on what an earlier
+        # incarnation acknowledged.
+        return message.type is MessageType.HEARTBEAT and message.commit > self.raw.raft.raft_log.last_index()
+
+    def _go_by(self, sender: int, stamp_ms: int | None) -> None:
+        """Set the lease clock to a stamp, if the leader sent it."""
+        if sender == self.raw.raft.lead and stamp_ms is not None:
+            self.lease_clock.set(self._clock.monotonic_ns(), stamp_ms)
+
+    def _step_peer(self, message: Message) -> None:
+        try:
+            self.raw.step(message)
+        except (StepLocalMessage, StepPeerNotFound) as error:
+            log.warning("message ignored", sender=message.from_, type=message.type.name, error=str(error))
+
+    def link_made(self, peer: int, machine_version: int) -> None:
+        """Handle a new connection to or from `peer`, whose code supports this machine version."""
+        self.upkeep.met(peer, machine_version)
+        self.guard(self.raw.send_heartbeats)
+        self.schedule_turn()
+
+    def link_lost(self, peer: int) -> None:
+        """Handle the end of a connection to or from `peer`. A process that dies loses its connections at
+        once.
+        """
+        if not self.running:
+            return
+        self.requests.link_lost(peer)
+        self.upkeep.lost(peer)
+        self.guard(self.raw.report_unreachable, peer)
+        for part in self.parts:
+            self.guard(part.link_lost, peer)
+        if peer == self.raw.raft.lead:
+            # PreVote keeps this harmless if the leader is alive and only one connection broke.
+            self.leadership.leader_gone()
+        # If this node leads, the peer has just forgotten it. Several may have, and would elect another one.
+        self.guard(self.raw.send_heartbeats)
+        self.schedule_turn()
+
+    def transfer_leader(self, target: int) -> None:
+        """Hand leadership to `target`, or ask the leader to do so. The transfer has worked when the leader
+        changes.
+        """
+        self.leadership.transfer(target, knows_users=self.knows_users)
+        self.schedule_turn()
+
+    # -- time
+
+    def _schedule_tick(self) -> None:
+        self._tick_due_ns = self._clock.monotonic_ns() + self._tick_ns
+        self._clock.call_later(self._tick_ns / 1e9, self._tick_timer)
+
+    def _tick_timer(self) -> None:
+        if not self.running:
+            return
+        late_ns = self._clock.monotonic_ns() - self._tick_due_ns
+        if late_ns > self._tick_ns:
+            # After a stall, read the sockets first: a heartbeat that waits there shows that the leader is
+            # alive. The loop polls its sockets between two turns, so the tick is postponed by two turns.
+            # However long the stall was, it counts as one tick.
+            self._clock.call_soon(lambda: self._clock.call_soon(self._tick))
+        else:
+            self._tick()
+
+    def _tick(self) -> None:
+        if not self.running:
+            return
+        self.ticked_ns = self._clock.monotonic_ns()
+        self.lease_clock.step(self.ticked_ns)
+        self.look_at_log()
+        if not self.world.applier.is_busy:
+            self.upkeep.note_revision(self.ticked_ns)
+        self.raw.raft.may_campaign = self.leadership.may_campaign
+        self.guard(self.raw.tick)
+        if not self.running:
+            return
+        self.guard(self.snapshots.tick)
+        if self.raw.raft.state is Role.LEADER:
+            self._lead_tick()
+        elif self.is_followed():
+            self.ask_for_commits()
+        for part in self.parts:
+            self.guard(part.ticked)
+        self._schedule_tick()
+        self.turn()
+
+    def _mind_deadlines(self) -> None:
+        """Look at the deadlines soon, if anything is waiting. An idle node needs no timer for them."""
+        if not self._minds_deadlines and (self.requests.has_deadlines or self.reads.is_waiting):
+            self._minds_deadlines = True
+            self._clock.call_later(DEADLINES_NS / 1e9, self._look_at_deadlines)
+
+    def _look_at_deadlines(self) -> None:
+        self._minds_deadlines = False
+        if self.running:
+            self.requests.expire()
+            self.reads.expire(self.applied_index)
+            if self.requests.held or self.reads.unasked:
+                self.schedule_turn()
+            self._mind_deadlines()
+
+    def _lead_tick(self) -> None:
+        now_ns = self._clock.monotonic_ns()
+        self.leadership.heard_leader()
+        if not self.leadership.look():
+            return
+        if not self.world.applier.is_busy:
+            self.guard(self.upkeep.look, now_ns, self.applied_index)
+        if now_ns >= self._stamp_due_ns:
+            self._stamp_due_ns = now_ns + STAMP_NS
+            self._send_stamp()
+
+    def _send_stamp(self) -> None:
+        if self.applied.needs_lease_clock:
+            stamp = LeaseStamp(self.lease_clock_ms())
+            for peer in self.raw.raft.tracker.progress:
+                if peer != self.raw.raft.id:
+                    self.world.network.send(peer, stamp)
+
+    def follower_lag_ns(self, match_index: int) -> int:
+        """On a leader: return the age of the oldest entry that a member with this match index lacks; 0: it
+        has all.
+        """
+        return self.log_ages.behind_ns(self._clock.monotonic_ns(), match_index)
+
+    def log_write_pending_ns(self) -> int:
+        """Return how long the disk has had log writes to do without finishing any; 0: it has none."""
+        since_ns = self.world.log_disk.outstanding_since_ns
+        return 0 if since_ns is None else max(0, self._clock.monotonic_ns() - since_ns)
+
+    def lease_clock_ms(self) -> int:
+        """Return this node's lease clock. On a follower it is an estimate, which is more likely too low than
+        too high.
+        """
+        return self.lease_clock.step(self._clock.monotonic_ns())
+
+    def stamps(self) -> tuple[int, int]:
+        """Return the stamps for an envelope: lease clock and wall clock, in ms."""
+        return self.lease_clock_ms(), self._clock.wall_ns() // 1_000_000
+
+    # -- turns
+
+    @property
+    def has_work(self) -> bool:
+        """Whether a turn would do anything."""
+        return bool(self.requests.held or self.reads.unasked) or self.raw.has_ready()
+
+    def schedule_turn(self) -> None:
+        """Take a turn soon, but not at once, so that requests that arrive together share an entry."""
+        if not self._turn_scheduled:
+            self._turn_scheduled = True
+            self._clock.call_soon(self.turn)
+
+    def turn(self) -> None:
+        """Hand waiting requests and reads to the core, and do the work that it returns."""
+        self._turn_scheduled = False
+        if self._taking_turn:
+            return  # the current turn continues as long as anything is ready
+        self._taking_turn = True
+        try:
+            self.guard(self._take_turn)
+        finally:
+            self._taking_turn = False
+        self._mind_deadlines()
+
+    def _take_turn(self) -> None:
+        raw = self.raw
+        self._note_leader()  # first, because a new leader must set its lease clock before it stamps entries
+        if self.requests.held:
+            self.guard(self.requests.flush)
+        if self.reads.unasked:
+            self.guard(self.reads.flush)
+        applied_before = self.applied_index
+        while self.running and raw.has_ready():
+            if self.applied_index != applied_before:
+                self.schedule_turn()
+                return
+            try:
+                ready = raw.ready()
+            except Damaged as error:
+                # From now on, the core leaves out the damaged entry and all behind it, and returns the rest
+                # of its work.
+                self.met_damage(error)
+                self.schedule_turn()
+                return
+            if ready.read_states:
+                self.reads.confirmed(ready.read_states, self.applied_index)
+                if self.reads.wait_for_apply:
+                    self.world.applier.apply_now()
+            for message in ready.messages:
+                self._ready.do(message)
+            self._note_leader()
+
+    def _step_snapshot(self, message: Message) -> None:
+        """Give the core a snapshot's message, because the snapshot's data is here or not needed."""
+        self.guard(self.raw.step, message)
+        self.turn()
+
+    def _note_leader(self) -> None:
+        raft = self.raw.raft
+        if raft.state is not self._role:
+            if raft.state is Role.LEADER:
+                self._become_leader()
+            self._role = raft.state
+        if raft.lead != self._lead:
+            self._lead = raft.lead
+            if raft.lead != NONE:
+                self.leadership.led_by(raft.lead)
+                self.requests.led_by(raft.lead)
+                self.reads.led_anew()
+                if self.is_followed():
+                    self.ask_for_commits()
+                log.info("leader", node=raft.id, leader=raft.lead, term=raft.term)
+            for part in self.parts:
+                part.leader_changed(raft.lead)
+
+    def _become_leader(self) -> None:
+        now_ns = self._clock.monotonic_ns()
+        self.leadership.began_to_lead()
+        self.lease_clock.raise_to(max(self.applied.lease_clock_ms, self.requests.last_log_stamp_ms()))
+        self.upkeep.began_to_lead(now_ns)
+        self.log_ages.clear()
+        self.log_ages.note(now_ns, self.raw.raft.raft_log.last_index())
+
+    def guard(self, action: Callable[[*Ts], object], *args: *Ts) -> None:
+        """Run an action of the core or the store.
+
+        An error halts this node. Only a damaged log record doesn't, because it is repaired while the core
+        goes on.
+        """
+        if not self.running:
+            return
+        try:
+            action(*args)
+        except Exception as error:  # noqa: BLE001 - not swallowed: it halts the node
+            self._failed(error)
+
+    def _failed(self, error: Exception) -> None:
+        if isinstance(error, Damaged):
+            self.met_damage(error)
+        else:
+            self.halt(error)

@@ -1,0 +1,71 @@
+"""The interface through which the driver notifies the other parts of a node."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from raftstate.server.machine.types import EntryResult
+from raftstate.server.node.applied import AppliedState
+from raftstate.server.raft.types import ConfChange, ConfChangeV2
+
+
+class DriverPart:
+    """A part of a node. `Driver.add` registers it for these notifications; by default it ignores them.
+
+    They are called on the driver's thread. An exception halts the node.
+    """
+
+    handlers: Mapping[type, Callable[[int, Any], None]] = {}
+    """Functions for messages from peers, by the type of the body. They are called with (sender, body). For
+    their errors, see `Driver.receive`.
+    """
+
+    def ticked(self) -> None:
+        """A tick has passed. The core has already handled it."""
+
+    def leader_changed(self, leader: int) -> None:
+        """This node has learned of another leader; NONE: it doesn't know one any more."""
+
+    def fitness_changed(self) -> None:
+        """A problem that keeps this node from leading or from serving its data has appeared, changed or gone:
+        see `Driver.fitness`.
+        """
+
+    def applied(self, results: Sequence[EntryResult]) -> None:
+        """Entries were applied. Their requests have not been answered yet."""
+
+    def configuration_changed(self, change: ConfChange | ConfChangeV2) -> None:
+        """The core has switched to the configuration of a committed membership change. The change's entry is
+        not applied yet: see `members_changed`.
+        """
+
+    def members_changed(self, before: AppliedState) -> None:
+        """A membership change was applied, alone or in a snapshot. `before`: the state before it."""
+
+    def log_damaged(self, indexes: Sequence[int]) -> None:
+        """The known damage to the log has changed. `indexes`: all damaged records; empty: the log is
+        repaired.
+        """
+
+    def state_installed(self) -> None:
+        """A snapshot has replaced this node's state. Nothing was applied to the new state yet."""
+
+    def state_exchanged(self) -> None:
+        """This node has switched to other files of its state. Nothing was applied to them yet."""
+
+    def snapshot_damaged(self) -> None:
+        """A follower found damage in this node's snapshot. The cause may be damage in this node's state."""
+
+    def look_at_room(self) -> None:
+        """Measure the free disk space and set `Requests.gate`, because the gate's allowance is used up."""
+
+    def link_lost(self, peer: int) -> None:
+        """A connection to or from a peer was closed or reset."""
+
+    def is_followed(self) -> bool:
+        """Return whether committed entries are wanted at once, for a watch or for bounded reads."""
+        return False
+
+    def stopped(self, reason: str) -> None:
+        """The node has stopped or halted. Tell everybody who is waiting. `reason`: readable text."""

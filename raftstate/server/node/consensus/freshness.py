@@ -1,0 +1,215 @@
+"""Tells how old this node's state can be at most. This needs no synchronised clocks.
+
+When a read is confirmed, this node's state has every write that was acknowledged before the leader was asked
+for the confirmation. That stays true while the state grows. So the state's age is at most the time since the
+leader was asked, and later reads can rely on the same confirmation.
+
+While bounded reads come in quick succession, the node renews the confirmation by itself, so that no read has
+to wait. Otherwise it asks only when a read needs it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import NamedTuple
+
+from raftstate.errors import DeadlineError, NoLeaderError, RaftstateError
+from raftstate.server.node.consensus.read_index import ReadDone
+from raftstate.server.node.environment import Clock
+from raftstate.server.node.peers.messages import Rejected
+
+DRIFT = 1.12
+"""Ages are multiplied by this, because a clock that chrony is correcting runs up to 8 % too slow."""
+READING_NS = 100_000
+"""Added to each age, for the time between two readings of the clocks."""
+STEP_NS_MAX = 1_000_000
+"""If the time of day and the boot time have advanced differently by more than this, the machine was paused or
+a clock was set. Then the elapsed time is unknown.
+"""
+
+LOOKS_MAX = 10
+"""How often to read both clocks again if another process ran between the two readings. Such a delay would
+look like a clock that was set.
+"""
+
+BUSY_NS = 3_000_000
+"""The interval of renewals if a bounded read came within the last `CALM_NS`."""
+CALM_NS = 15_000_000
+"""The interval of renewals otherwise. It keeps confirmations younger than the 50 ms that most reads allow."""
+KEPT_NS = 1_000_000_000
+"""If bounded reads are further apart than this, each is confirmed by itself. That costs less than constant
+renewals.
+"""
+ANSWER_NS_MAX = 1_000_000_000
+"""If a renewal gets no answer within this time, the node stops renewing until the next bounded read."""
+
+
+class Confirmed(NamedTuple):
+    """A confirmation: this node's state has every write that was acknowledged before `asked_ns`.
+
+    `asked_ns`: when the leader was asked (boot time). `wall_ahead_ns`: the time of day minus the boot time,
+    just before that. `applied_index`: the last entry applied here when the answer came.
+    """
+
+    asked_ns: int
+    wall_ahead_ns: int
+    applied_index: int
+
+
+class Freshness:
+    """Keeps the newest confirmation, and asks for new ones.
+
+    Args:
+        read: confirms a linearizable read (`Driver.read`).
+        applied_index: returns the index of the last entry applied here.
+        error_of: returns the error to raise for a refusal.
+    """
+
+    def __init__(
+        self,
+        clock: Clock,
+        read: Callable[[int, ReadDone], None],
+        applied_index: Callable[[], int],
+        error_of: Callable[[Rejected], RaftstateError],
+    ) -> None:
+        self._clock = clock
+        self._read = read
+        self._applied_index = applied_index
+        self._error_of = error_of
+        self._newest: Confirmed | None = None
+        self._wanted_ns: int | None = None
+        """The time of the last bounded read (boot time)."""
+        self.is_renewing = False
+        """Whether the node renews the confirmation by itself, because bounded reads come often."""
+        self.young = 0
+        """The number of bounded reads that found a young enough confirmation."""
+        self.waited = 0
+        """The number of bounded reads that had to wait for a new confirmation."""
+
+    def newest(self) -> Confirmed | None:
+        """Return the newest confirmation that is valid for the current state; None: there is none."""
+        newest = self._newest
+        if newest is None or self._applied_index() < newest.applied_index:
+            return None  # the state has been replaced by an older one since
+        return newest
+
+    def bound_us(self, confirmed: Confirmed) -> int | None:
+        """Return the maximum age of a state with this confirmation, in us; None: unknown."""
+        if abs(self._wall_ahead_ns() - confirmed.wall_ahead_ns) > STEP_NS_MAX:
+            return None
+        passed_ns = self._clock.boot_ns() - confirmed.asked_ns
+        return int((passed_ns * DRIFT + READING_NS) / 1_000) + 1
+
+    async def confirm(self, timeout_s: float) -> Confirmed:
+        """Wait until this node's state has every write that was acknowledged before this call.
+
+        Raises `NoLeaderError` if no leader confirms it in time, and `ClosedError` if the node stops.
+        """
+        waiting: asyncio.Future[Confirmed | Rejected] = asyncio.get_running_loop().create_future()
+
+        def answered(outcome: Confirmed | Rejected) -> None:
+            if not waiting.done():  # the caller may have been cancelled
+                waiting.set_result(outcome)
+
+        self._ask(int(timeout_s * 1e9), answered)
+        outcome = await waiting
+        if isinstance(outcome, Rejected):
+            raise self._error_of(outcome)
+        return outcome
+
+    async def within(self, staleness_ms_max: int, deadline_ns: int) -> Confirmed:
+        """Return a young enough confirmation. If there is none yet, ask until there is.
+
+        If calls come often, the node renews the confirmation, so that later calls needn't wait
+        (`_keep_fresh`).
+
+        Raises `NoLeaderError` if nothing is confirmed by `deadline_ns` (boot time), and `DeadlineError` if
+        each confirmation takes too long. Both say how old the state may be.
+        """
+        self._keep_fresh()
+        return await self.find(staleness_ms_max, deadline_ns)
+
+    async def find(self, staleness_ms_max: int, deadline_ns: int) -> Confirmed:
+        """Do the same as `within`, but without renewals. For callers that ask seldom or allow a high age."""
+        if (known := self._known(staleness_ms_max)) is not None:
+            self.young += 1
+            return known
+        self.waited += 1
+        while True:
+            refusal: NoLeaderError | None = None
+            try:
+                await self.confirm(max(0, deadline_ns - self._clock.boot_ns()) / 1e9)
+            except NoLeaderError as error:
+                refusal = error
+            # Another caller may have asked later, and got a younger confirmation.
+            if (known := self._known(staleness_ms_max)) is not None:
+                return known
+            if refusal is not None:
+                message = f"{self._too_old(staleness_ms_max)}: {refusal.message}"
+                raise NoLeaderError(message, field="max_staleness_ms", detail=refusal.detail) from refusal
+            if self._clock.boot_ns() >= deadline_ns:
+                raise DeadlineError(
+                    f"{self._too_old(staleness_ms_max)}: the leader answers too late; allow more",
+                    field="max_staleness_ms",
+                )
+
+    def _wall_ahead_ns(self) -> int:
+        for _ in range(LOOKS_MAX):
+            boot_ns, wall_ns = self._clock.boot_ns(), self._clock.wall_ns()
+            if self._clock.boot_ns() - boot_ns <= READING_NS:
+                break
+        return wall_ns - boot_ns
+
+    def _known(self, staleness_ms_max: int) -> Confirmed | None:
+        """Return the newest confirmation, if it is young enough."""
+        newest = self.newest()
+        bound_us = None if newest is None else self.bound_us(newest)
+        return newest if bound_us is not None and bound_us <= staleness_ms_max * 1_000 else None
+
+    def _too_old(self, staleness_ms_max: int) -> str:
+        newest = self.newest()
+        bound_us = None if newest is None else self.bound_us(newest)
+        age = "of unknown age" if bound_us is None else f"up to {bound_us / 1_000:,.0f} ms old"
+        return f"the state of this node is {age}, and at most {staleness_ms_max:,} ms are allowed"
+
+    def _ask(self, timeout_ns: int, done: Callable[[Confirmed | Rejected], object]) -> None:
+        # Read the clocks before asking, so that a clock that is set while the answer is on its way is
+        # noticed.
+        wall_ahead_ns = self._wall_ahead_ns()
+
+        def answered(outcome: int | Rejected) -> None:
+            if isinstance(outcome, Rejected):
+                done(outcome)
+                return
+            confirmed = Confirmed(outcome, wall_ahead_ns, self._applied_index())
+            if self._newest is None or confirmed.asked_ns >= self._newest.asked_ns:
+                self._newest = confirmed
+            done(confirmed)
+
+        self._read(timeout_ns, answered)
+
+    # -- renewals
+
+    def _keep_fresh(self) -> None:
+        """Take note of a bounded read. If such reads come often, begin to renew the confirmation for the next
+        ones.
+        """
+        now_ns, before_ns = self._clock.boot_ns(), self._wanted_ns
+        self._wanted_ns = now_ns
+        if not self.is_renewing and before_ns is not None and now_ns - before_ns <= KEPT_NS:
+            self.is_renewing = True
+            self._renew()
+
+    def _renew(self) -> None:
+        self._ask(ANSWER_NS_MAX, self._renewed)
+
+    def _renewed(self, outcome: Confirmed | Rejected) -> None:
+        assert self._wanted_ns is not None
+        now_ns = self._clock.boot_ns()
+        unused_ns = now_ns - self._wanted_ns
+        if isinstance(outcome, Rejected) or unused_ns > KEPT_NS:
+            self.is_renewing = False
+            return
+        due_ns = outcome.asked_ns + (BUSY_NS if unused_ns < CALM_NS else CALM_NS)
+        self._clock.call_later(max(0, due_ns - now_ns) / 1e9, self._renew)

@@ -1,0 +1,53 @@
+"""Logs when this node has handed leadership over, and when there has been no leader for a while."""
+
+from __future__ import annotations
+
+from raftstate._util.logs import get_logger
+from raftstate.server.node.consensus.driver import Driver
+from raftstate.server.node.consensus.driver_part import DriverPart
+from raftstate.server.raft.types import NONE
+
+log = get_logger("raftstate.node.consensus.leader_news")
+
+TELL_FIRST_S, TELL_S_MAX = 5, 640
+"""The time without a leader before the first warning; an election takes a second or two. The next warnings
+come after twice that time, and so on, at most `TELL_S_MAX` apart.
+"""
+
+
+class LeaderNews(DriverPart):
+    """Checks at each tick, and at each change of the leader."""
+
+    def __init__(self, driver: Driver) -> None:
+        self._driver = driver
+        self._lead = NONE
+        self._tell_s = TELL_FIRST_S
+        driver.add(self)
+
+    def ticked(self) -> None:
+        """Warn if there has been no leader for long."""
+        driver = self._driver
+        if driver.raw.raft.lead != NONE:
+            return
+        silent_s = (driver.ticked_ns - driver.leadership.leader_heard_ns) // 1_000_000_000
+        if silent_s < self._tell_s:
+            return
+        self._tell_s += min(self._tell_s, TELL_S_MAX)
+        own = driver.raw.raft.id
+        not_reached = [
+            member.name
+            for member in driver.applied.members
+            if member.id != own and not driver.upkeep.knows(member.id)
+        ]
+        log.warning(f"no leader for {silent_s} s", node=own, not_reached=not_reached)
+
+    def leader_changed(self, leader: int) -> None:
+        """See `DriverPart.leader_changed`."""
+        if leader == NONE:
+            return
+        own = self._driver.raw.raft.id
+        if self._lead == own != leader and self._driver.leadership.transferred_to == leader:
+            member = self._driver.applied.member(leader)
+            log.info(f"leadership handed to {member.name if member else leader}", node=own)
+        self._lead = leader
+        self._tell_s = TELL_FIRST_S

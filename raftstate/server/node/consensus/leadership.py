@@ -1,0 +1,263 @@
+"""Moves leadership. A leader hands over when it can't do its job or is asked to. A follower starts an
+election early when the leader's connection has ended.
+
+This module only asks the core for steps that are safe at any time. The core's elections decide the outcome,
+which shows in a change of the leader.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import TYPE_CHECKING
+
+from raftstate._util.logs import get_logger
+from raftstate.server.node.peers.messages import TransferLeader
+from raftstate.server.raft.quorum import VoteResult
+from raftstate.server.raft.roles import Role
+from raftstate.server.raft.types import NONE
+
+if TYPE_CHECKING:
+    from raftstate.server.node.consensus.driver import Driver
+
+log = get_logger("raftstate.node.consensus.leadership")
+
+LOG_WRITE_STALL_NS = 400_000_000
+"""A leader hands leadership over when its log write has taken this long, because it can't acknowledge
+anything meanwhile.
+"""
+LOG_WRITE_NS_PER_BYTE = 120
+"""The additional time that a write may take for each byte. A disk that writes 8 MB a second is slow, but it
+does not hang.
+"""
+LOG_WRITE_STALLS_UNTIL_STEP_DOWN = 4
+"""The leader steps down after this many times `LOG_WRITE_STALL_NS` if nobody has taken over. The others elect
+no new leader while they hear from it. Afterwards, clients wait for an election instead of the disk.
+"""
+NEED_ELECTION_TIMEOUTS = 10
+"""After this many election timeouts without a leader, nodes that should lead only at need stand for election,
+too.
+"""
+REST_ELECTION_TIMEOUTS = 2
+"""If a leader that should not lead has offered leadership to all others in vain, it leads on for this many
+election timeouts before it tries again. It takes no writes while it hands over. A node that was just starting
+may accept the next offer.
+"""
+REST_ELECTION_TIMEOUTS_MAX = 20
+"""This pause doubles after each vain round, up to this many election timeouts."""
+EARLY_CAMPAIGN_S = 0.02
+"""A follower waits this long after the connection to the leader broke. If the leader is alive, it says so at
+once, because it has noticed that, too.
+"""
+EARLY_CAMPAIGN_STEP_S = 0.05
+"""The additional wait of each further node, in the order of their ids. It gives each node time to win before
+the next one stands, so that votes do not split.
+"""
+
+
+class Leadership:
+    """One node's part in moving leadership. Call everything on the driver's thread."""
+
+    def __init__(self, driver: Driver) -> None:
+        self._driver = driver
+        self._raw = driver.raw
+        self._clock = driver.world.clock
+        election_timeout_ns = driver.timing.election_timeout_ms * 1_000_000
+        self._need_ns = NEED_ELECTION_TIMEOUTS * election_timeout_ns
+        self._rest_ns_min = REST_ELECTION_TIMEOUTS * election_timeout_ns
+        self._rest_ns_max = REST_ELECTION_TIMEOUTS_MAX * election_timeout_ns
+        self._rest_ns = self._rest_ns_min
+        self.last_leader = NONE
+        self.leader_heard_ns = self._clock.monotonic_ns()
+        self.leader_changes = 0
+        """How often this node learned of a new leader, or of the same one after it had known none."""
+        self.transferred_to = NONE
+        """The node to which this node, as leader, last tried to hand over."""
+        self._asked: set[int] = set()
+        """The nodes that were offered leadership in the current round."""
+        self._offered = NONE
+        """The node with the last offer, until the outcome is known."""
+        self._declined: set[int] = set()
+        """Nodes that had the whole log but did not take over. They have reasons, which may last."""
+        self._asks_again_ns = 0
+
+    def began_to_lead(self) -> None:
+        """Start anew, because this node has become leader."""
+        self.transferred_to = NONE
+        self._asked.clear()
+        self._offered = NONE
+        self._declined.clear()
+        self._asks_again_ns = 0
+        self._rest_ns = self._rest_ns_min
+
+    def led_by(self, leader: int) -> None:
+        """Take note of a new leader."""
+        self.leader_changes += 1
+        self.last_leader = leader
+        self.heard_leader()
+
+    def heard_leader(self) -> None:
+        """Take note that the leader was heard from just now."""
+        self.leader_heard_ns = self._clock.monotonic_ns()
+
+    def describe_leader(self) -> str:
+        """Return what this node knows about the leader, as readable text."""
+        raft = self._raw.raft
+        if raft.state is Role.LEADER:
+            why = "hears from no majority"
+            if raft.raft_log.is_stuck:
+                why = (
+                    f"can't commit entry {raft.raft_log.readable_to + 1}, which is damaged, nor what follows"
+                )
+            return f"node {raft.id} leads term {raft.term}, but {why}"
+        silent_ms = (self._clock.monotonic_ns() - self.leader_heard_ns) // 1_000_000
+        if raft.lead != NONE:
+            return f"node {raft.id} follows node {raft.lead} in term {raft.term}, heard of {silent_ms} ms ago"
+        if self.last_leader == NONE:
+            return f"node {raft.id} is in term {raft.term} and has seen no leader since it started"
+        seen = f"last saw a leader, node {self.last_leader}, {silent_ms} ms ago"
+        return f"node {raft.id} is in term {raft.term} and {seen}"
+
+    # -- handing over
+
+    @property
+    def may_campaign(self) -> bool:
+        """Whether this node may stand for election: always if it is fit to lead, otherwise at need, if there
+        has been no leader for long.
+        """
+        if self._log_stalled_ns():
+            return False
+        if self._driver.fitness.may_lead:
+            return True
+        # If all disks are full, a leader at least makes reads possible. Healthier nodes had their chance.
+        return (
+            self._driver.fitness.may_lead_at_need
+            and self._clock.monotonic_ns() - self.leader_heard_ns > self._need_ns
+        )
+
+    def look(self) -> bool:
+        """At a leader's tick: hand leadership over if this node can't do its job and there are other voters.
+
+        Returns whether it still leads. False: it stepped down, because nobody took leadership for too long.
+        """
+        if len(self._driver.applied.conf_state.voters) <= 1:
+            return True
+        stalled_ns = self._log_stalled_ns()
+        if stalled_ns > LOG_WRITE_STALLS_UNTIL_STEP_DOWN * LOG_WRITE_STALL_NS:
+            log.warning("log write stalled; stepping down", stalled_ms=stalled_ns // 1_000_000)
+            self._driver.guard(self._raw.step_down)
+            return False
+        if self._raw.raft.lead_transferee != NONE:
+            return True
+        offered, self._offered = self._offered, NONE
+        if offered != NONE and self._holds_all(offered):  # the log has not grown since the offer
+            self._declined.add(offered)
+        if not stalled_ns and self._driver.fitness.may_lead:
+            return True
+        if not stalled_ns and self._raw.raft.election_elapsed < self._raw.raft.heartbeat_ticks:
+            return True  # activity is counted anew at each election timeout; nobody was heard yet
+        self._declined &= self._answering()
+        # Nodes that were asked before and still don't lead may be no healthier than this one.
+        heir = self._most_up_to_date(but=self._asked)
+        if heir not in self._asked:
+            if stalled_ns:
+                log.warning("log write stalled; handing leadership over", stalled_ms=stalled_ns // 1_000_000)
+            self._asked.add(heir)
+            self._offered = heir
+            self._asks_again_ns = self._clock.monotonic_ns() + self._rest_ns
+            self.transfer(heir)
+            return True
+        could = {peer for peer in self._answering() if self._holds_all(peer)}
+        rests = self._clock.monotonic_ns() < self._asks_again_ns and could <= self._declined
+        if stalled_ns or not rests:
+            self._asked.clear()
+            self._rest_ns = min(2 * self._rest_ns, self._rest_ns_max)
+            return True
+        if self._driver.fitness.may_lead_at_need or not self._can_be_spared():
+            return True
+        # Step down even without a successor. The problem of this node may also keep the others from catching
+        # up, for example if only this node has an entry and that is damaged.
+        log.warning(
+            "nobody took leadership over; stepping down", reason="; ".join(self._driver.fitness.alarms)
+        )
+        self._driver.guard(self._raw.step_down)
+        return False
+
+    def transfer(self, target: int, *, knows_users: bool = True) -> None:
+        """Hand leadership over, or ask the leader to do so. `target`: NONE lets the leader choose.
+        `knows_users`: see `TransferLeader`.
+
+        The driver must take a turn afterwards, to send the messages.
+        """
+        raft = self._raw.raft
+        if raft.state is Role.LEADER:
+            chosen = target or self._most_up_to_date()
+            if chosen != NONE:
+                self.transferred_to = chosen
+                self._driver.guard(lambda: self._raw.transfer_leader(chosen))
+        elif raft.lead != NONE:
+            self._driver.world.network.send(raft.lead, TransferLeader(target, knows_users))
+
+    def _most_up_to_date(self, *, but: Collection[int] = ()) -> int:
+        """Return the voter that should take leadership; NONE: there is no other. `but`: voters to avoid if
+        possible.
+        """
+        tracker = self._raw.raft.tracker
+        # The core's configuration may be ahead of the applied one, and only its voters can take over.
+        voters = set(tracker.conf_state().voters) - {self._raw.raft.id}
+        # A node that does not answer can't take over, however much of the log it had when it was last heard.
+        candidates = [
+            (tracker.progress[peer].recent_active, peer not in but, tracker.progress[peer].match, peer)
+            for peer in sorted(voters)
+        ]
+        return max(candidates)[3] if candidates else NONE
+
+    def _answering(self) -> set[int]:
+        """Return the other voters that answer."""
+        tracker = self._raw.raft.tracker
+        voters = {*tracker.conf_state().voters} - {self._raw.raft.id}
+        return {peer for peer in voters if tracker.progress[peer].recent_active}
+
+    def _holds_all(self, peer: int) -> bool:
+        """Whether a voter has the whole log."""
+        progress = self._raw.raft.tracker.progress.get(peer)
+        return progress is not None and progress.match >= self._raw.raft.raft_log.last_index()
+
+    def _can_be_spared(self) -> bool:
+        """Whether the other voters that answer could elect a leader without this node's vote."""
+        raft = self._raw.raft
+        answers = {
+            peer: progress.recent_active
+            for peer, progress in raft.tracker.progress.items()
+            if peer != raft.id
+        }
+        return raft.tracker.config.voters.vote_result(answers) is VoteResult.WON
+
+    def _log_stalled_ns(self) -> int:
+        """Return how long a log write has stalled, beyond the time for its size; 0: none has."""
+        log_disk = self._driver.world.log_disk
+        since_ns = log_disk.outstanding_since_ns
+        waited_ns = 0 if since_ns is None else self._clock.monotonic_ns() - since_ns
+        waited_ns -= log_disk.writing_bytes * LOG_WRITE_NS_PER_BYTE
+        return waited_ns if waited_ns > LOG_WRITE_STALL_NS else 0
+
+    # -- early elections
+
+    def leader_gone(self) -> None:
+        """Forget the leader, because it has probably died, and stand for election soon.
+
+        Forgetting it lets this node promise its vote at once, instead of after an election timeout.
+        """
+        raft = self._raw.raft
+        gone = raft.lead
+        if gone == NONE or raft.state is not Role.FOLLOWER or raft.is_learner:
+            return
+        self._driver.guard(self._raw.forget_leader)
+        survivors = sorted({*self._driver.applied.conf_state.voters, raft.id} - {gone})
+        delay_s = EARLY_CAMPAIGN_S + EARLY_CAMPAIGN_STEP_S * survivors.index(raft.id)
+        self._clock.call_later(delay_s, self._campaign_if_leaderless)
+
+    def _campaign_if_leaderless(self) -> None:
+        raft = self._raw.raft
+        if raft.lead == NONE and raft.state is Role.FOLLOWER:
+            self._driver.guard(self._raw.campaign)
+            self._driver.turn()

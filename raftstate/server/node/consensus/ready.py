@@ -1,0 +1,265 @@
+"""Does the work that the core returns (its Ready): sends messages, writes the log, installs snapshots and
+applies entries.
+
+Messages to peers leave before the log write begins, so that leader and followers write at the same time.
+Acknowledgements and votes are attached to the write as `responses`, and leave when it is durable.
+
+A snapshot is installed in these steps:
+
+    log thread   make the prepared state current, restart the log after it, write the entries that follow
+    event loop   switch readers and the machine to the new state
+                 only then send the responses to these writes, to peers and to the core
+
+During an install, the responses to log writes are held back, and later sent in order. The core takes a
+response to a later write as one for all earlier writes. So an early response would make it believe that its
+log ends before the snapshot.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from raftstate._util.logs import get_logger
+from raftstate.errors import InvariantError
+from raftstate.server.machine.types import EntryResult
+from raftstate.server.node.consensus.replication import Appends
+from raftstate.server.raft.conf_change import decode_conf_change
+from raftstate.server.raft.errors import Damaged, StepPeerNotFound
+from raftstate.server.raft.membership import ConfChangeError
+from raftstate.server.raft.roles import Role
+from raftstate.server.raft.types import (
+    LOCAL_APPEND_THREAD,
+    LOCAL_APPLY_THREAD,
+    ConfState,
+    Entry,
+    EntryType,
+    HardState,
+    Message,
+    MessageType,
+    Snapshot,
+)
+
+if TYPE_CHECKING:
+    from raftstate.server.node.consensus.driver import Driver
+
+log = get_logger("raftstate.node.consensus.ready")
+
+
+class ReadyWork:
+    """Does the work for one driver's core, and notifies the driver's parts of the results."""
+
+    def __init__(self, driver: Driver) -> None:
+        self._driver = driver
+        self._raw = driver.raw
+        self._world = driver.world
+        self.appends = Appends(driver.raw, driver.world, driver.timing.heartbeat_ms * 1_000_000)
+        self._held_back: list[Message] | None = None
+        """Responses to the log writes since an install began; None: no install is in progress."""
+        self._unapplied: dict[int, Message] = {}
+        """The messages whose entries the applier has not applied yet, by their last index."""
+        self._with_members = driver.applied
+        """The applied state when the parts last heard of a change of the members. One transaction may apply
+        that change together with entries before it, so the state before the change may never be seen."""
+
+    @property
+    def is_installing(self) -> bool:
+        """See `Driver.is_installing`."""
+        return self._held_back is not None
+
+    def do(self, message: Message) -> None:
+        """Handle one message of a Ready: send it, or do what it asks of this node."""
+        if message.to == LOCAL_APPEND_THREAD:
+            self._append(message)
+        elif message.to == LOCAL_APPLY_THREAD:
+            self._apply(message)
+        elif message.type is MessageType.APP:
+            self.appends.send(message)
+        elif message.type is MessageType.SNAP:
+            self._driver.snapshots.sender.send(message)
+        else:
+            self._world.network.send(message.to, message)
+
+    # -- the log
+
+    def _append(self, message: Message) -> None:
+        driver = self._driver
+        hard_state = None
+        if message.term or message.vote or message.commit:
+            hard_state = HardState(message.term, message.vote, message.commit)
+
+        def done(error: BaseException | None) -> None:
+            if error is not None:
+                if driver.running:  # otherwise the write was cancelled because the node is stopping
+                    driver.halt(error)
+                return
+            driver.look_at_log()
+            if self._held_back is not None:
+                self._held_back += message.responses
+                return
+            driver.guard(self._respond, message.responses)
+            driver.turn()
+
+        if message.snapshot is not None:
+            self._install(message.snapshot, hard_state)
+        if message.entries and self._raw.raft.state is Role.LEADER:
+            driver.log_ages.note(self._world.clock.monotonic_ns(), message.entries[-1].index)
+        self._world.log_disk.append(hard_state, message.entries, done)
+
+    def _respond(self, responses: Sequence[Message]) -> None:
+        own = self._raw.raft.id
+        for response in responses:
+            if not self._driver.running:
+                return
+            damaged = self._driver.damaged  # the previous response may have found more damage
+            if damaged and response.type is MessageType.APP_RESP and not response.reject:
+                # An acknowledgement covers all entries up to its index, so it must end before the damage.
+                response = msgspec.structs.replace(response, index=min(response.index, damaged[0] - 1))
+            if response.to == own:
+                self._step_own(response)
+            else:
+                self._world.network.send(response.to, response)
+
+    def acknowledge_own(self, index: int) -> None:
+        """Tell a leader's core that its own log is durable up to `index`."""
+        raft = self._raw.raft
+        response = Message(MessageType.APP_RESP, to=raft.id, from_=raft.id, term=raft.term, index=index)
+        self._driver.guard(self._step_own, response)
+
+    def _step_own(self, response: Message) -> None:
+        try:
+            self._raw.step(response)
+        except Damaged as error:
+            self._driver.met_damage(error)
+        except StepPeerNotFound:
+            # This node is not in its current configuration any more, so its response doesn't count.
+            log.debug("own response ignored", type=response.type.name)
+
+    # -- snapshots
+
+    def _install(self, snapshot: Snapshot, hard_state: HardState | None) -> None:
+        """Begin to install a snapshot in place of the log. Entries that came with it are written after it,
+        and acknowledged when this node uses the new state.
+        """
+        if hard_state is None:
+            raise InvariantError("the core wants a snapshot installed, and the commit index did not move")
+        if self._held_back is not None:
+            raise InvariantError("a snapshot is to be installed while another one is")
+        driver, world, metadata = self._driver, self._world, snapshot.metadata
+        prepared = driver.snapshots.receiver.take(metadata)
+        self._held_back = []
+
+        def written(error: BaseException | None) -> None:
+            if error is not None:
+                driver.halt(error)
+            else:
+                world.applier.replace(lambda: world.snapshot_disk.adopt(prepared), adopted)
+
+        def adopted(error: BaseException | None) -> None:
+            if error is not None:
+                driver.halt(error)
+            else:
+                driver.guard(self._installed, metadata.index)
+
+        # Entries that came with the snapshot are written after it, together with their commit index.
+        at_snapshot = HardState(hard_state.term, hard_state.vote, metadata.index)
+        world.log_disk.install(
+            lambda: world.snapshot_disk.make_current(prepared),
+            at_snapshot,
+            metadata.index,
+            metadata.term,
+            written,
+        )
+
+    def _installed(self, index: int) -> None:
+        driver = self._driver
+        driver.look_at_log()  # the damaged records may be gone with the old log
+        driver.came_to(index)
+        driver.lease_clock.raise_to(driver.applied.lease_clock_ms)
+        for part in driver.parts:
+            part.state_installed()
+        driver.requests.installed()
+        held_back, self._held_back = self._held_back or [], None
+        self._respond(held_back)
+        # The new state includes the entries that the applier had not applied yet. The core still waits for
+        # the responses to them.
+        unapplied, self._unapplied = self._unapplied, {}
+        for message in unapplied.values():
+            self._respond(message.responses)
+        driver.snapshots.installed()
+        before, now = self._with_members, driver.applied
+        if (before.conf_state, before.members) != (now.conf_state, now.members):
+            self._membership_changed()
+        driver.reads.applied(index)
+        driver.schedule_turn()
+
+    # -- the state
+
+    def _apply(self, message: Message) -> None:
+        driver, entries = self._driver, message.entries
+        last = entries[-1].index
+        conf_states: dict[int, ConfState] = {}
+        for entry in entries:
+            if entry.type is not EntryType.NORMAL:
+                conf_states[entry.index] = self._change_configuration(entry)
+        self._unapplied[last] = message
+
+        def done(results: list[EntryResult]) -> None:
+            del self._unapplied[last]
+            driver.came_to(last)
+            if conf_states:
+                driver.guard(self._membership_changed)
+            driver.guard(self._applied, message.responses, results)
+            if conf_states:
+                self.appends.tell_all()  # after the answers, because this node may have been removed
+            if driver.has_work:
+                driver.schedule_turn()
+
+        # A node with a change of the members still to be applied refuses to take leadership over.
+        is_awaited = (
+            self._raw.raft.state is Role.LEADER
+            or bool(conf_states)
+            or self._raw.raft.raft_log.applying_paused  # waiting would bring no more entries
+            or driver.reads.wait_for_apply
+            or driver.requests.wait_for_apply  # this node has led until a moment ago
+            or driver.is_followed()
+        )
+        self._world.applier.apply(entries, conf_states, done, lazily=not is_awaited)
+
+    def _applied(self, responses: Sequence[Message], results: Sequence[EntryResult]) -> None:
+        driver = self._driver
+        self._respond(responses)
+        driver.lease_clock.raise_to(driver.applied.lease_clock_ms)
+        for part in driver.parts:
+            part.applied(results)
+        # If the state can't be trusted, neither can its results.
+        driver.requests.applied(results, withheld=driver.fitness.why_not_read())
+        driver.reads.applied(driver.applied_index)
+        if self._raw.raft.state is Role.LEADER:
+            driver.upkeep.applied(self._world.clock.monotonic_ns(), driver.applied_index)
+
+    # -- the membership
+
+    def _change_configuration(self, entry: Entry) -> ConfState:
+        """Switch to the configuration of a membership change, and return it."""
+        change = decode_conf_change(entry)
+        try:
+            conf_state = self._raw.apply_conf_change(change)
+        except ConfChangeError as error:
+            # Leaders check a change before they propose it. If one is invalid nevertheless, it has no effect
+            # on any node.
+            log.error("membership change without effect", index=entry.index, error=str(error))
+            return self._raw.raft.tracker.conf_state()
+        for part in self._driver.parts:
+            part.configuration_changed(change)
+        return conf_state
+
+    def _membership_changed(self) -> None:
+        driver = self._driver
+        before, self._with_members = self._with_members, driver.applied
+        log.info("members", members=[f"{m.name}{' (learner)' * m.learner}" for m in driver.applied.members])
+        driver.snapshots.own.membership_changed(driver.applied_index)
+        for part in driver.parts:
+            part.members_changed(before)

@@ -1,0 +1,131 @@
+"""Sends appends to followers, and measures how far behind they are.
+
+The core announces each new commit index at once. Followers that nobody reads from learn it from the next
+append or heartbeat instead, because these announcements would be half of all messages.
+
+A follower's lag is the age of the oldest entry that it lacks.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections import deque
+
+from raftstate.server.node.environment import World
+from raftstate.server.raft.progress import ProgressState
+from raftstate.server.raft.rawnode import RawNode
+from raftstate.server.raft.roles import Role
+from raftstate.server.raft.types import Message
+
+READ_HEARTBEATS = 3
+"""For so many heartbeats after it asked for a read index, a follower gets each commit index at once. While
+reads or watches need new entries, it asks at least once per heartbeat.
+"""
+FINE_NS, FINE_MAX = 1_000_000, 2_000
+"""The minimum time between two notes, and how many are kept. They cover at least the last two seconds, with a
+precision of a millisecond.
+"""
+COARSE_NS, COARSE_MAX = 100_000_000, 6_000
+"""The same for at least the last ten minutes, with a precision of a tenth of a second. If a follower is
+further behind, the age of the oldest note is reported.
+"""
+
+
+class Appends:
+    """Sends the appends of one node. Call everything on the driver's thread."""
+
+    def __init__(self, raw: RawNode, world: World, heartbeat_ns: int) -> None:
+        self._raw = raw
+        self._clock = world.clock
+        self._network = world.network
+        self._heartbeat_ns = heartbeat_ns
+        self._asked_ns: dict[int, int] = {}
+        """When each follower last asked for a read index (monotonic)."""
+        self._entries_ns: dict[int, int] = {}
+        """When entries were last sent to each follower (monotonic)."""
+        self._left_out: dict[int, Message] = {}
+        """The last append for each follower, if it was not sent."""
+
+    def asked(self, peer: int) -> None:
+        """Take note that a follower has asked for a read index, and tell it what was left out.
+
+        A sole voter sends no heartbeat with its answer.
+        """
+        self._asked_ns[peer] = self._clock.monotonic_ns()
+        left_out = self._left_out.pop(peer, None)
+        if left_out is not None:
+            self._network.send(peer, left_out)
+
+    def send(self, message: Message) -> None:
+        """Send an append, unless it has no entries and nobody waits for it."""
+        self._left_out.pop(message.to, None)
+        if message.entries:
+            self._entries_ns[message.to] = self._clock.monotonic_ns()
+        elif not self._is_awaited(message):
+            self._left_out[message.to] = message
+            return
+        if not self._network.send(message.to, message):
+            self._raw.report_unreachable(message.to)
+
+    def tell_all(self) -> None:
+        """Send what was left out, because all followers need the newest commit index."""
+        for message in self._left_out.values():
+            self._network.send(message.to, message)
+        self._left_out.clear()
+
+    def _is_awaited(self, message: Message) -> bool:
+        """Return whether an append without entries must be sent."""
+        raft, peer = self._raw.raft, message.to
+        progress = raft.tracker.progress.get(peer)
+        if raft.state is not Role.LEADER or progress is None or progress.state is not ProgressState.REPLICATE:
+            return True  # it asks where the peer's log matches
+        now_ns = self._clock.monotonic_ns()
+        if message.index > progress.match and now_ns - self._entries_ns.get(peer, 0) >= self._heartbeat_ns:
+            return True  # the peer has not acknowledged earlier entries, and may have missed them
+        return now_ns - self._asked_ns.get(peer, -1 << 63) < READ_HEARTBEATS * self._heartbeat_ns
+
+
+class _Notes:
+    """Notes when the log reached which index, with a minimum time between two notes."""
+
+    def __init__(self, interval_ns: int, notes_max: int) -> None:
+        self._interval_ns = interval_ns
+        self.notes: deque[tuple[int, int]] = deque(maxlen=notes_max)
+        """(last index, time of the first entry after the previous note), both ascending."""
+
+    def note(self, now_ns: int, last_index: int) -> None:
+        notes = self.notes
+        if notes and now_ns - notes[-1][1] < self._interval_ns:
+            notes[-1] = (last_index, notes[-1][1])
+        else:
+            notes.append((last_index, now_ns))
+
+
+class LogAges:
+    """Remembers when a leader's log reached which index."""
+
+    def __init__(self) -> None:
+        self.clear()
+
+    def clear(self) -> None:
+        """Forget everything, because the node has just become leader."""
+        self._fine, self._coarse = _Notes(FINE_NS, FINE_MAX), _Notes(COARSE_NS, COARSE_MAX)
+
+    def note(self, now_ns: int, last_index: int) -> None:
+        """Note that the log has grown to `last_index`."""
+        self._fine.note(now_ns, last_index)
+        self._coarse.note(now_ns, last_index)
+
+    def behind_ns(self, now_ns: int, match_index: int) -> int:
+        """Return the age of the first entry after `match_index`, in ns; 0: there is none.
+
+        The result is too high by at most the time between two notes. Entries that are older than this node's
+        leadership count from its beginning.
+        """
+        for notes in (self._fine.notes, self._coarse.notes):
+            position = bisect_right(notes, match_index, key=lambda note: note[0])
+            if position == len(notes):
+                return 0
+            if position > 0:  # otherwise the entry may be older than the first note
+                break
+        return max(0, now_ns - notes[position][1])

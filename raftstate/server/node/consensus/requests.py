@@ -1,0 +1,511 @@
+"""Brings requests into the log: holds them, proposes or forwards them, and answers each exactly once.
+
+    submitted ──> held ─┬─ this node leads*──> proposed ───┬─ its entry is applied ────────────> answered
+                        │                                  ├─ another entry has its index ─────> refused
+                        │                                  └─ deadline, or a snapshot instead ─> unknown
+                        ├─ another node leads ─> forwarded ┬─ reply ───────────────────────────> answered
+                        │                                  └─ the link is lost, or deadline ───> unknown
+                        └─ deadline, or no leader for too long ────────────────────────────────> refused
+
+    * if not too much is on its way through the log already; otherwise the request waits for its turn
+
+A request leaves `held` once. No node proposes or forwards it a second time, because only the client knows
+whether it may be executed twice. If a request was proposed or forwarded, but not answered in time, its
+outcome is *unknown*. A refused request is *not applied*, and never will be.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from itertools import count
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from raftstate._util.histogram import Histogram
+from raftstate._util.logs import get_logger
+from raftstate.errors import InvariantError
+from raftstate.server.machine.limits import BATCH_BYTES_MAX, BATCH_COMMANDS_MAX
+from raftstate.server.machine.types import Batch, Code, EntryResult, Envelope, Fault, Item, Register, plain
+from raftstate.server.node.consensus.write_gate import Gate
+from raftstate.server.node.peers.frames import FrameError
+from raftstate.server.node.peers.messages import (
+    Executed,
+    Forward,
+    ForwardReply,
+    Outcome,
+    Rejected,
+    Reply,
+    refused,
+    unknown,
+)
+from raftstate.server.raft.errors import Damaged, ProposalDropped
+from raftstate.server.raft.roles import Role
+from raftstate.server.raft.types import NONE, Entry, EntryType
+
+if TYPE_CHECKING:
+    from raftstate.server.node.consensus.driver import Driver
+
+log = get_logger("raftstate.node.consensus.requests")
+
+HELD_BYTES_MAX = 64 << 20
+"""The maximum size of the requests that wait for a leader or for their turn."""
+PROPOSED_BYTES_MAX = 16 << 20
+"""The maximum size of a leader's entries that are not applied yet. A larger request is proposed alone. This
+is as much as a leader sends ahead of its followers' answers. More would fill memory, disks and network, but
+finish no write sooner.
+"""
+WAIT_NS_MAX = 60_000_000_000
+"""No request is kept in memory for longer, whatever its timeout. If it was proposed and is not committed by
+then, its outcome is unknown.
+"""
+HOLD_NS_MAX = 1_600_000_000
+"""How long a request waits for a leader: two of the longest election timeouts. After that, none is likely to
+appear soon, so the client is told at once instead of at its deadline.
+"""
+REPLACED_NS_MAX = 200_000_000
+"""How long a replaced leader may take to answer forwarded requests. If it handed leadership over, it has
+applied them by then.
+"""
+
+_encode = msgspec.msgpack.Encoder().encode
+
+
+class _Stamp(msgspec.Struct, array_like=True):
+    """The first field of an envelope. The decoder ignores the rest."""
+
+    lease_clock_ms: int
+
+
+_stamp_decoder = msgspec.msgpack.Decoder(_Stamp)
+
+
+@dataclass(slots=True, eq=False)
+class Tally:
+    """Counts the outcomes of requests from a node's own clients, for its metrics."""
+
+    refused: int = 0
+    """Answered *not applied*."""
+    unknown: int = 0
+    """Answered *unknown*."""
+    forwarded: int = 0
+    """Forwarded to a leader."""
+    commit_seconds: Histogram = field(default_factory=Histogram)
+    """The time from proposing an entry on this node to applying it here."""
+
+
+@dataclass(slots=True, eq=False)
+class Request:
+    """An item, and the function that takes its answer. `deadline_ns` and `hold_until_ns` are monotonic."""
+
+    item: Item | None
+    """None once the request was proposed or forwarded, because it is not needed any more."""
+    commands: int
+    size_bytes: int
+    deadline_ns: int
+    hold_until_ns: int
+    reply: Reply | None
+    forwarded: bool
+    sent_to: int = NONE
+    """The node whose log may contain the item: this one if it was proposed, or the leader to which it was
+    forwarded.
+    """
+    sent_ns: int = 0
+    """When it was proposed here (monotonic)."""
+    tally: Tally = field(default_factory=Tally)
+
+    def answer(self, outcome: Executed | Rejected) -> None:
+        """Answer the request, unless it was answered already."""
+        reply, self.reply = self.reply, None
+        if reply is not None:
+            if isinstance(outcome, Rejected) and not self.forwarded:
+                if outcome.applied_never:
+                    self.tally.refused += 1
+                else:
+                    self.tally.unknown += 1
+            reply(outcome)
+
+    def abandon(self) -> None:
+        """Nobody waits for the answer any more. If the request is still held, it is dropped."""
+        self.reply = None
+
+
+def _size(item: Item) -> int:
+    asked = plain(item)
+    return len(asked.raw) if isinstance(asked, Batch) else 64
+
+
+class Requests:
+    """All requests at one node."""
+
+    def __init__(self, driver: Driver) -> None:
+        self._driver = driver
+        self._raw = driver.raw
+        self._network = driver.world.network
+        self._now_ns = driver.world.clock.monotonic_ns
+        self.gate = Gate(driver.look_at_room)
+        """Decides which writes are proposed here when disk space is low."""
+        self.held: list[Request] = []
+        """Requests that wait for a leader or for their turn."""
+        self.held_bytes = 0
+        """The total size of the held requests."""
+        self._proposed: dict[int, tuple[int, list[Request]]] = {}
+        """Log index -> (term, requests) of the entries that were proposed here."""
+        self._forwarded: dict[int, Request] = {}
+        # The ids must differ from those before a restart, because answers to old requests may still arrive.
+        self._forward_ids = count(driver.world.random.getrandbits(62))
+        self._deadlines: list[tuple[int, int, Request]] = []
+        self._sequence = count()
+        self.tally = Tally()
+
+    @property
+    def pending(self) -> int:
+        """The number of requests that were proposed or forwarded, and wait for the outcome."""
+        return len(self._forwarded) + sum(len(requests) for _, requests in self._proposed.values())
+
+    @property
+    def wait_for_apply(self) -> bool:
+        """Whether requests that were proposed here wait for their entries to be applied."""
+        return bool(self._proposed)
+
+    @property
+    def has_deadlines(self) -> bool:
+        """Whether requests were taken whose deadline is still to be looked at."""
+        return bool(self._deadlines)
+
+    def submit(
+        self, item: Item, commands: int, timeout_ns: int, reply: Reply, *, forwarded: bool = False
+    ) -> Request | None:
+        """Take a request. `reply` is called exactly once, at the latest soon after the deadline.
+
+        `forwarded`: another node sent it, so it is refused rather than forwarded again. Returns the request,
+        which can be abandoned; None: it was refused.
+        """
+        if not self._driver.fitness.may_write:
+            self.tally.refused += not forwarded
+            reply(refused(Code.NO_LEADER, self._driver.fitness.why_not_write()))
+            return None
+        size = _size(item)
+        if self.held_bytes + size > HELD_BYTES_MAX:
+            message = (
+                f"{self.held_bytes} bytes of requests are waiting at this node, "
+                f"the limit is {HELD_BYTES_MAX}; try again later"
+            )
+            self.tally.refused += not forwarded
+            reply(refused(Code.RESOURCE_EXHAUSTED, message))
+            return None
+        now_ns = self._now_ns()
+        deadline_ns = now_ns + min(timeout_ns, WAIT_NS_MAX)
+        hold_until_ns = min(deadline_ns, now_ns + HOLD_NS_MAX)
+        request = Request(
+            item, commands, size, deadline_ns, hold_until_ns, reply, forwarded, tally=self.tally
+        )
+        self.held.append(request)
+        self.held_bytes += size
+        heapq.heappush(self._deadlines, (request.hold_until_ns, next(self._sequence), request))
+        return request
+
+    def receive(self, sender: int, forward: Forward) -> None:
+        """Take a request that another node has forwarded, and send the answer back."""
+
+        def reply(outcome: Outcome) -> None:
+            if isinstance(outcome, Rejected):
+                self._network.send(sender, ForwardReply(forward.id, rejected=outcome))
+                return
+            try:
+                self._network.send(sender, ForwardReply(forward.id, executed=outcome))
+            except FrameError as error:
+                # The machine's limits keep answers smaller than a frame. If one is too large nevertheless,
+                # that is no reason to halt.
+                log.error("answer not sent", to=sender, index=outcome.index, error=str(error))
+                rejected = unknown(f"the write was applied, but its answer is too large: {error}")
+                self._network.send(sender, ForwardReply(forward.id, rejected=rejected))
+
+        if self._raw.raft.state is not Role.LEADER:
+            # Don't forward it again. Two nodes that take each other for the leader would pass it back and
+            # forth.
+            reply(self._not_leading())
+            return
+        self.submit(forward.item, forward.commands, forward.timeout_ms * 1_000_000, reply, forwarded=True)
+
+    def flush(self) -> None:
+        """Propose or forward the held requests, if there is a leader."""
+        if not self.held:
+            return
+        raft = self._raw.raft
+        if raft.state is Role.LEADER:
+            if self._may_propose():
+                self._propose(self._take_turns())
+        elif raft.lead != NONE:
+            held, self.held, self.held_bytes = self.held, [], 0
+            for request in held:
+                if request.forwarded:
+                    request.answer(self._not_leading())
+                elif request.reply is not None:
+                    self._forward(raft.lead, request)
+
+    def _not_leading(self) -> Rejected:
+        known = self._driver.leadership.describe_leader()
+        return refused(Code.NO_LEADER, f"node {self._raw.raft.id} does not lead any more; {known}")
+
+    def _may_propose(self) -> bool:
+        raft = self._raw.raft
+        is_settled = raft.state is Role.LEADER and raft.lead_transferee == NONE
+        return is_settled and not raft.raft_log.is_stuck
+
+    def _take_turns(self) -> list[Request]:
+        """Remove held requests in order, as many as may be proposed now, and return them. If nothing is on
+        its way through the log, return at least one.
+        """
+        under_way_bytes = self._raw.raft.uncommitted_bytes
+        taken: list[Request] = []
+        passed = 0
+        for request in self.held:
+            if request.reply is not None:
+                if under_way_bytes and under_way_bytes + request.size_bytes > PROPOSED_BYTES_MAX:
+                    break
+                taken.append(request)
+                under_way_bytes += request.size_bytes
+            passed += 1
+            self.held_bytes -= request.size_bytes
+        self.held = self.held[passed:]
+        return taken
+
+    def _propose(self, requests: Sequence[Request]) -> None:
+        raft = self._raw.raft
+        lease_ms, wall_ms = self._driver.stamps()
+        now_ns = self._now_ns()
+        if not self.gate.is_open:
+            requests = [request for request in requests if self._admit(request)]
+        for group in fill_entries(requests):
+            items = [request.item for request in group if request.item is not None]
+            data = _encode(Envelope(lease_ms, wall_ms, items))
+            try:
+                self._raw.propose(data)
+            except ProposalDropped:
+                message = "too many bytes wait to be committed at the leader; try again later"
+                for request in group:
+                    request.answer(refused(Code.RESOURCE_EXHAUSTED, message))
+                continue
+            for request in group:
+                request.item = None
+                request.sent_to = raft.id
+                request.sent_ns = now_ns
+            self.gate.left_bytes -= len(data)
+            self._proposed[raft.raft_log.last_index()] = (raft.term, group)
+
+    def _admit(self, request: Request) -> bool:
+        """Return whether the gate lets a request through. It may remove some commands of a batch."""
+        if request.item is None or request.reply is None:
+            return False
+        admitted = self.gate.admit(request.item)
+        if isinstance(admitted, Fault):
+            request.answer(Rejected(admitted, applied_never=True))
+            return False
+        if admitted.refused:
+            request.reply = admitted.reply_through(request.reply)
+            request.item, request.commands = admitted.item, admitted.commands
+            request.size_bytes = _size(admitted.item)
+        return True
+
+    def propose_own(self, items: Sequence[Item]) -> int | None:
+        """Propose an entry that nobody waits for. Return its index; None: there is no room for it now."""
+        lease_ms, wall_ms = self._driver.stamps()
+        try:
+            self._raw.propose(_encode(Envelope(lease_ms, wall_ms, list(items))))
+        except ProposalDropped:
+            return None
+        return self._raw.raft.raft_log.last_index()
+
+    def _forward(self, leader: int, request: Request) -> None:
+        timeout_ms = max(1, (request.deadline_ns - self._now_ns()) // 1_000_000)
+        if request.item is None:
+            raise InvariantError("a request is forwarded a second time")
+        forward = Forward(next(self._forward_ids), timeout_ms, request.commands, request.item)
+        if not self._network.send(leader, forward):
+            self.held.append(request)
+            self.held_bytes += request.size_bytes
+            return
+        request.item = None
+        request.sent_to = leader
+        self.tally.forwarded += 1
+        self._forwarded[forward.id] = request
+
+    def applied(self, results: Sequence[EntryResult], *, withheld: str = "") -> None:
+        """Answer the requests whose entries were applied. `withheld`: why their results must not be shown."""
+        if not self._proposed:
+            return
+        for entry in results:
+            term, requests = self._proposed.pop(entry.index, (0, ()))
+            if term == entry.term and requests:
+                self.tally.commit_seconds.observe_ns(self._now_ns() - requests[0].sent_ns)
+            if term == entry.term and withheld:
+                for request in requests:
+                    request.answer(unknown(f"the write was applied, but its result is not shown: {withheld}"))
+            elif term == entry.term:
+                for request, result in zip(requests, entry.items, strict=True):
+                    request.answer(Executed(entry.index, entry.revision, result))
+            elif requests:
+                # Another entry was committed at this index, so the one proposed here never will be (log
+                # matching).
+                message = f"the leader changed before the write was committed (term {term}, now {entry.term})"
+                for request in requests:
+                    request.answer(refused(Code.NO_LEADER, message))
+
+    def replied(self, sender: int, reply: ForwardReply) -> None:
+        """Take the leader's answer to a forwarded request. Late and repeated answers are ignored."""
+        request = self._forwarded.get(reply.id)
+        if request is None or request.sent_to != sender:
+            return
+        del self._forwarded[reply.id]
+        request.answer(reply.executed or reply.rejected or unknown("the leader sent an empty answer"))
+
+    def passed_over(self, index: int, reason: str) -> None:
+        """Answer *unknown* to the requests up to `index`. Their entries came with a state that was built
+        elsewhere, so their results are not known.
+        """
+        # Requests whose entries were applied here are answered already.
+        for proposed in [at for at in self._proposed if at <= index]:
+            for request in self._proposed.pop(proposed)[1]:
+                request.answer(unknown(reason))
+
+    def link_lost(self, peer: int) -> None:
+        """Answer *unknown* to the requests that were forwarded to a peer whose connection broke. They may or
+        may not have arrived.
+        """
+        for forward_id in [key for key, request in self._forwarded.items() if request.sent_to == peer]:
+            self._forwarded.pop(forward_id).answer(
+                unknown("the connection to the leader was lost after the write was sent")
+            )
+
+    def led_by(self, leader: int) -> None:
+        """Limit the wait for answers from previous leaders. Such a leader may be dead although its
+        connections still stand.
+        """
+        soon_ns = self._now_ns() + REPLACED_NS_MAX
+        for request in self._forwarded.values():
+            if request.sent_to != leader and request.deadline_ns > soon_ns:
+                request.deadline_ns = soon_ns
+                heapq.heappush(self._deadlines, (soon_ns, next(self._sequence), request))
+
+    def expire(self) -> None:
+        """Answer the requests that have waited too long."""
+        if not self._deadlines or self._deadlines[0][0] > self._now_ns():
+            return
+        now_ns = self._now_ns()
+        while self._deadlines and self._deadlines[0][0] <= now_ns:
+            _, _, request = heapq.heappop(self._deadlines)
+            if request.reply is None:
+                continue
+            if request.sent_to == NONE and self._may_propose():
+                if now_ns < request.deadline_ns:
+                    # It waits for its turn, not for a leader.
+                    again_ns = min(request.deadline_ns, now_ns + HOLD_NS_MAX)
+                    heapq.heappush(self._deadlines, (again_ns, next(self._sequence), request))
+                    continue
+                message = (
+                    f"{self.held_bytes} bytes of writes wait at the leader, and this one's turn did not "
+                    "come in time; write less at once, or give it more time"
+                )
+                request.answer(refused(Code.RESOURCE_EXHAUSTED, message))
+            elif request.sent_to == NONE:
+                known = self._driver.leadership.describe_leader()
+                request.answer(refused(Code.NO_LEADER, f"no leader took the write in time; {known}"))
+            elif now_ns < request.deadline_ns:
+                heapq.heappush(self._deadlines, (request.deadline_ns, next(self._sequence), request))
+            elif request.sent_to in (self._raw.raft.id, self._raw.raft.lead):
+                request.answer(unknown("the write was appended, but not committed in time"))
+            else:
+                request.answer(
+                    unknown("the leader that the write was sent to gave no answer, and was replaced")
+                )
+        self.held = [request for request in self.held if request.reply is not None]
+        self.held_bytes = sum(request.size_bytes for request in self.held)
+        self._forwarded = {
+            key: request for key, request in self._forwarded.items() if request.reply is not None
+        }
+
+    def last_log_stamp_ms(self) -> int:
+        """Return the last lease clock stamp in the log after the applied entries; 0: there is none. The
+        search is short, because entries without a stamp (new leaders' first ones and membership changes) come
+        singly.
+        """
+        raft_log = self._driver.raw.raft.raft_log
+        for index in range(raft_log.last_index(), self._driver.applied_index, -1):
+            try:
+                stamp_ms = last_stamp(raft_log.slice(index, index + 1, 0))
+            except Damaged as error:
+                # This node hands over at once. Until then its clock may be late, which ends no lease early.
+                self._driver.met_damage(error)
+                continue
+            if stamp_ms is not None:
+                return stamp_ms
+        return 0
+
+    def installed(self) -> None:
+        """Answer *unknown* to all proposed requests, because a snapshot has replaced this node's log. Without
+        the log, it can't tell which of their entries were committed.
+        """
+        for _, requests in self._proposed.values():
+            for request in requests:
+                request.answer(
+                    unknown("this node lost leadership, and was sent a snapshot of the state since")
+                )
+        self._proposed.clear()
+
+    def stop(self, reason: str) -> None:
+        """Answer all requests, because this node is stopping."""
+        for request in self.held:
+            request.answer(refused(Code.NO_LEADER, reason))
+        for _, requests in self._proposed.values():
+            for request in requests:
+                request.answer(unknown(reason))
+        for request in self._forwarded.values():
+            request.answer(unknown(reason))
+        for _, _, request in self._deadlines:
+            if request.reply is not None:  # it was being proposed or forwarded when an error occurred
+                request.answer(unknown(reason))
+        self.held, self.held_bytes = [], 0
+        self._proposed.clear()
+        self._forwarded.clear()
+        self._deadlines.clear()
+
+
+def fill_entries(requests: Sequence[Request]) -> list[list[Request]]:
+    """Group requests into entries, in order: at most 1 MiB and 512 commands each, unless one request alone is
+    more.
+
+    A registration is the last item of its entry. The entry's index becomes the session's id, so an entry can
+    have only one registration.
+    """
+    groups: list[list[Request]] = []
+    group: list[Request] = []
+    size = commands = 0
+    for request in requests:
+        if group and (
+            size + request.size_bytes > BATCH_BYTES_MAX or commands + request.commands > BATCH_COMMANDS_MAX
+        ):
+            groups.append(group)
+            group, size, commands = [], 0, 0
+        group.append(request)
+        size += request.size_bytes
+        commands += request.commands
+        if request.item is not None and isinstance(plain(request.item), Register):
+            groups.append(group)
+            group, size, commands = [], 0, 0
+    if group:
+        groups.append(group)
+    return groups
+
+
+def last_stamp(entries: Sequence[Entry]) -> int | None:
+    """Return the last lease clock stamp (ms) in some entries; None: they have none."""
+    for entry in reversed(entries):
+        if entry.type is EntryType.NORMAL and entry.data:
+            try:
+                return _stamp_decoder.decode(entry.data).lease_clock_ms
+            except (msgspec.DecodeError, UnicodeDecodeError):
+                continue  # the machine skips such data, too
+    return None

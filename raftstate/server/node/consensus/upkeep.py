@@ -1,0 +1,232 @@
+"""Makes the leader's own proposals: ticks of the lease clock, the end of expired leases and sessions,
+compaction by age, and newer machine versions.
+
+Nobody waits for these proposals, and they can be repeated, because the machine checks each one again when it
+applies it. So a new leader needs nothing from the old one except the ages of the revisions. Every node notes
+those in its own memory, so that compaction goes on after a change of leader. After a restart, a node knows no
+ages at first, and compacts later than it could.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable
+from functools import partial
+from typing import TYPE_CHECKING
+
+from raftstate.server.machine.limits import BATCH_COMMANDS_MAX
+from raftstate.server.machine.types import (
+    BIRTH_SINCE,
+    MACHINE_VERSION,
+    CompactTo,
+    Expire,
+    ExpireLease,
+    GiveBirth,
+    Item,
+    MoveTo,
+)
+
+if TYPE_CHECKING:
+    from raftstate.server.node.consensus.driver import Driver
+
+GRACE_NS = 2_000_000_000
+"""Nothing expires for this long after an election or a stall, because renewals may still be waiting in the
+sockets.
+"""
+LOOK_NS = 250_000_000
+"""The interval between checks for expired leases. It is short compared to a second, the unit of leases'
+lifetimes.
+"""
+TICK_NS = 1_000_000_000
+"""The interval between ticks of the lease clock, while there are leases or sessions."""
+LEASE_ENTRIES_MAX = 4
+"""The maximum number of unapplied entries that end leases. It keeps the log busy, but leaves most of it to
+clients.
+"""
+LEASE_KEYS_AT_ONCE_MAX = 2_000
+"""The maximum number of keys that one entry deletes by ending leases. A lease with more keys gets an entry of
+its own. For more keys, the applier needs a thread.
+"""
+FIRST_REVISION = 1
+"""The revision of a store before its first write."""
+SAMPLES_MAX = 100
+"""The number of samples in the retention time. So ages are precise to a hundredth of it."""
+SAMPLE_NS_MIN = 1_000_000_000
+"""The minimum time between two samples."""
+
+
+class RevisionAges:
+    """Remembers which revision was the latest at which time, up to `retention_ns` ago.
+
+    The times are precise to a hundredth of `retention_ns`, but at best to a second. So a returned revision
+    can be that much older than necessary.
+    """
+
+    def __init__(self, retention_ns: int) -> None:
+        self._retention_ns = retention_ns
+        self._interval_ns = max(SAMPLE_NS_MIN, retention_ns // SAMPLES_MAX)
+        self._due_ns: int | None = None
+        self._samples: deque[tuple[int, int]] = deque()
+        """(monotonic time, revision), both ascending."""
+
+    def note(self, now_ns: int, revision: int) -> None:
+        """Note the latest revision, if the next sample is due."""
+        if self._due_ns is not None and now_ns < self._due_ns:
+            return
+        self._due_ns = now_ns + self._interval_ns
+        if not self._samples or self._samples[-1][1] != revision:
+            self._samples.append((now_ns, revision))
+
+    def revision_before(self, now_ns: int) -> int | None:
+        """Return the revision that was the latest `retention_ns` before `now_ns`, or slightly earlier; None:
+        unknown. Older samples are forgotten.
+        """
+        samples = self._samples
+        kept_ns = now_ns - self._retention_ns
+        while len(samples) > 1 and samples[1][0] <= kept_ns:
+            samples.popleft()
+        return samples[0][1] if samples and samples[0][0] <= kept_ns else None
+
+
+class Upkeep:
+    """Makes the leader's own proposals. The methods that use the machine must not be called while a thread is
+    applying entries: `note_revision`, `look` and `applied`.
+    """
+
+    def __init__(self, driver: Driver) -> None:
+        self._raw = driver.raw
+        self._machine = driver.machine
+        self._lease_clock = driver.lease_clock
+        self._propose = driver.requests.propose_own
+        self._draw_number = partial(driver.world.random.getrandbits, 64)
+        retention_ns = driver.history_retention_ns
+        self._ages = RevisionAges(retention_ns) if retention_ns else None
+        self._versions: dict[int, int] = {}
+        """Connected member -> the newest machine version that its code supports."""
+        self.began_to_lead(0)
+
+    # -- on every node
+
+    def note_revision(self, now_ns: int) -> None:
+        """Note the time of the latest revision, if the next sample is due."""
+        if self._ages is not None:
+            self._ages.note(now_ns, self._machine.revision)
+
+    def met(self, peer: int, machine_version: int) -> None:
+        """Take note of the newest machine version that a peer's code supports."""
+        self._versions[peer] = machine_version
+
+    def lost(self, peer: int) -> None:
+        """Forget a peer's version, because a connection broke. The peer may come back with other code, and
+        then says so.
+        """
+        self._versions.pop(peer, None)
+
+    def knows(self, peer: int) -> int:
+        """Return the newest machine version that a peer's code supports; 0: the peer is not connected."""
+        return self._versions.get(peer, 0)
+
+    def can_read_state(self, peer: int) -> bool:
+        """Return whether a peer is connected, and its code can read this node's state. Older releases take
+        any state, and lose what they don't know of it.
+        """
+        return self.knows(peer) >= self._machine.machine_version
+
+    def connected(self) -> set[int]:
+        """Return the connected peers."""
+        return set(self._versions)
+
+    # -- on a leader
+
+    def began_to_lead(self, now_ns: int) -> None:
+        """Start anew, because this node has become leader. `now_ns` is monotonic."""
+        self._leads_since_ns = now_ns
+        self._look_due_ns = self._tick_due_ns = 0
+        # The index of the last proposal of each kind. Until it is applied, there is no other of its kind.
+        self._tick_index = self._leases_index = self._compaction_index = self._move_index = 0
+
+    def look(self, now_ns: int, applied_index: int) -> None:
+        """Propose what is due. Called with every heartbeat."""
+        if now_ns < self._look_due_ns:
+            return
+        self._look_due_ns = now_ns + LOOK_NS
+        if self._move_index <= applied_index:
+            self._propose_move()
+        if self._compaction_index <= applied_index:
+            self._propose_compaction(now_ns)
+        if self._leases_index <= applied_index:
+            self._end_leases(now_ns)
+        lives = self._machine.session_count or self._machine.lease_count
+        if now_ns >= self._tick_due_ns and lives and self._tick_index <= applied_index:
+            self._tick_due_ns = now_ns + TICK_NS
+            self._propose_tick(now_ns)
+
+    def applied(self, now_ns: int, applied_index: int) -> None:
+        """Continue to end leases, if the last proposals for that are applied."""
+        if 0 < self._leases_index <= applied_index:
+            self._end_leases(now_ns)
+
+    def _end_leases(self, now_ns: int) -> None:
+        self._leases_index = 0
+        clock_ms = self._lease_clock.step(now_ns)  # this also notices a stall, for `_may_expire`
+        if not self._may_expire(now_ns):
+            return
+        due = deque(self._machine.expired_leases(clock_ms))
+        for _ in range(LEASE_ENTRIES_MAX):
+            if not due:
+                return
+            index = self._propose([ExpireLease(id, clock_ms) for id in self._take_leases(due)])
+            if index is None:
+                return  # the next look finds the rest again
+            self._leases_index = index
+
+    def _take_leases(self, due: deque[int]) -> list[int]:
+        """Remove from `due` the leases that one entry should end, at least one, and return them."""
+        taken = [due.popleft()]
+        keys = self._machine.lease_key_count(taken[0])
+        while due and len(taken) < BATCH_COMMANDS_MAX:
+            keys += self._machine.lease_key_count(due[0])
+            if keys > LEASE_KEYS_AT_ONCE_MAX:
+                break
+            taken.append(due.popleft())
+        return taken
+
+    def _may_expire(self, now_ns: int) -> bool:
+        return now_ns >= max(self._leads_since_ns, self._lease_clock.stalled_ns) + GRACE_NS
+
+    def _propose_tick(self, now_ns: int) -> None:
+        # The last tick must be applied before this. Otherwise the same sessions would expire again.
+        clock_ms = self._lease_clock.step(now_ns)
+        items: list[Item] = []
+        if self._may_expire(now_ns):
+            due = self._machine.expired_sessions(clock_ms)[:BATCH_COMMANDS_MAX]
+            items = [Expire(session, clock_ms) for session in due]
+        self._tick_index = self._propose(items) or 0
+
+    def _propose_compaction(self, now_ns: int) -> None:
+        revision = self._ages.revision_before(now_ns) if self._ages is not None else None
+        # Before the first write there is nothing to compact.
+        if revision is not None and revision > max(FIRST_REVISION, self._machine.compacted_revision):
+            self._compaction_index = self._propose([CompactTo(revision)]) or 0
+
+    def _propose_move(self) -> None:
+        """Propose the newest machine version that all members know, once all of them are connected, and the
+        cluster's birth.
+
+        The move has an entry of its own. A node that goes back to an older release meanwhile stops at it. If
+        the entry had anything that such a release can't decode, it would be skipped, and the states differ.
+        """
+        known = min([MACHINE_VERSION, *(self._versions.get(peer, 0) for peer in self._others())])
+        machine = self._machine
+        if known > machine.machine_version:
+            self._move_index = self._propose([MoveTo(known)]) or 0
+            if not self._move_index:
+                return
+        if machine.birth is None and max(known, machine.machine_version) >= BIRTH_SINCE:
+            birth = GiveBirth(self._draw_number(), was_older=machine.machine_version < BIRTH_SINCE)
+            self._move_index = self._propose([birth]) or self._move_index
+
+    def _others(self) -> Iterable[int]:
+        state = self._machine.conf_state()
+        members = {*state.voters, *state.learners, *state.voters_outgoing, *state.learners_next}
+        return members - {self._raw.raft.id}

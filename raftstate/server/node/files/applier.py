@@ -1,0 +1,394 @@
+"""Applies committed entries to the state.
+
+Entries are applied on the event loop. All that wait at a time share one LMDB transaction. These transactions
+don't wait for the disk. A thread would be slower, because it would compete with the loop for the interpreter
+at each call of LMDB. Whatever else touches the state takes turns with them: see `state_queue`.
+
+If the disk has no room for a transaction, its entries are kept and applied again later. No answer has left by
+then, and reads go on.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+
+import msgspec
+
+from raftstate._util.histogram import Histogram
+from raftstate._util.logs import get_logger
+from raftstate._util.threads import Workers
+from raftstate.errors import DataLossError, RaftstateError
+from raftstate.server.machine.machine import Machine
+from raftstate.server.machine.types import BatchResult, EntryResult, LongApply
+from raftstate.server.node.environment import Clock, Done, Thread, Timer
+from raftstate.server.node.files.checkpoints import FULL_RETRY_S, Checkpoints
+from raftstate.server.node.files.log_compaction import LogCompaction
+from raftstate.server.node.files.state_queue import StateQueue
+from raftstate.server.node.files.sweep import Sweep
+from raftstate.server.raft.storage import payload_bytes
+from raftstate.server.raft.types import ConfState, Entry
+from raftstate.server.storage.files import is_full
+from raftstate.server.storage.log.writer import LogWriter
+from raftstate.server.storage.state.state import StateStore
+
+log = get_logger("raftstate.node.files.applier")
+
+LAZY_S = 0.040
+"""How long a follower lets entries wait for more, if no read, write or watch waits for them. A transaction
+costs more than a put in it. This is half the default heartbeat, which such a follower may have waited for."""
+KEYS_ON_LOOP_MAX = 2_000
+"""The most keys that ranges and revoked leases may cover in a transaction on the event loop. Four operations
+of client transactions count as one key. This takes about 20 ms. A longer transaction runs on a thread."""
+
+
+class _Portion(msgspec.Struct, frozen=True):
+    entries: Sequence[Entry]
+    conf_states: Mapping[int, ConfState]
+    done: Callable[[list[EntryResult]], None]
+
+
+class _Work:
+    """Portions of entries that share a transaction."""
+
+    def __init__(self, portions: list[_Portion]) -> None:
+        self.portions = portions
+        self.entries = [entry for portion in portions for entry in portion.entries]
+        self.conf_states = {
+            index: state for portion in portions for index, state in portion.conf_states.items()
+        }
+
+
+@dataclass(slots=True)
+class ApplierEvents:
+    """Functions by which the applier informs and asks the rest of its node, all on the event loop."""
+
+    changed: Callable[[], None] = lambda: None
+    """Called when a transaction has made a revision or moved the compacted revision. The transaction is
+    committed by then, and its answers have left."""
+    damaged: Callable[[DataLossError], bool] = lambda _: False
+    """Called when a transaction finds damage. Returns whether another state will replace this one (see
+    `replace`). If so, the applier waits for it when it can't go on. If not, the node halts."""
+    needs_before: Callable[[int], bool] = lambda _: False
+    """Called with the compacted revision. Returns whether a watch is about to read earlier changes. Then the
+    sweep deletes nothing for the moment."""
+    log_needed_from: Callable[[], int | None] = lambda: None
+    """Returns the index up to which the log may be cut at most. None: there is no such limit."""
+    may_cut: Callable[[], bool] = lambda: True
+    """Returns whether the log may be cut now. Not asked while disk space is short."""
+
+
+class StateApplier:
+    """Implements `environment.Applier` over a machine and its state store.
+
+    Args:
+        machine: loaded from `state`.
+        state: open, with its first checkpoint taken.
+        log_writer: removes log entries that checkpoints contain.
+        on_halt: called with an error after which the node can't go on.
+        events: informs and asks the rest of the node.
+        log_margin_entries, log_margin_bytes, log_boundary: see `LogCompaction`.
+        thread: makes a thread with the given name.
+    """
+
+    def __init__(
+        self,
+        machine: Machine,
+        state: StateStore,
+        log_writer: LogWriter,
+        clock: Clock,
+        on_halt: Callable[[BaseException], None],
+        *,
+        log_margin_bytes: int,
+        log_margin_entries: int,
+        log_boundary: int = 0,
+        events: ApplierEvents,
+        thread: Callable[[str], Thread] = Workers,
+    ) -> None:
+        self._events = events
+        self._machine = machine
+        self._state = state
+        self._clock = clock
+        self._on_halt = on_halt
+        self.log = LogCompaction(
+            state,
+            log_writer,
+            margin_entries=log_margin_entries,
+            margin_bytes=log_margin_bytes,
+            boundary=log_boundary,
+            needed_from=lambda: self._events.log_needed_from(),
+            may_cut=lambda: self._events.may_cut(),
+            on_halt=self._fail,
+        )
+        self._threads = thread("raftstate-apply"), thread("raftstate-checkpoint")
+        self._queue = StateQueue(self._threads[0])
+        self.checkpoints = Checkpoints(
+            machine,
+            state,
+            clock,
+            self._queue,
+            self._threads[1],
+            finished=self._checkpointed,
+            on_halt=self._fail,
+        )
+        self._sweep = Sweep(
+            machine,
+            state,
+            clock,
+            self._queue,
+            may_write=self._may_write,
+            needs_before=lambda revision: self._events.needs_before(revision),
+            made=self.checkpoints.take_if_due,
+            failed=self._sweep_failed,
+        )
+        self._waiting: list[_Portion] = []
+        self._lazy_timer: Timer | None = None
+        self.commands_applied = 0
+        """Number of commands applied since the start."""
+        self._told = (machine.revision, machine.compacted_revision)
+        self.is_stalled = False
+        """Whether damage keeps entries from being applied until the state is replaced."""
+        self.full: str | None = None
+        """The disk's error, while it has no room for the state. None: there is room."""
+        self._waits_for_room = False
+        self._failed = False
+        self.apply_seconds = Histogram()
+        """Durations of the transactions that apply entries, including their commit."""
+
+    def start(self) -> None:
+        """Continue a sweep that was in progress when the node stopped."""
+        self._sweep.go_on()
+
+    @property
+    def is_busy(self) -> bool:
+        """See `environment.Applier.is_busy`."""
+        return self._queue.is_on_thread or self.is_stalled
+
+    @property
+    def log_boundary(self) -> int:
+        """See `environment.Applier.log_boundary`."""
+        return self.log.boundary
+
+    # -- applying entries
+
+    def apply(
+        self,
+        entries: Sequence[Entry],
+        conf_states: Mapping[int, ConfState],
+        done: Callable[[list[EntryResult]], None],
+        *,
+        lazily: bool,
+    ) -> None:
+        """See `environment.Applier.apply`."""
+        self._waiting.append(_Portion(entries, conf_states, done))
+        if not lazily:
+            self.apply_now()
+        elif self._lazy_timer is None:
+            self._lazy_timer = self._clock.call_later(LAZY_S, self.apply_now)
+
+    def apply_now(self) -> None:
+        """See `environment.Applier.apply_now`."""
+        self._queue.put(self._work)
+
+    def _work(self) -> None:
+        """Apply all waiting entries in one transaction. So a page of the index is written once, even if many
+        portions change it."""
+        if self._lazy_timer is not None:
+            self._lazy_timer.cancel()
+            self._lazy_timer = None
+        if not self._waiting or not self._may_write():
+            return
+        work = _Work(self._waiting)
+        self._waiting = []
+        began_ns = self._clock.monotonic_ns()
+        try:
+            with self._state.write() as tables:
+                results = self._machine.apply(
+                    tables, work.entries, work.conf_states, keys_at_once_max=KEYS_ON_LOOP_MAX
+                )
+        except LongApply:
+            # This could block the event loop for so long that followers miss heartbeats.
+            self._queue.end_on_thread(
+                lambda: self._apply_anew(work), lambda result: self._worked(work, began_ns, result)
+            )
+        except Exception as error:  # noqa: BLE001 - not swallowed: it halts the node, or is tried again
+            self._worked(work, began_ns, error)
+        else:
+            self._worked(work, began_ns, results)
+
+    def _apply_anew(self, work: _Work) -> list[EntryResult]:
+        # This undoes the attempt on the loop. With many leases, that takes long, too.
+        with self._state.read() as tables:
+            self._machine.load(tables)
+        with self._state.write() as tables:
+            return self._machine.apply(tables, work.entries, work.conf_states)
+
+    def _may_write(self) -> bool:
+        """Return whether a transaction may begin now. If not, `_go_on` is called when that changes."""
+        return not self.is_stalled and not self._waits_for_room and self.checkpoints.may_write()
+
+    def _go_on(self) -> None:
+        self.apply_now()
+        self._sweep.go_on()
+
+    def _worked(self, work: _Work, began_ns: int, result: list[EntryResult] | BaseException) -> None:
+        """Handle the end of a transaction. If it was committed, send its answers: readers see it by now.
+        Otherwise, its entries wait until they can be applied."""
+        if isinstance(result, BaseException):
+            self._waiting[:0] = work.portions
+            if isinstance(result, DataLossError):
+                self._stall(result)
+            else:
+                self._wait_for_room(result)
+            return
+        self.apply_seconds.observe_ns(self._clock.monotonic_ns() - began_ns)
+        self._has_room()
+        commands = sum(map(_commands, result))
+        self.commands_applied += commands
+        self.log.applied(work.entries[-1].index, payload_bytes(work.entries))
+        # If the state was replaced, the new one may already contain the first entries. These have no results.
+        start = len(result) - len(work.entries)
+        for portion in work.portions:
+            end = start + len(portion.entries)
+            portion.done(result[max(0, start) : max(0, end)])
+            start = end
+        self._sweep.applied()
+        self._tell()
+        self._sweep.go_on()
+        self.checkpoints.applied(commands)
+
+    def _tell(self) -> None:
+        now = (self._machine.revision, self._machine.compacted_revision)
+        if now != self._told:
+            if now[1] != self._told[1]:
+                self._sweep.compacted()
+            self._told = now
+            self._events.changed()
+
+    # -- other jobs
+
+    def _checkpointed(self) -> None:
+        self.log.cut()
+        self._go_on()
+
+    def replace(
+        self, adopt: Callable[[], None], done: Done, *, bring_up: Callable[[], None] | None = None
+    ) -> None:
+        """See `environment.Applier.replace`."""
+
+        def begin() -> None:
+            if bring_up is None:
+                self._waiting.clear()
+                switch(None)
+            else:
+                self._queue.end_on_thread(bring_up, switch)
+
+        def switch(error: BaseException | None) -> None:
+            if self._queue.is_closed:
+                return  # CURRENT already names the other state, so the next start uses it
+            try:
+                if error is not None:
+                    raise error
+                self._machine.lose_sum_changes()
+                adopt()
+                with self._state.read() as tables:
+                    self._machine.adopt(tables)
+            except Exception as failure:  # noqa: BLE001 - not swallowed: it is passed on
+                done(failure)
+                return
+            if bring_up is None:
+                self.log.begin_anew(self._machine.applied_index)
+            self.is_stalled = False
+            self.checkpoints.begin_anew()
+            done(None)
+            self._tell()
+            self._go_on()
+            self.checkpoints.take_if_due()
+
+        self.checkpoints.end(begin)
+
+    # -- failures
+
+    def _stall(self, error: DataLossError) -> None:
+        """Stop applying because the entries need a damaged row. They wait until another state replaces this
+        one. If none will, the node halts."""
+        self.is_stalled = True
+        log.error("state damaged; nothing is applied until it is replaced", error=str(error))
+        if not self._events.damaged(error):
+            self._fail(error)
+
+    def _sweep_failed(self, error: Exception) -> None:
+        if not isinstance(error, DataLossError):
+            self._wait_for_room(error)
+            return
+        # The sweep met a damaged row, so it stops. Entries are applied as long as they don't need that row.
+        log.error("history not deleted", error=str(error))
+        try:
+            with self._state.read() as tables:
+                self._machine.load(tables)
+        except DataLossError:
+            self.is_stalled = True
+        if not self._events.damaged(error) and self.is_stalled:
+            self._fail(error)
+
+    def _wait_for_room(self, error: BaseException) -> None:
+        """Handle a failed transaction. If only disk space is short, undo its effects on the machine, and try
+        again later. Otherwise halt."""
+        if not is_full(error) or self._state.failure is not None:
+            self._fail(error)
+            return
+        try:
+            with self._state.read() as tables:
+                self._machine.load(tables)
+        except RaftstateError as unread:
+            self._fail(unread)
+            return
+        if self.full is None:
+            log.error("no room to apply", reason=str(error))
+        self.full = str(error)
+        self._waits_for_room = True
+        self._clock.call_later(FULL_RETRY_S, self._try_again)
+        # Pages freed within the file can be used only after a checkpoint is finished.
+        if self._state.dirtied_bytes:
+            self.checkpoints.take()
+
+    def _try_again(self) -> None:
+        self._waits_for_room = False
+        self._go_on()
+        if not self._waiting:
+            self._has_room()
+
+    def _has_room(self) -> None:
+        if self.full is not None:
+            log.info("there is room again", node_applied=self._machine.applied_index)
+            self.full = None
+
+    def _fail(self, error: BaseException) -> None:
+        self._failed = True
+        self._queue.close()
+        self._on_halt(error)
+
+    async def close(self) -> bool:
+        """Stop. Return whether the state ends with a checkpoint, which the next start can use as it is."""
+        self.log.close()
+        self._queue.close()
+        for thread in self._threads:
+            await thread.end()
+        if self._failed or self.is_stalled or self.checkpoints.is_under_way or not self._state.is_settled:
+            return False
+        if self._state.dirtied_bytes:
+            # This may block the event loop, because nobody waits for it any more.
+            try:
+                self._state.checkpoint(self._machine.applied_index)
+            except RaftstateError as error:
+                if is_full(error) and self._state.failure is None:
+                    log.warning("stopped without a last checkpoint", reason=str(error))
+                    return False
+                self._fail(error)
+        return not self._failed
+
+
+def _commands(result: EntryResult) -> int:
+    return sum(
+        len(item.serials) + len(item.answers) if isinstance(item, BatchResult) else 1 for item in result.items
+    )

@@ -1,0 +1,176 @@
+"""Takes the checkpoints of a running node's state: see `raftstate.server.storage.state.checkpoint` for their
+steps.
+
+A checkpoint begins and ends within jobs of the state's queue. Its sync runs beside them, on a thread.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from raftstate._util.histogram import Histogram
+from raftstate._util.logs import get_logger
+from raftstate.errors import ResourceExhaustedError
+from raftstate.server.machine.machine import Machine
+from raftstate.server.node.environment import Clock, Thread
+from raftstate.server.node.files.state_queue import Job, StateQueue
+from raftstate.server.storage.files import is_full
+from raftstate.server.storage.state.checkpoint import Checkpoint
+from raftstate.server.storage.state.state import StateStore
+
+log = get_logger("raftstate.node.files.checkpoints")
+
+CHECKPOINT_NS = 1_000_000_000
+CHECKPOINT_COMMANDS = 20_000
+CHECKPOINT_BYTES = 32 << 20
+"""A checkpoint is due after a certain time, number of commands or size of dirtied pages since the last one
+began, whichever comes first."""
+WAIT_BYTES = 256 << 20
+"""Applying waits while more than this was dirtied since the last durable checkpoint. None of those pages can
+be reused before the next one."""
+FULL_RETRY_S = 0.2
+"""Delay before the next attempt when the disk had no room."""
+
+
+class Checkpoints:
+    """Decides when a checkpoint is due, and takes one at a time. Use it within jobs of the queue.
+
+    Args:
+        machine, state: as of a checkpoint that was just taken.
+        thread: waits for the disk.
+        finished: called after each checkpoint, in the same job.
+        on_halt: called with an error after which the node can't go on.
+    """
+
+    def __init__(
+        self,
+        machine: Machine,
+        state: StateStore,
+        clock: Clock,
+        queue: StateQueue,
+        thread: Thread,
+        *,
+        finished: Callable[[], None],
+        on_halt: Callable[[BaseException], None],
+    ) -> None:
+        self._machine = machine
+        self._state = state
+        self._clock = clock
+        self._queue = queue
+        self._thread = thread
+        self._finished = finished
+        self._on_halt = on_halt
+        self.is_under_way = False
+        self._then: Job | None = None
+        """The switch to another state. It waits for the checkpoint in progress, and no other one begins."""
+        self._will_look = False
+        self._commands = 0
+        self._began_ns = self._durable_as_of_ns = clock.monotonic_ns()
+        self.seconds = Histogram()
+        """Durations of checkpoints, from the start until they are durable."""
+
+    @property
+    def age_ns(self) -> int:
+        """The longest time for which an applied entry can have been missing from the durable checkpoint. 0:
+        none is missing."""
+        return self._clock.monotonic_ns() - self._durable_as_of_ns if self._state.dirtied_bytes else 0
+
+    def may_write(self) -> bool:
+        """Return whether a transaction may begin. If so much has changed since the last checkpoint that more
+        writes would only pile up at the disk, they wait until the next one is finished."""
+        if self._state.dirtied_bytes <= WAIT_BYTES:
+            return True
+        self.take()
+        return False
+
+    def applied(self, commands: int) -> None:
+        """Take note that so many more commands were applied."""
+        self._commands += commands
+        self.take_if_due()
+
+    def take_if_due(self) -> None:
+        """Begin a checkpoint if one is due. If not, look again later, even if nothing more is applied."""
+        dirtied_bytes = self._state.dirtied_bytes
+        if self.is_under_way or not dirtied_bytes:
+            return
+        if (
+            self._clock.monotonic_ns() - self._began_ns >= CHECKPOINT_NS
+            or self._commands >= CHECKPOINT_COMMANDS
+            or dirtied_bytes >= CHECKPOINT_BYTES
+        ):
+            self.take()
+        else:
+            self._look_later()
+
+    def _look_later(self) -> None:
+        def look() -> None:
+            self._will_look = False
+            self._queue.put(self.take_if_due)
+
+        if not self._will_look:
+            self._will_look = True
+            self._clock.call_later(CHECKPOINT_NS / 1e9, look)
+
+    def take(self) -> None:
+        """Begin a checkpoint, unless one is in progress, the state is about to be replaced, or the node is
+        stopping and will take the last one itself.
+        """
+        if self.is_under_way or self._then is not None or self._queue.is_closed:
+            return
+        try:
+            checkpoint = self._state.begin_checkpoint(self._machine.applied_index)
+        except ResourceExhaustedError as error:
+            # No reader slot is free. One soon will be, and a later checkpoint does no harm.
+            log.warning("checkpoint postponed", reason=str(error))
+            self._look_later()
+            return
+        except Exception as error:  # noqa: BLE001 - not swallowed: it halts the node
+            self._on_halt(error)
+            return
+        self.is_under_way = True
+        self._began_ns = self._clock.monotonic_ns()
+        self._commands = 0
+        self._sync(checkpoint)
+
+    def _sync(self, checkpoint: Checkpoint) -> None:
+        self._thread.run(
+            checkpoint.sync, lambda error: self._queue.put_end(lambda: self._synced(checkpoint, error))
+        )
+
+    def _synced(self, checkpoint: Checkpoint, error: BaseException | None) -> None:
+        if error is not None:
+            self._sync_again_if_full(checkpoint, error)
+            return
+        try:
+            checkpoint.finish()
+        except Exception as failure:  # noqa: BLE001 - not swallowed: it halts the node
+            self._on_halt(failure)
+            return
+        self.is_under_way = False
+        self._durable_as_of_ns = self._began_ns
+        self.seconds.observe_ns(self._clock.monotonic_ns() - self._began_ns)
+        if self._then is not None:
+            self._queue.put(self._then)
+        self._finished()
+        self.take_if_due()
+
+    def _sync_again_if_full(self, checkpoint: Checkpoint, error: BaseException) -> None:
+        """Handle a failed sync. If the disk had no room for the checkpoint's small file, write that again
+        later. The checkpoint stays in progress until then. Otherwise halt."""
+        if not is_full(error) or self._state.failure is not None:
+            self._on_halt(error)
+            return
+        log.warning("checkpoint waits for room", reason=str(error))
+        self._clock.call_later(FULL_RETRY_S, lambda: self._queue.put(lambda: self._sync(checkpoint)))
+
+    def end(self, then: Job) -> None:
+        """Begin no more checkpoints of this state. Put `then` into the queue when none is in progress."""
+        self._then = then
+        if not self.is_under_way:
+            self._queue.put(then)
+
+    def begin_anew(self) -> None:
+        """Go on with another state, which has a checkpoint."""
+        self._then = None
+        self._began_ns = self._clock.monotonic_ns()
+        self._commands = 0

@@ -1,0 +1,442 @@
+"""Measures a node's disk space, and decides which writes it takes while space is short.
+
+    state of the disk               what goes on                             what else happens
+    room above the soft floor       everything
+    room below the soft floor,      reads, deletions, compaction, renewals   the log is cut closer to
+      state over its quota, or        and ends of leases and sessions,         the last checkpoint, unless
+      log's map nearly full           changes of the membership                only the quota is exceeded
+    room below the hard floor, or   reads                                    the leader hands over if
+      no room for a write                                                      another node is better off
+
+The room is the free space of the file system, plus free pages within the files. An entry takes pages in both
+the log's file and the state's, and each can use only its own. So the file with fewer free pages counts.
+
+Limits are lifted without anybody's help. Each ends only when there is clearly more room than where it began,
+so that the node does not switch back and forth.
+
+A thread measures the room regularly. After many proposals it is measured at once, because the disk could fill
+up before the next regular measurement.
+
+This module also checks the readers of the state's file, because readers keep old pages from being used again.
+It clears those whose process has died, and reports those that stand still.
+
+May live here: the measurements, the limits, and who is told of them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+
+from raftstate._util.logs import get_logger
+from raftstate._util.threads import Workers
+from raftstate.errors import RaftstateError, ResourceExhaustedError
+from raftstate.server.node.consensus.driver import Driver
+from raftstate.server.node.consensus.driver_part import DriverPart
+from raftstate.server.node.consensus.write_gate import UNLIMITED, Writes
+from raftstate.server.node.environment import Timer
+from raftstate.server.node.files.applier import StateApplier
+from raftstate.server.storage.log.log import LogStore
+from raftstate.server.storage.log.writer import LogWriter
+from raftstate.server.storage.reserve import Reserve
+from raftstate.server.storage.space import FileSystem, Reader, Space, file_system
+from raftstate.server.storage.state.state import StateStore
+
+log = get_logger("raftstate.node.files.disk_space")
+
+LOOK_S = 1.0
+LOOK_NEAR_S = 0.2
+"""Interval between measurements while a limit holds, or the room is less than `NEAR_SOFT_FLOORS` soft floors.
+Otherwise it is `LOOK_S`."""
+NEAR_SOFT_FLOORS = 4
+READERS_LOOKS = 10
+"""The readers are checked with every tenth measurement."""
+OLD_READER_NS = 60_000_000_000
+"""A reader in another process is reported when it has read the same old commit for so long. Its process may
+be paused, or has forgotten to end the read. Meanwhile, old pages can't be used again."""
+
+SOFT_FLOOR_BYTES_MAX, SOFT_FLOOR_PART = 1 << 30, 5
+HARD_FLOOR_BYTES_MAX, HARD_FLOOR_PART = 256 << 20, 10
+RESERVE_BYTES_MAX, RESERVE_PART = 16 << 20, 100
+"""Defaults for the floors and the reserve: `..._BYTES_MAX`, but at most one part in `..._PART` of the
+disk."""
+QUOTA_REST_BYTES_MAX, LOG_REST_BYTES_MAX, REST_PART = 1 << 30, 256 << 20, 8
+"""How much of the state's map and of the log's map is kept free, by the same rule. Deleting needs free pages
+before it frees others, and pages that somebody still reads can't be used again yet."""
+ROOM_PER_BYTE = 4
+"""The most room that a byte of a value takes. It is written to the log and to the state, and each of these
+writes changes other pages, too."""
+LOOK_BYTES_MIN = 256 << 10
+"""So many bytes may be proposed between two measurements, however little room is left. A measurement takes
+about 0.1 ms."""
+SLACK_PART = 4
+"""A floor is lifted when the room is a quarter above it."""
+
+_WHAT_GOES_ON = "reads, deletions, compaction, renewals and ends of leases go on"
+
+
+@dataclass(frozen=True, slots=True)
+class DiskSettings:
+    """A node's settings for disk space. None: choose a default by the size of the disk or of the state's map.
+    0 turns off a floor."""
+
+    soft_floor_bytes: int | None = None
+    hard_floor_bytes: int | None = None
+    quota_bytes: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Limits:
+    """The limits that `DiskSettings` give for one disk and its maps."""
+
+    soft_floor_bytes: int
+    hard_floor_bytes: int
+    quota_bytes: int
+    log_bytes: int
+
+    @classmethod
+    def of(cls, settings: DiskSettings, disk: FileSystem, state_map_bytes: int, log_map_bytes: int) -> Limits:
+        """Return the limits, with defaults for settings that are None."""
+        hard, soft = settings.hard_floor_bytes, settings.soft_floor_bytes
+        if hard is None:
+            hard = min(HARD_FLOOR_BYTES_MAX, disk.total_bytes // HARD_FLOOR_PART)
+            hard = hard if soft is None else min(hard, soft)
+        if soft is None:
+            soft = max(hard, min(SOFT_FLOOR_BYTES_MAX, disk.total_bytes // SOFT_FLOOR_PART))
+        quota = settings.quota_bytes
+        if quota is None:
+            quota = state_map_bytes - min(QUOTA_REST_BYTES_MAX, state_map_bytes // REST_PART)
+        return cls(soft, hard, quota, log_map_bytes - min(LOG_REST_BYTES_MAX, log_map_bytes // REST_PART))
+
+
+def reserve_bytes_for(asked: int | None, disk: FileSystem) -> int:
+    """Return the size of the reserve: `asked`, or a default by the size of the disk."""
+    return min(RESERVE_BYTES_MAX, disk.total_bytes // RESERVE_PART) if asked is None else asked
+
+
+@dataclass(frozen=True, slots=True)
+class Measured:
+    """The result of one measurement."""
+
+    disk: FileSystem
+    log: Space
+    state: Space
+    log_full: str | None = None
+    """The disk's error, while it has no room for the log."""
+    state_full: str | None = None
+    """The disk's error, while it has no room for the state."""
+    old_reader: str = ""
+    """A sentence about a reader that keeps free pages from being used. Empty: there is none."""
+
+    @property
+    def room_bytes(self) -> int:
+        """How many bytes log and state can each still take."""
+        state_free = 0 if self.old_reader else self.state.free_bytes
+        return self.disk.free_bytes + min(self.log.free_bytes, state_free)
+
+
+@dataclass(frozen=True, slots=True)
+class Verdict:
+    """The consequences of an exceeded limit: which writes are allowed, and whether the node may lead."""
+
+    writes: Writes
+    reason: str
+    may_lead: bool = True
+
+
+class _Limit:
+    """A limit that is lifted only when there is more room than where it began."""
+
+    def __init__(self) -> None:
+        self.holds = False
+
+    def look(self, room: int, floor: int, slack: int) -> bool:
+        """Return whether the limit holds with the room that is left now."""
+        self.holds = room < floor + (slack if self.holds else 0)
+        return self.holds
+
+
+class Judge:
+    """Decides what a node may do, from measurements alone. It uses neither clock nor disk."""
+
+    def __init__(self, settings: DiskSettings) -> None:
+        self._settings = settings
+        self._soft, self._hard, self._quota, self._log = _Limit(), _Limit(), _Limit(), _Limit()
+        self.limits: Limits | None = None
+        """The limits at the last measurement."""
+
+    def judge(self, seen: Measured) -> dict[str, Verdict]:
+        """Return a verdict for each limit that holds, by the limit's name."""
+        limits = Limits.of(self._settings, seen.disk, seen.state.map_bytes, seen.log.map_bytes)
+        self.limits = limits
+        found: dict[str, Verdict] = {}
+        disk = self._judge_disk(seen, limits)
+        if disk is not None:
+            found["disk"] = disk
+        quota = limits.quota_bytes
+        if self._quota.look(quota - seen.state.used_bytes, 1, quota // REST_PART // SLACK_PART):
+            found["quota"] = Verdict(
+                Writes.FREEING,
+                f"the state takes {_size(seen.state.used_bytes)}, its quota is {_size(quota)}: no puts and "
+                f"no new leases are taken; {_WHAT_GOES_ON}. Delete keys and compact, or start the node again "
+                "with a larger quota_bytes or state_map_bytes",
+            )
+        rest = seen.log.map_bytes - limits.log_bytes
+        if self._log.look(limits.log_bytes - seen.log.used_bytes, 1, rest // SLACK_PART):
+            found["log"] = Verdict(
+                Writes.FREEING,
+                f"the log takes {_size(seen.log.used_bytes)} of its map of {_size(seen.log.map_bytes)}: no "
+                f"puts and no new leases are taken; {_WHAT_GOES_ON}. It is cut as soon as it may be; "
+                "otherwise start the node again with a larger log_map_bytes",
+            )
+        return found
+
+    def left_bytes(self, seen: Measured) -> int:
+        """Return how many bytes can still be used before a limit holds."""
+        limits = Limits.of(self._settings, seen.disk, seen.state.map_bytes, seen.log.map_bytes)
+        return min(
+            seen.room_bytes - limits.soft_floor_bytes,
+            limits.quota_bytes - seen.state.used_bytes,
+            limits.log_bytes - seen.log.used_bytes,
+        )
+
+    def _judge_disk(self, seen: Measured, limits: Limits) -> Verdict | None:
+        room, soft, hard = seen.room_bytes, limits.soft_floor_bytes, limits.hard_floor_bytes
+        is_hard = self._hard.look(room, hard, hard // SLACK_PART)
+        is_soft = self._soft.look(room, soft, soft // SLACK_PART)
+        full = seen.log_full or seen.state_full
+        if full is not None:
+            return Verdict(
+                Writes.NONE, f"there was no room for a write: only reads go on. {full}", may_lead=False
+            )
+        if is_hard:
+            return Verdict(
+                Writes.NONE,
+                f"{_size(room)} of room are left, the hard floor is {_size(hard)}: only reads go on. Free or "
+                "add disk space",
+                may_lead=False,
+            )
+        if is_soft:
+            return Verdict(
+                Writes.FREEING,
+                f"{_size(room)} of room are left, the soft floor is {_size(soft)}: no puts and no new leases "
+                f"are taken; {_WHAT_GOES_ON}. Delete keys and compact, or free or add disk space",
+            )
+        return None
+
+
+class DiskWatch(DriverPart):
+    """Measures the room regularly, and sets what the driver, the gate and the applier may do. Use it on the
+    event loop's thread.
+
+    Args:
+        driver: its fitness and its gate follow the limits.
+        log_store: its file is measured.
+        state: its file is measured, and its readers are checked.
+        log_writer: says whether the disk has no room for the log.
+        applier: says whether the disk has no room for the state. It cuts the log closer while space is short.
+        reserve: created whenever there is room for it.
+        path: the data directory.
+    """
+
+    def __init__(
+        self,
+        driver: Driver,
+        log_store: LogStore,
+        state: StateStore,
+        log_writer: LogWriter,
+        applier: StateApplier,
+        reserve: Reserve,
+        *,
+        path: Path,
+        settings: DiskSettings,
+    ) -> None:
+        self._driver = driver
+        self._log_store = log_store
+        self._state = state
+        self._log_writer = log_writer
+        self._applier = applier
+        self._reserve = reserve
+        self._clock = driver.world.clock
+        self._path = path
+        self._judge = Judge(settings)
+        self._readers = OldReaders(self._clock.monotonic_ns)
+        self._thread = Workers("raftstate-disk")
+        self._timer: Timer | None = None
+        self._looking: asyncio.Future[Measured] | None = None
+        self._told: dict[str, tuple[Writes, bool]] = {}
+        """For each limit that holds: which writes it allows, and whether this node may lead."""
+        self._old_reader = ""
+        self._looks = 0
+        self._closed = False
+        self.measured: Measured | None = None
+        """The last measurement."""
+        driver.add(self)
+
+    def start(self) -> None:
+        """Measure at once, so that no write is taken before, and then regularly."""
+        self._reserve_if_there_is_room(self._look_now())
+        self._look_later()
+
+    def look_at_room(self) -> None:
+        """See `DriverPart.look_at_room`."""
+        self._look_now()
+
+    def _look_now(self) -> Measured | None:
+        """Measure on the event loop, because the result is needed at once."""
+        try:
+            seen = self._measure()
+        except RaftstateError as error:
+            log.warning("room not measured", reason=str(error))
+            self._driver.requests.gate.left_bytes = LOOK_BYTES_MIN
+            return None
+        self._found(seen)
+        return seen
+
+    def close(self) -> None:
+        """Stop measuring. This waits for a measurement in progress."""
+        self._closed = True
+        if self._timer is not None:
+            self._timer.cancel()
+        self._thread.shutdown()
+
+    @property
+    def limits(self) -> Limits | None:
+        """The limits at the last measurement."""
+        return self._judge.limits
+
+    def _look_later(self) -> None:
+        if not self._closed:
+            delay_s = LOOK_NEAR_S if self._told or self._is_near() else LOOK_S
+            self._timer = self._clock.call_later(delay_s, self._look)
+
+    def _is_near(self) -> bool:
+        if self.measured is None or self._judge.limits is None:
+            return True
+        return self.measured.room_bytes < NEAR_SOFT_FLOORS * self._judge.limits.soft_floor_bytes
+
+    def _look(self) -> None:
+        if not self._closed:
+            self._looking = self._thread.call(self._look_around)
+            self._looking.add_done_callback(self._looked)
+
+    def _looked(self, looking: asyncio.Future[Measured]) -> None:
+        if self._closed:
+            looking.exception()
+            return
+        try:
+            self._found(looking.result())
+        except RaftstateError as error:
+            log.warning("room not measured", reason=str(error))
+        self._look_later()
+
+    def _look_around(self) -> Measured:
+        """Measure, check the readers if that is due, and look after the reserve. Runs on the thread."""
+        seen = self._measure()
+        if self._looks % READERS_LOOKS == 0:
+            self._look_at_readers()
+        self._looks += 1
+        self._reserve_if_there_is_room(seen)
+        return seen
+
+    def _measure(self) -> Measured:
+        return Measured(
+            file_system(self._path),
+            self._log_store.space(),
+            self._state_space(),
+            self._log_writer.full,
+            self._applier.full,
+            self._old_reader,
+        )
+
+    def _state_space(self) -> Space:
+        try:
+            return self._state.space()
+        except ResourceExhaustedError:
+            # All reader slots are taken. The disk must still be watched, so the state's last figures must do.
+            if self.measured is None:
+                raise
+            return self.measured.state
+
+    def _reserve_if_there_is_room(self, seen: Measured | None) -> None:
+        limits = self._judge.limits
+        if seen is None or limits is None:
+            return
+        if seen.state_full is not None:
+            self._reserve.release()
+            return
+        wanted = self._reserve.size_bytes + limits.hard_floor_bytes
+        if not self._reserve.held and seen.log_full is None and seen.disk.free_bytes > wanted:
+            self._reserve.make()
+
+    def _look_at_readers(self) -> None:
+        cleared = self._state.clear_dead_readers()
+        if cleared:
+            log.warning("dead readers cleared", count=cleared)
+        self._old_reader = self._readers.look(*self._state.readers())
+
+    def _found(self, seen: Measured) -> None:
+        self.measured = seen
+        fitness = self._driver.fitness
+        found = self._judge.judge(seen)
+        alone = len(self._driver.applied.conf_state.voters) == 1
+        for name in self._told.keys() - found.keys():
+            log.info("enough room again", limit=name)
+            fitness.lift(f"room: {name}")
+            del self._told[name]
+        for name, verdict in found.items():
+            holds = (verdict.writes, verdict.may_lead or alone)
+            if self._told.get(name) == holds:
+                continue  # operators are told only once, with the figures from when the limit began
+            self._told[name] = holds
+            log.warning("little room", limit=name, reason=verdict.reason)
+            may_lead = verdict.may_lead or alone
+            fitness.limit(f"room: {name}", verdict.reason, may_lead=may_lead, at_need=True)
+        strictest = max(found.values(), key=lambda verdict: verdict.writes, default=None)
+        raft, gate = self._driver.raw.raft, self._driver.requests.gate
+        if strictest is None:
+            # The measurement does not include entries that are still on their way to the disk.
+            left_bytes = self._judge.left_bytes(seen) // ROOM_PER_BYTE - raft.uncommitted_bytes
+            gate.set(Writes.ALL, "", max(left_bytes, LOOK_BYTES_MIN))
+        else:
+            gate.set(strictest.writes, f"node {raft.id}, the leader: {strictest.reason}", UNLIMITED)
+        self._applier.log.mind_space(short="disk" in found or "log" in found)
+        if seen.old_reader:
+            fitness.limit("readers", seen.old_reader)
+        else:
+            fitness.lift("readers")
+
+
+class OldReaders:
+    """Finds readers in other processes that stand still."""
+
+    def __init__(self, now_ns: Callable[[], int]) -> None:
+        self._now_ns = now_ns
+        self._since: dict[Reader, int] = {}
+
+    def look(self, readers: list[Reader], newest: int) -> str:
+        """Return a sentence about the reader that has stood still the longest. Empty: none has for a minute.
+
+        `newest`: the id of the newest commit. A reader of that commit keeps no pages from being used.
+        """
+        now_ns = self._now_ns()
+        others = [each for each in readers if each.pid != os.getpid() and each.transaction_id < newest]
+        self._since = {each: self._since.get(each, now_ns) for each in others}
+        oldest = min(self._since, key=lambda each: self._since[each], default=None)
+        if oldest is None or now_ns - self._since[oldest] < OLD_READER_NS:
+            return ""
+        return (
+            f"process {oldest.pid} has been reading the same old state of this node for over "
+            f"{OLD_READER_NS // 1_000_000_000} s, so its file grows instead of reusing space: resume that "
+            "process if it is paused, or end it"
+        )
+
+
+def _size(size_bytes: int) -> str:
+    for unit, factor in (("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)):
+        if size_bytes >= factor:
+            return f"{size_bytes / factor:.1f} {unit}"
+    return f"{size_bytes} bytes"

@@ -1,0 +1,234 @@
+"""Removes erased data from all files of this node.
+
+An erase is applied like any command. From then on, no read finds the key or its history. But the files still
+contain the data, until these steps are done:
+
+    the sweep deletes the history that is compacted
+    the state is rewritten, because the pages of its file still contain deleted rows
+    the log is cut after the erase's entry, and rewritten
+    the node checks that nothing else is left: old generations, snapshots, files put aside
+    the file `erased` in the generation records that all is removed (see
+    raftstate.server.storage.state.erased)
+
+Regular checks find the next step to take. So the work continues after a failure or a restart.
+
+A state that was received from another node, or rebuilt from one, has no such file. So all steps are repeated
+for it. Erasures that come during the steps wait for the next round, and share it.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterable
+from pathlib import Path
+
+from raftstate._util.logs import get_logger
+from raftstate.errors import RaftstateError
+from raftstate.server.machine.machine import Machine
+from raftstate.server.node.consensus.driver_part import DriverPart
+from raftstate.server.node.environment import Clock, Timer
+from raftstate.server.node.files.defragment import Rewritten
+from raftstate.server.node.files.erase_files import NodeFiles
+from raftstate.server.storage.files import disk_failure
+from raftstate.server.storage.state.erased import read_erased
+
+log = get_logger("raftstate.node.files.erase")
+
+LOOK_S = 0.25
+"""Interval between checks for the next step."""
+QUIET_NS = 1_000_000_000
+"""The steps begin when there was no new erase for so long, so that erases in a row share them."""
+QUIET_NS_MAX = 10_000_000_000
+"""The longest wait for that."""
+FOLLOWERS_NS_MAX = 10_000_000_000
+"""How long a leader waits, before it cuts its log, for followers that are up to get the entries. After the
+cut, those without them need a snapshot."""
+RETRY_NS_MIN, RETRY_NS_MAX = 5_000_000_000, 300_000_000_000
+"""Delay after a failure. It doubles with each failure in a row."""
+_LEFTOVERS = ("state-", "log.", "aside", "blanking")
+"""Prefixes of names in the data directory that may hold erased data, apart from the current generation: old
+generations, unfinished copies, and files put aside when this node was replaced."""
+_SNAPSHOT = "snapshot-"
+"""Prefix of snapshots' names. Only those made before the state was clean may hold erased data."""
+
+
+class Eraser(DriverPart):
+    """Removes erased data from the files of one node. All methods and callbacks run on the node's event loop.
+
+    Raises `StorageError` if the file `erased` can't be read.
+    """
+
+    def __init__(self, machine: Machine, files: NodeFiles, clock: Clock, data_directory: Path) -> None:
+        self._machine = machine
+        self._files = files
+        self._clock = clock
+        self._data_directory = data_directory
+        self.erased_index = read_erased(files.generation())
+        """No file of this node holds anything that was erased up to this entry."""
+        self._clean_index = 0
+        """The same for the state's current generation alone."""
+        self._log_clean_index = 0
+        """The same for the log's files alone."""
+        self._retired_for = 0
+        """The clean index at which older snapshots were last retired."""
+        self._old_snapshots: set[str] = set()
+        """Names of the snapshots that were retired then."""
+        self._seen_index = self._seen_ns = self._first_ns = 0
+        self._cut_from_ns = 0
+        self._busy = self._is_rewriting = False
+        self._epoch = 0
+        self._retry_ns, self._pause_ns = 0, RETRY_NS_MIN
+        self._timer: Timer | None = None
+        self._closing = False
+
+    def start(self) -> None:
+        """Begin the regular checks. They also continue what an earlier run has left."""
+        self._timer = self._clock.call_later(LOOK_S, self._look)
+
+    def close(self) -> None:
+        """Stop the regular checks."""
+        self._closing = True
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def state_installed(self) -> None:
+        """See `DriverPart.state_installed`. The log was emptied, too."""
+        self._log_clean_index = self._retired_for = 0
+        self._state_replaced()
+        # A snapshot's files hold only rows that existed when they were written. If the sweep has nothing left
+        # to delete, these rows include no erased data.
+        if not self._machine.sweep_pending:
+            self._clean_index = self._machine.last_erase_index
+
+    def state_exchanged(self) -> None:
+        """See `DriverPart.state_exchanged`."""
+        if self._is_rewriting:
+            self.erased_index = read_erased(self._files.generation())
+        else:
+            self._state_replaced()
+
+    def _state_replaced(self) -> None:
+        self._epoch += 1
+        self._busy = self._is_rewriting = False
+        self.erased_index = read_erased(self._files.generation())
+        # If the log was replayed on the new state, an erase in it has left the values in free pages.
+        self._clean_index = 0
+
+    def _look(self) -> None:
+        if self._closing:
+            return
+        self._timer = self._clock.call_later(LOOK_S, self._look)
+        now_ns = self._clock.monotonic_ns()
+        if self._machine.last_erase_index > self.erased_index and not self._busy and now_ns >= self._retry_ns:
+            try:
+                self._advance(now_ns)
+            except RaftstateError as error:
+                self._failed(error)
+
+    def _advance(self, now_ns: int) -> None:
+        """Take the next step."""
+        is_quiet = self._is_quiet(now_ns)
+        # A round that has rewritten the state is finished first. Otherwise steady erases would keep the log
+        # from ever being cut.
+        if self._clean_index <= self.erased_index:
+            if is_quiet and not self._machine.sweep_pending:
+                self._begin(self._files.rewrite_state, self._state_rewritten, is_rewriting=True)
+            return
+        target = self._clean_index
+        if self._retired_for < target:
+            self._retired_for = target
+            self._files.retire_snapshots()
+            self._old_snapshots = {name for name in self._names() if name.startswith(_SNAPSHOT)}
+        if self._log_clean_index < target:
+            self._clean_log(target, now_ns)
+            return
+        left = list(self._leftovers())
+        if left:
+            self._files.alarm(
+                f"erased data may still be in {', '.join(left)}, which is being read or written"
+            )
+            return
+        self._begin(lambda done: self._files.write_erased(target, done), lambda: self._erased(target))
+
+    def _is_quiet(self, now_ns: int) -> bool:
+        """Return whether no more erases are expected right now, or they have been awaited for long enough."""
+        if self._seen_index != self._machine.last_erase_index:
+            if self._seen_index <= self.erased_index:
+                self._first_ns = now_ns
+            self._seen_index = self._machine.last_erase_index
+            self._seen_ns = now_ns
+        return now_ns - self._seen_ns >= QUIET_NS or now_ns - self._first_ns >= QUIET_NS_MAX
+
+    def _clean_log(self, target: int, now_ns: int) -> None:
+        if self._files.durable_index() < target:
+            return
+        if self._files.log_boundary() < target:
+            self._cut_from_ns = self._cut_from_ns or now_ns
+            if self._files.followers_lack(target) and now_ns - self._cut_from_ns < FOLLOWERS_NS_MAX:
+                return
+            self._cut_from_ns = 0
+            self._begin(lambda done: self._files.cut_log(target, done), lambda: None)
+            return
+        self._begin(self._files.rewrite_log, lambda: self._log_rewritten(target))
+
+    def _leftovers(self) -> Iterable[str]:
+        """Yield names in the data directory that may hold erased data."""
+        current = self._files.generation().name
+        for name in self._names():
+            if name in self._old_snapshots or (name.startswith(_LEFTOVERS) and name != current):
+                yield name
+
+    def _names(self) -> list[str]:
+        try:
+            return sorted(os.listdir(self._data_directory))
+        except OSError as error:
+            raise disk_failure("listing the data directory", self._data_directory, error) from error
+
+    # -- steps that take a while
+
+    def _begin(
+        self,
+        step: Callable[[Callable[[object], None]], None],
+        then: Callable[..., None],
+        *,
+        is_rewriting: bool = False,
+    ) -> None:
+        """Begin a step. `then` is called if it succeeds, unless the state was replaced meanwhile."""
+        epoch = self._epoch
+        self._busy, self._is_rewriting = True, is_rewriting
+
+        def done(result: object) -> None:
+            if self._closing or epoch != self._epoch:
+                return
+            self._busy = self._is_rewriting = False
+            if isinstance(result, BaseException):
+                self._failed(result)
+                return
+            self._retry_ns, self._pause_ns = 0, RETRY_NS_MIN
+            if isinstance(result, Rewritten):
+                then(result)
+            else:
+                then()
+
+        try:
+            step(done)
+        except RaftstateError:
+            self._busy = self._is_rewriting = False
+            raise
+
+    def _state_rewritten(self, result: Rewritten) -> None:
+        self._clean_index = max(self._clean_index, result.clean_index)
+
+    def _log_rewritten(self, target: int) -> None:
+        self._log_clean_index = target
+
+    def _erased(self, target: int) -> None:
+        self.erased_index = target
+        self._files.alarm("")
+        log.info("erased from all files", index=target)
+
+    def _failed(self, error: BaseException) -> None:
+        self._retry_ns = self._clock.monotonic_ns() + self._pause_ns
+        self._pause_ns = min(2 * self._pause_ns, RETRY_NS_MAX)
+        log.warning("erased data not removed from files yet", error=str(error))
+        self._files.alarm(f"erased data is still in files of this node, which will try again: {error}")

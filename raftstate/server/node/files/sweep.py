@@ -1,0 +1,120 @@
+"""Deletes the history that compactions have made superfluous, in slices between the portions of entries.
+
+Each slice is a transaction on the event loop, and nobody waits for it. So slices are short, with pauses
+between them. The pauses get shorter if compactions come faster than the sweep.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from raftstate._util.logs import get_logger
+from raftstate.server.machine.machine import Machine
+from raftstate.server.node.environment import Clock
+from raftstate.server.node.files.state_queue import StateQueue
+from raftstate.server.storage.state.state import StateStore
+
+log = get_logger("raftstate.node.files.sweep")
+
+SLICE_NS = 3_000_000
+"""How long a slice may block the event loop. A portion of entries takes as long."""
+CHANGES = 200
+"""Changes in the first slice. It takes about 3 ms if each change also deletes rows of other keys."""
+CHANGES_MAX = 2_000
+"""The most changes in a slice, even if slices are quick, because the next rows may take longer."""
+PAUSE_S = 0.015
+"""Pause between two slices. It leaves most of the event loop's time to other work."""
+PAUSE_BUSY_S = 0.030
+"""Pause between two slices if entries were applied meanwhile."""
+PAUSE_S_MIN = 0.003
+"""The shortest pause, however far the sweep is behind. It leaves about half of the event loop's time to other
+work."""
+
+
+class Sweep:
+    """Sweeps one node's state. All methods and callbacks run on the node's event loop.
+
+    Args:
+        queue: each slice is a job of its own.
+        may_write: returns whether a transaction may begin now. If not, `go_on` must be called once it may.
+        needs_before: see `ApplierEvents.needs_before`.
+        made: called after each slice.
+        failed: called with the error if a slice fails. The sweep then rests until `go_on`.
+    """
+
+    def __init__(
+        self,
+        machine: Machine,
+        state: StateStore,
+        clock: Clock,
+        queue: StateQueue,
+        *,
+        may_write: Callable[[], bool],
+        needs_before: Callable[[int], bool],
+        made: Callable[[], None],
+        failed: Callable[[Exception], None],
+    ) -> None:
+        self._machine = machine
+        self._state = state
+        self._clock = clock
+        self._queue = queue
+        self._may_write = may_write
+        self._needs_before = needs_before
+        self._made = made
+        self._failed = failed
+        self._is_scheduled = False
+        self._changes = CHANGES
+        self._is_busy = False
+        """Whether entries were applied since the last slice."""
+        self._is_pending = False
+        self._compactions_behind = 0
+        """Number of compactions that came before the sweep had finished earlier ones."""
+
+    def applied(self) -> None:
+        """Take note that entries were applied."""
+        self._is_busy = True
+
+    def compacted(self) -> None:
+        """Take note of a compaction."""
+        self._compactions_behind += self._is_pending
+
+    def go_on(self) -> None:
+        """Schedule the next slice after a pause, if anything is left to sweep."""
+        self._is_pending = self._machine.sweep_pending
+        if not self._is_pending:
+            self._compactions_behind = 0
+        elif not self._is_scheduled:
+            pause_s = PAUSE_BUSY_S if self._is_busy else PAUSE_S
+            # If the sweep didn't keep up, the files would grow as long as the writes go on.
+            pause_s = max(PAUSE_S_MIN, pause_s / (1 + self._compactions_behind))
+            self._is_busy = False
+            self._is_scheduled = True
+            self._clock.call_later(pause_s, self._put_slice)
+
+    def _put_slice(self) -> None:
+        self._queue.put(self._make_slice)
+
+    def _make_slice(self) -> None:
+        self._is_scheduled = False
+        if not self._machine.sweep_pending or not self._may_write():
+            return  # another state may have replaced the one that was to be swept
+        if not self._needs_before(self._machine.compacted_revision):
+            began_ns = self._clock.monotonic_ns()
+            try:
+                with self._state.write() as tables:
+                    swept = self._machine.sweep(tables, self._changes)
+            except Exception as error:  # noqa: BLE001 - not swallowed: it is passed on
+                self._failed(error)
+                return
+            self._set_pace(swept, self._clock.monotonic_ns() - began_ns)
+            if not self._machine.sweep_pending:
+                log.info("history deleted", compacted_revision=self._machine.compacted_revision)
+            self._made()
+        self.go_on()
+
+    def _set_pace(self, swept: int, took_ns: int) -> None:
+        """Make the next slice shorter if this one took too long, or longer if it had time left."""
+        if took_ns > SLICE_NS:
+            self._changes = max(1, self._changes // 2)
+        elif took_ns < SLICE_NS // 2 and swept >= self._changes:
+            self._changes = min(self._changes * 2, CHANGES_MAX)

@@ -1,0 +1,592 @@
+"""A node for the gRPC services (raftstate.server.rpc): awaitable calls on top of the driver's callbacks.
+
+Call everything on the node's event loop. Only long reads, and events that watches have missed, are read on
+two threads. Cancelling a call only ends the wait: a write that was already appended stays in the log and may
+still be applied.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from typing import TYPE_CHECKING, TypeVar
+
+from raftstate._util.threads import Workers
+from raftstate.errors import (
+    ClosedError,
+    DataLossError,
+    DeadlineError,
+    FailedPreconditionError,
+    IndefiniteError,
+    InvalidArgumentError,
+    InvariantError,
+    NoLeaderError,
+    RaftstateError,
+    ResourceExhaustedError,
+    UnimplementedError,
+)
+from raftstate.pb.v1 import cluster_pb2
+from raftstate.server.machine.reader import Reader
+from raftstate.server.machine.rows.tables import Table
+from raftstate.server.machine.types import Code, Item, ItemResult
+from raftstate.server.machine.users import Users
+from raftstate.server.node.consensus.driver import Driver
+from raftstate.server.node.consensus.driver_part import DriverPart
+from raftstate.server.node.consensus.freshness import Confirmed, Freshness
+from raftstate.server.node.members.membership import Membership
+from raftstate.server.node.peers.messages import (
+    Executed,
+    MemberRequest,
+    MembersChanged,
+    Outcome,
+    Rejected,
+    refused,
+)
+from raftstate.server.node.reader import LocalReader
+from raftstate.server.node.service import ReadConsistency, member_message
+from raftstate.server.node.watch.hub import WatchHub
+from raftstate.server.node.watch.stream import Watches
+from raftstate.server.raft.roles import Role as CoreRole
+from raftstate.server.raft.types import NONE
+
+if TYPE_CHECKING:  # so that this module can be imported without lmdb
+    from raftstate.server.node.files.applier import StateApplier
+    from raftstate.server.node.files.defragment import Defragmenter
+    from raftstate.server.node.files.erase import Eraser
+    from raftstate.server.node.repair.scrub import Scrubber
+    from raftstate.server.storage.log.log import LogStore
+    from raftstate.server.storage.state.state import StateStore
+
+T = TypeVar("T")
+
+OPEN_READS_MAX = 384
+"""Below LMDB's 512 reader slots, because checkpoints need two and reads must not take them."""
+_ERRORS: dict[Code, type[RaftstateError]] = {
+    Code.NO_LEADER: NoLeaderError,
+    Code.RESOURCE_EXHAUSTED: ResourceExhaustedError,
+    Code.FAILED_PRECONDITION: FailedPreconditionError,
+    Code.INVALID: InvalidArgumentError,
+    Code.UNIMPLEMENTED: UnimplementedError,
+}
+
+
+class LocalService(DriverPart):
+    """A running node. `on_damage`: called with damage found by a read or a watch."""
+
+    def __init__(
+        self,
+        driver: Driver,
+        membership: Membership,
+        log: LogStore,
+        state: StateStore,
+        *,
+        on_damage: Callable[[DataLossError], object],
+        applier: StateApplier,
+        scrubber: Scrubber,
+        defragmenter: Defragmenter,
+        eraser: Eraser,
+        name: str,
+        version: str,
+    ) -> None:
+        self._driver = driver
+        self._membership = membership
+        self._log = log
+        self._state = state
+        self._clock = clock = driver.world.clock
+        self._on_damage = on_damage
+        self._applier = applier
+        self._scrubber = scrubber
+        self.defragmenter = defragmenter
+        self.eraser = eraser
+        self._name = name
+        self._version = version
+        self._committed_at_start = driver.committed_index
+        """The last index that this node knew to be committed at its start. No read returns an older state."""
+        self.freshness = Freshness(clock, driver.read, lambda: driver.applied_index, self._error)
+        self.open_reads = 0
+        """The number of open reads, each with a reader slot of the state."""
+        self._reads = Workers("raftstate-read")
+        self._watch_reads = Workers("raftstate-watch")
+        self.watch_hub = WatchHub(
+            state.read,
+            clock,
+            self._watch_reads.run,
+            self.freshness.confirm,
+            on_damage=on_damage,
+            on_first=lambda: driver.ask_for_commits(),
+        )
+        """Must be notified of applied entries (`ApplierEvents.changed`)."""
+        self.metrics_address = ""
+        """host:port of this node's metrics, once they are served; empty: none."""
+        self.stream_port = self.stream_token = 0
+        """The port and the token for streams over plain TCP; 0: none."""
+        self._leader_changes: list[Callable[[int], None]] = []
+        driver.add(self)
+        self.fitness_changed()  # the state may have been found wrong before
+
+    # -- notifications from the driver
+
+    def leader_changed(self, leader: int) -> None:
+        """See `DriverPart.leader_changed`."""
+        for changed in self._leader_changes:
+            changed(leader)
+
+    def state_installed(self) -> None:
+        """See `DriverPart.state_installed`."""
+        self.watch_hub.state_replaced()
+
+    def is_followed(self) -> bool:
+        """See `DriverPart.is_followed`."""
+        return self.watch_hub.watch_count > 0 or self.freshness.is_renewing
+
+    def stopped(self, reason: str) -> None:
+        """See `DriverPart.stopped`. Watches don't end by themselves. They could miss changes from now on,
+        because the driver no longer reports a replaced state.
+        """
+        self.watch_hub.close()
+
+    # -- identity and state
+
+    @property
+    def cluster_id(self) -> int:
+        """The node's cluster."""
+        return self._driver.snapshots.cluster_id
+
+    @property
+    def node_id(self) -> int:
+        """The node's id."""
+        return self._driver.raw.raft.id
+
+    @property
+    def birth(self) -> int:
+        """The number that tells this cluster from others with the same id; 0: it has none yet."""
+        birth = self._driver.applied.birth
+        return 0 if birth is None else birth.number
+
+    @property
+    def machine_version(self) -> int:
+        """The current version of the rules for commands."""
+        return self._driver.applied.machine_version
+
+    @property
+    def term(self) -> int:
+        """The node's Raft term."""
+        return self._driver.raw.raft.term
+
+    @property
+    def applied_index(self) -> int:
+        """The last applied log entry."""
+        return self._driver.applied_index
+
+    @property
+    def revision(self) -> int:
+        """The store's revision on this node."""
+        return self._driver.applied.revision
+
+    @property
+    def is_serving(self) -> bool:
+        """Whether the node can answer requests."""
+        return self._driver.running
+
+    @property
+    def may_read(self) -> bool:
+        """Whether the node may serve its data."""
+        return self._driver.fitness.may_read and not self._driver.applied.is_blank
+
+    def leader(self) -> tuple[int, str]:
+        """Return (id, client address) of the leader; (0, ""): unknown."""
+        lead = self._driver.raw.raft.lead
+        member = self._driver.applied.member(lead)
+        return (lead, member.client_address) if member is not None else (NONE, "")
+
+    @property
+    def leader_silent_ms(self) -> int:
+        """Time since the leader was last heard from, in ms; 0 on the leader itself."""
+        if self._driver.raw.raft.state is CoreRole.LEADER:
+            return 0
+        return max(0, self._clock.monotonic_ns() - self._driver.leadership.leader_heard_ns) // 1_000_000
+
+    @property
+    def users(self) -> Users:
+        """The cluster's users and their rights, as applied here."""
+        return self._driver.applied.users
+
+    async def confirm_users(self, max_age_ms: int, *, timeout_s: float) -> None:
+        """Wait until `users` are at most `max_age_ms` old; 0: until they include every change that was
+        acknowledged before this call.
+
+        Raises `NoLeaderError` if that can't be confirmed in time, and `ClosedError` if the node stops.
+        """
+        try:
+            if max_age_ms:
+                deadline_ns = self._clock.boot_ns() + int(timeout_s * 1e9)
+                await self.freshness.find(max_age_ms, deadline_ns)
+            else:
+                await self.freshness.confirm(timeout_s)
+        except (NoLeaderError, DeadlineError) as error:
+            raise NoLeaderError(
+                f"this node can't confirm users and rights at present: {error.message}", detail=error.detail
+            ) from error
+
+    # -- writes
+
+    async def write(self, item: Item, *, commands: int, timeout_s: float) -> tuple[int, int, ItemResult]:
+        """Apply one item. Return (index of its log entry, revision after it, result). A `Refused` result is
+        returned, not raised.
+
+        `commands`: the number of commands in a batch; 1 for other items. These errors mean that the item was
+        not applied: `NoLeaderError` (its detail may have term, leader_id, leader_address and
+        leader_silent_ms), `ResourceExhaustedError`, `FailedPreconditionError` and `ClosedError`.
+        `IndefiniteError`: the outcome is unknown after `timeout_s`.
+        """
+        waiting: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
+        request = self._driver.submit(item, commands, int(timeout_s * 1e9), _resolver(waiting))
+        try:
+            outcome = await waiting
+        except asyncio.CancelledError:
+            if request is not None:
+                request.abandon()
+            raise
+        if isinstance(outcome, Executed):
+            return outcome.index, outcome.revision, outcome.result
+        raise self._error(outcome)
+
+    def _error(self, rejected: Rejected) -> RaftstateError:
+        lead, address = self.leader()
+        detail: dict[str, object] = {
+            "term": self.term,
+            "leader_id": lead,
+            "leader_address": address,
+            "leader_silent_ms": self.leader_silent_ms,
+        }
+        fault = rejected.fault
+        if not rejected.applied_never:
+            return IndefiniteError(fault.message, field=fault.field, detail=detail)
+        if not self._driver.running:
+            return ClosedError(fault.message, detail=detail)
+        return _ERRORS.get(fault.code, FailedPreconditionError)(
+            fault.message, field=fault.field, detail=detail
+        )
+
+    # -- reads
+
+    @asynccontextmanager
+    async def reader(
+        self,
+        consistency: ReadConsistency,
+        *,
+        max_staleness_ms: int,
+        timeout_s: float,
+        min_applied_index: int = 0,
+    ) -> AsyncIterator[LocalReader]:
+        """Return a context for reads. Entering it waits until the state is fresh enough and includes the log
+        entry `min_applied_index`. `max_staleness_ms` only applies to BOUNDED.
+
+        Entering raises `NoLeaderError` if freshness can't be confirmed within `timeout_s`, `DeadlineError` if
+        applying is too far behind, `ClosedError` or `DataLossError`.
+
+        A bounded read uses the newest existing confirmation. If that is too old, the read is confirmed like a
+        linearizable one, and again if that takes longer than `max_staleness_ms`.
+        """
+        if not self._driver.running:
+            raise ClosedError("this node is not serving")
+        self._require_shown()
+        self._require_state()
+        confirmed = await self._freshen(consistency, max_staleness_ms, timeout_s, min_applied_index)
+        if self.open_reads >= OPEN_READS_MAX:
+            raise ResourceExhaustedError(
+                f"{self.open_reads} reads are under way at this node, its limit; try again, or another node"
+            )
+        self._require_shown()
+        needed = self._driver.applied_index if confirmed is not None else min_applied_index
+        self.open_reads += 1
+        try:
+            with self._state.read() as tables:
+                try:
+                    reader = Reader(tables)
+                except DataLossError as error:
+                    self._on_damage(error)
+                    raise
+                if reader.applied_index < needed:
+                    raise InvariantError(
+                        f"a read sees index {reader.applied_index}, but {needed} was applied before it began"
+                    )
+                yield LocalReader(
+                    reader,
+                    lambda: None if confirmed is None else self.freshness.bound_us(confirmed),
+                    self._driver.lease_clock_ms,
+                    self._reads,
+                    self._require_shown,
+                    self._on_damage,
+                )
+        finally:
+            self.open_reads -= 1
+
+    def _require_shown(self) -> None:
+        if not self._driver.fitness.may_read:
+            raise self._hidden()
+
+    def _hidden(self) -> DataLossError:
+        return DataLossError(f"this node can't serve reads: {self._driver.fitness.why_not_read()}")
+
+    def fitness_changed(self) -> None:
+        """See `DriverPart.fitness_changed`."""
+        if self._driver.fitness.may_read:
+            self.watch_hub.show()
+        else:
+            self.watch_hub.withhold(self._hidden())
+
+    async def _freshen(
+        self, consistency: ReadConsistency, max_staleness_ms: int, timeout_s: float, min_applied_index: int
+    ) -> Confirmed | None:
+        """Wait until this node's state is fresh enough for a read. Return the state's age, if known."""
+        deadline_ns = self._clock.boot_ns() + int(timeout_s * 1e9)
+        if consistency is ReadConsistency.LINEARIZABLE:
+            # Its index usually also covers the requested one.
+            confirmed = await self.freshness.confirm(timeout_s)
+            await self._wait_for(min_applied_index, deadline_ns)
+            return confirmed
+        await self._wait_for(max(min_applied_index, self._replayed_to()), deadline_ns)
+        if consistency is ReadConsistency.BOUNDED:
+            return await self.freshness.within(max_staleness_ms, deadline_ns)
+        return self.freshness.newest()
+
+    def _replayed_to(self) -> int:
+        """Return the index that must be applied before any read. Raises `DataLossError` if a damaged log
+        record prevents that; other nodes are being asked for it.
+        """
+        index, damaged = self._committed_at_start, self._log.first_damaged_index
+        if damaged is not None and self._driver.applied_index < damaged <= index:
+            raise DataLossError(
+                f"this node has applied {self._driver.applied_index} of the {index} entries that it knew to "
+                f"be committed, and entry {damaged} of its log is damaged; until it is mended, read elsewhere"
+            )
+        return index
+
+    async def _wait_for(self, index: int, deadline_ns: int) -> None:
+        """Wait until this node has applied a log entry."""
+        if index <= self._driver.applied_index:
+            return
+        waiting: asyncio.Future[int | Rejected] = asyncio.get_running_loop().create_future()
+        timeout_ns = max(0, deadline_ns - self._clock.boot_ns())
+        self._driver.wait_for(index, timeout_ns, _resolver(waiting))
+        outcome = await waiting
+        if isinstance(outcome, Rejected):
+            if self._driver.running:
+                raise DeadlineError(outcome.fault.message)
+            raise self._error(outcome)
+
+    def _require_state(self) -> None:
+        """Raise `NoLeaderError` if this node is joining, because it has no data before its first snapshot."""
+        if self._driver.applied.is_blank:
+            raise NoLeaderError("this node is joining its cluster and has no data yet; ask another node")
+
+    def watches(self) -> Watches:
+        """Create the watches for a new stream.
+
+        Raises `ResourceExhaustedError` at the limit of streams, and `NoLeaderError` if this node is joining
+        and has no state yet.
+        """
+        self._require_state()
+        return Watches(self.watch_hub)
+
+    # -- operations
+
+    def status(self) -> cluster_pb2.StatusResponse:
+        """Return the node's status. It has no header, and needs no leader."""
+        status = self.figures()
+        with self._state.read() as tables:
+            status.keys = tables.count(Table.INDEX)
+        status.state_free_bytes = self.defragmenter.free_bytes()
+        return status
+
+    def figures(self) -> cluster_pb2.StatusResponse:
+        """Return the node's status without the fields that need a read of its state. So it also works while
+        clients use all readers' slots.
+        """
+        raft = self._driver.raw.raft
+        applied = self._driver.applied
+        member = applied.member(raft.id)
+        scrub_age_ms, scrub_period_ms = self._scrubber.times_ms()
+        alarms = self._driver.fitness.alarms
+        if self._driver.halted is not None:
+            alarms = (f"halted: {self._driver.halted}", *alarms)
+        return cluster_pb2.StatusResponse(
+            name=self._name,
+            version=self._version,
+            role=cluster_pb2.ROLE_LEARNER if raft.is_learner else f"ROLE_{raft.state.name}",
+            leader_id=raft.lead,
+            leader_silent_ms=self.leader_silent_ms,
+            commit_index=raft.raft_log.committed,
+            durable_applied_index=self._state.durable_applied_index,
+            first_log_index=raft.raft_log.first_index(),
+            last_log_index=raft.raft_log.last_index(),
+            digest=applied.digest,
+            machine_version=applied.machine_version,
+            log_bytes=self._log.size_bytes(),
+            state_bytes=self._state.size_bytes(),
+            sessions=applied.sessions,
+            compacted_revision=applied.compacted_revision,
+            leases=applied.leases,
+            watches=self.watch_hub.watch_count,
+            members=map(member_message, applied.members),
+            progress=self._progress(),
+            alarms=alarms,
+            incarnation=member.incarnation if member is not None else 0,
+            metrics_address=self.metrics_address,
+            checkpoint_age_ms=self._applier.checkpoints.age_ns // 1_000_000,
+            disk_free_bytes=self._state.disk_free_bytes(),
+            log_map_bytes=self._log.map_bytes,
+            state_map_bytes=self._state.map_bytes,
+            wall_clock_ms=self._clock.wall_ns() // 1_000_000,
+            last_erase_index=applied.last_erase_index,
+            erased_index=self.eraser.erased_index,
+            rebuild=self.defragmenter.why,
+            rebuild_done_bytes=self.defragmenter.done_bytes,
+            rebuild_total_bytes=self.defragmenter.total_bytes,
+            scrub_age_ms=scrub_age_ms,
+            scrub_period_ms=scrub_period_ms,
+            stream_port=self.stream_port,
+            stream_token=self.stream_token,
+        )
+
+    def _progress(self) -> list[cluster_pb2.PeerProgress]:
+        raft = self._driver.raw.raft
+        if raft.state is not CoreRole.LEADER:
+            return []
+        last = raft.raft_log.last_index()
+        return [
+            cluster_pb2.PeerProgress(
+                id=peer,
+                match_index=item.match,
+                next_index=item.next,
+                state=item.state.name.lower(),
+                recently_active=item.recent_active,
+                lag_entries=max(0, last - item.match),
+                lag_ms=self._driver.follower_lag_ns(item.match) // 1_000_000,
+            )
+            for peer, item in raft.tracker.visit()
+            if peer != raft.id
+        ]
+
+    def defragment(self) -> int:
+        """Start rewriting the state's files without free space. Return their size before that.
+
+        Raises `FailedPreconditionError` if this is already in progress, and `ResourceExhaustedError` if the
+        disk has no room for a second copy.
+        """
+        return self.defragmenter.begin("defragment", lambda _: None)
+
+    async def transfer_leader(self, target_id: int, *, timeout_s: float) -> int:
+        """Hand leadership to `target_id` (0: the most up-to-date voter). Return the new leader's id.
+
+        Raises `InvalidArgumentError` (no such voter), `NoLeaderError`, or `FailedPreconditionError` (nobody
+        can take over, or the transfer was cancelled).
+        """
+        raft = self._driver.raw.raft
+        voters = self._driver.applied.conf_state.voters
+        if target_id and target_id not in voters:
+            names = ", ".join(
+                f"{member.id} ({member.name})"
+                for member in self._driver.applied.members
+                if member.id in voters
+            )
+            raise InvalidArgumentError(
+                f"node {target_id} is no voter; the voters are {names}", field="target_id"
+            )
+        before = raft.lead
+        if before == NONE:
+            raise self._error(refused(Code.NO_LEADER, self._driver.leadership.describe_leader()))
+        if before == target_id:
+            return before
+        if why := self._why_no_heir(target_id):
+            raise FailedPreconditionError(why)
+        changed: asyncio.Future[int] = asyncio.get_running_loop().create_future()
+
+        def watch(lead: int) -> None:
+            if lead not in (NONE, before) and not changed.done():
+                changed.set_result(lead)
+
+        self._leader_changes.append(watch)
+        try:
+            self._driver.transfer_leader(target_id)
+            async with asyncio.timeout(timeout_s):
+                return await changed
+        except TimeoutError:
+            known = self._why_no_heir(target_id) or self._driver.leadership.describe_leader()
+            message = f"leadership was not handed over within {timeout_s:.1f} s; {known}"
+            raise FailedPreconditionError(message) from None
+        finally:
+            self._leader_changes.remove(watch)
+
+    def _why_no_heir(self, target_id: int) -> str:
+        """Return why nobody can take over from this node; empty: somebody can, or this node does not lead.
+        `target_id`: see `transfer_leader`.
+        """
+        raft, applied = self._driver.raw.raft, self._driver.applied
+        heirs = {target_id} if target_id else {*applied.conf_state.voters} - {raft.id}
+        if raft.state is not CoreRole.LEADER or any(self._driver.upkeep.knows(heir) for heir in heirs):
+            return ""
+        names = ", ".join(member.name for member in applied.members if member.id in heirs)
+        if not names:
+            return f"{self._name} is the only voter, so nobody can take over"
+        return (
+            f"{self._name} leads, and can't reach {names}: start what is down, and check that these machines"
+            " reach each other's peer ports"
+        )
+
+    # -- members
+
+    async def members(self, *, timeout_s: float) -> cluster_pb2.MemberListResponse:
+        """Return the members, including every change acknowledged before the call. The answer has no header.
+
+        Raises the errors of a linearizable read.
+        """
+        await self.freshness.confirm(timeout_s)
+        return cluster_pb2.MemberListResponse(
+            members=map(member_message, self._driver.applied.members),
+            leader_id=self._driver.raw.raft.lead,
+            commit_index=self._driver.raw.raft.raft_log.committed,
+            progress=self._progress(),
+            times=self.cluster_times(),
+        )
+
+    async def change_members(self, request: MemberRequest, *, timeout_s: float) -> MembersChanged:
+        """Ask the leader to change the membership. Return when it has applied the change.
+
+        These errors mean that nothing was changed: `InvalidArgumentError` (malformed, or no such member),
+        `FailedPreconditionError` (refused; the message says why), `ResourceExhaustedError` (too many
+        members), `UnimplementedError` (the machine version is too low), `NoLeaderError` and `ClosedError`.
+        `IndefiniteError`: the outcome is unknown.
+        """
+        waiting: asyncio.Future[MembersChanged | Rejected] = asyncio.get_running_loop().create_future()
+        self._membership.submit(request, int(timeout_s * 1e9), _resolver(waiting))
+        outcome = await waiting
+        if isinstance(outcome, Rejected):
+            raise self._error(outcome)
+        return outcome
+
+    def cluster_times(self) -> cluster_pb2.ClusterTimes:
+        """Return the cluster's timing settings, for a node that joins."""
+        timing = self._driver.timing
+        return cluster_pb2.ClusterTimes(
+            heartbeat_ms=timing.heartbeat_ms,
+            election_timeout_ms=timing.election_timeout_ms,
+            history_retention_s=self._driver.history_retention_ns // 1_000_000_000,
+        )
+
+    def close(self) -> None:
+        """End the reading threads after their current read. The driver was stopped."""
+        self._reads.shutdown(cancel_futures=True)
+        self._watch_reads.shutdown(cancel_futures=True)
+
+
+def _resolver(waiting: asyncio.Future[T]) -> Callable[[T], None]:
+    """Return a function that resolves a future, unless it was cancelled meanwhile."""
+
+    def resolve(outcome: T) -> None:
+        if not waiting.done():
+            waiting.set_result(outcome)
+
+    return resolve

@@ -1,0 +1,162 @@
+"""Tells whether a peer belongs to this node's cluster, or to another one with the same id.
+
+A cluster is born when its first leader draws a random number and commits it (`machine.types.Birth`). A node
+that begins alone under the id of a running cluster, because it lost its disk or its settings name no other
+member, founds another cluster, with another birth. Both go on calling each other:
+
+    the peer has         then
+    the same birth       it is of this cluster: what it says about removals holds, because ids are never used
+                         again
+    another birth        it is of another cluster: nobody ends because of it
+    a birth, and this    if this node's state is of an older release, and includes the entry that the birth
+    node has none yet    is from, it is another cluster. If the other one ran such a release, too, this node
+                         is only behind. Otherwise nobody can tell: a cluster that has only just begun looks
+                         like any other
+    no birth             it is of an older release, or its cluster is only just beginning: nobody can tell
+
+If nobody can tell, a removal counts once a majority of the voters has reported it.
+
+A node that is alone in its cluster and is called by a running member of another one is probably the one that
+began by mistake. So it refuses clients for as long as it is called.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from raftstate._util.logs import get_logger
+from raftstate.server.machine.types import BIRTH_SINCE, Birth
+from raftstate.server.node.consensus.driver import Driver
+from raftstate.server.node.peers.frames import Hello, Welcome
+from raftstate.server.node.peers.removal import is_over
+from raftstate.server.raft.quorum import is_majority
+from raftstate.server.raft.roles import Role
+
+log = get_logger("raftstate.node.members.cluster_identity")
+
+CALLS_NS = 10_000_000_000
+"""How long a call or a refusal counts. A refused peer calls again within two seconds."""
+_LIMIT = "another-cluster"
+
+
+def is_same_cluster(
+    own: Birth | None, applied_index: int, machine_version: int, told: Birth | None
+) -> bool | None:
+    """Return whether a peer with the birth `told` is of this node's cluster; None: nobody can tell.
+
+    `applied_index`, `machine_version`: of this node's state.
+    """
+    if told is None:
+        return None
+    if own is not None:
+        return own.number == told.number
+    if machine_version >= BIRTH_SINCE:
+        return None
+    if told.index <= applied_index:
+        return False
+    # A node that begins alone gives its cluster a birth at once.
+    return True if told.was_older else None
+
+
+class ClusterIdentity:
+    """One node's view of its own cluster and of others with the same id. Belongs to the driver's thread.
+
+    Args:
+        driver: this node's driver.
+        name: this node's name.
+        noted: the birth of its cluster, as noted at its last run.
+        others: the other members, as known without a state.
+    """
+
+    def __init__(self, driver: Driver, name: str, noted: Birth | None, others: Collection[int]) -> None:
+        self._driver = driver
+        self._name = name
+        self._noted = noted
+        self._others = others
+        self._called_ns = 0
+        """When a node of another cluster last called this one, which is alone in its own; 0: not lately."""
+        self._turned_away_ns: dict[int, int] = {}
+        """Peer -> when it last said that this node was removed or replaced, if nobody can tell whether it is
+        of the same cluster.
+        """
+
+    @property
+    def own(self) -> Birth | None:
+        """The birth of this node's cluster; None: unknown."""
+        return self._driver.applied.birth or self._noted
+
+    def is_same(self, told: Birth | None) -> bool | None:
+        """See `is_same_cluster`."""
+        driver = self._driver
+        return is_same_cluster(self.own, driver.applied_index, driver.applied.machine_version, told)
+
+    # -- what others say about this node
+
+    def is_final(self, peer: int, welcome: Welcome) -> bool:
+        """Return whether it is certain now that this node was removed or replaced, as a peer says."""
+        is_same = self.is_same(welcome.birth)
+        if is_same is not None:
+            return is_same
+        now_ns = self._driver.ticked_ns
+        self._turned_away_ns[peer] = now_ns
+        recently = [each for each, at_ns in self._turned_away_ns.items() if now_ns - at_ns < CALLS_NS]
+        applied = self._driver.applied
+        if applied.is_blank:
+            return is_over(self.own, welcome.birth, recently, self._others)
+        return is_majority(applied.conf_state, recently)
+
+    # -- what this node says about others
+
+    def may_judge(self, hello: Hello) -> bool:
+        """Return whether to tell a caller that it was removed or replaced.
+
+        One of an older release believes it at once. But only a cluster that ran such releases itself can know
+        that.
+        """
+        own = self.own
+        was_older = self._driver.applied.machine_version < BIRTH_SINCE if own is None else own.was_older
+        return hello.machine_version >= BIRTH_SINCE or was_older
+
+    def is_stranger(self, hello: Hello, *, was_removed: bool) -> bool:
+        """Return whether a caller belongs to another cluster with the same id, or this node's data are an old
+        copy. `was_removed`: whether the caller was a member, and is none any more, by this node's state.
+        """
+        is_other = self.is_same(hello.birth) is False
+        if not hello.wiped and self._is_alone():
+            # The log of a cluster of one names whoever was added to it.
+            is_unknown = hello.from_id > self._driver.applied.last_member_id
+            if is_other or is_unknown or (was_removed and not self.may_judge(hello)):
+                self._refuse_clients(hello.from_id)
+                return True
+        return is_other
+
+    def _is_alone(self) -> bool:
+        return [member.id for member in self._driver.applied.members] == [self._driver.raw.raft.id]
+
+    def _refuse_clients(self, caller: int) -> None:
+        raft = self._driver.raw.raft
+        raft_log = raft.raft_log
+        leads = raft.state is Role.LEADER and raft_log.term_or_zero(raft_log.applied) == raft.term
+        if not leads and raft_log.applied < raft_log.last_index():
+            return  # right after a restart, the log may still tell who the caller is
+        name = self._name
+        reason = (
+            f"{name} is alone in its cluster, and node {caller} of another one with the same id looks for it:"
+            f" {name} has lost its data, or its settings name no other member, or its directory is an old"
+            f" copy. It refuses clients for as long as that goes on. Stop {name}, move its data directory"
+            f" away, and have it replaced: `raftstate member replace {name} --out DIR`, with the other"
+            " members' addresses as --url. If they have no leader without it, first start those that are"
+            " stopped. Only if a majority is lost for good, make a new cluster from the member with the most"
+            " data: `raftstate recover DIR`. The directory that you moved still has what was written only to"
+            f" {name}. To read it, run `raftstate recover` on that directory, too"
+        )
+        if not self._called_ns:
+            log.warning("this node is in the wrong cluster", node=name, reason=reason)
+            self._driver.fitness.limit(_LIMIT, reason, may_read=False, may_write=False)
+        self._called_ns = self._driver.ticked_ns
+
+    def ticked(self) -> None:
+        """Serve clients again if no node of another cluster has called for a while."""
+        if self._called_ns and self._driver.ticked_ns - self._called_ns > CALLS_NS:
+            self._called_ns = 0
+            self._driver.fitness.lift(_LIMIT)

@@ -1,0 +1,337 @@
+"""Gets a node without a log its place in a cluster before the node runs.
+
+Such a node has lost its log or its whole disk, or starts for the first time. It can't tell which, and must
+not vote before it can (`members.founding` explains why). So it repeatedly asks the members in its settings or
+its state, over links of its own:
+
+- If the cluster is running, its leader gives the node a new incarnation (`members.wiped_peers` is the
+  leader's side).
+- If this directory and those of all other members are empty, they found a new cluster together.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Mapping, Sequence
+
+from raftstate._util.logs import get_logger
+from raftstate.errors import FailedPreconditionError, StorageError
+from raftstate.server.machine.types import Member
+from raftstate.server.node.environment import GoneError
+from raftstate.server.node.members.founding import hear
+from raftstate.server.node.peers.frames import Hello, Reason, Welcome
+from raftstate.server.node.peers.links import LinkEvents, LocalPeer, PeerLinks
+from raftstate.server.node.peers.messages import Announce, Founding, PeerBody, ReplaceReply, ReplaceRequest
+from raftstate.server.node.peers.removal import is_over
+
+log = get_logger("raftstate.node.members.first_start")
+
+ASK_S = 0.5
+"""The time between two questions. The leader only considers a node silent after an election timeout."""
+TELL_FIRST_S, TELL_S = 3.0, 20.0
+"""When to log what the node is waiting for: first when machines started together should be up, then
+repeatedly.
+"""
+SILENT_S = 10.0
+"""A running member answers at once, and a waiting one asks itself. One that sends nothing for this long can't
+reach this node.
+"""
+
+
+class ReplacedError(GoneError):
+    """The cluster knows a later incarnation of this node than the one that asks: `incarnation`."""
+
+    def __init__(self, message: str, incarnation: int) -> None:
+        super().__init__(message)
+        self.incarnation = incarnation
+
+
+class GrownError(FailedPreconditionError):
+    """The cluster already exists: a node takes part that was not among its founding members."""
+
+
+Learn = Callable[[Sequence[Member], Mapping[int, Announce]], Mapping[int, Sequence[str]]]
+"""Called with the members reported by a peer (including this node, if the list is complete), and with the
+addresses that other waiting nodes have announced. Returns where to reach them, in the form of `addresses` of
+`ask_for_place`.
+"""
+
+
+class Founders:
+    """An empty directory's knowledge about the other members that may found a cluster with it.
+
+    Args:
+        founding: its knowledge so far.
+        keep: stores it durably.
+        names: the members' names by id, for messages.
+    """
+
+    def __init__(
+        self, founding: Founding, keep: Callable[[Founding], None], names: Mapping[int, str]
+    ) -> None:
+        self.founding = founding
+        self._keep = keep
+        self._names = names
+        self._told_of: set[int] = set()
+
+    def hear(self, told: Founding) -> bool:
+        """Learn from another directory. Return whether there was anything new."""
+        if told.members != self.founding.members and told.member not in self._told_of:
+            self._told_of.add(told.member)
+            log.error(
+                "a member has other settings: all must name the same members before a new cluster can begin",
+                peer=self.name(told.member),
+                its_members=list(told.members),
+                own_members=list(self.founding.members),
+            )
+        known = hear(self.founding, told)
+        if known == self.founding:
+            return False
+        self._keep(known)
+        self.founding = known
+        return True
+
+    def tell(self) -> None:
+        """Log what this node is waiting for."""
+        missing, strangers = self.founding.unheard, self.founding.strangers
+        if missing:
+            log.warning(
+                "waiting for members: a new cluster begins once all of its members were up. If this cluster"
+                " has never served, and one will not come, take it out of the settings of all nodes, and add"
+                " it later",
+                not_heard_of=[self.name(member) for member in missing],
+            )
+        elif strangers:
+            log.warning(
+                "waiting for members that know another directory of this node. If this cluster has stored"
+                " data, start the nodes that hold them, and they let this one in. If it has not, delete the"
+                " data directories of all members, and start them again",
+                members=[self.name(member) for member in strangers],
+            )
+        else:
+            log.warning(
+                "waiting for members that have not met all the others yet: see their logs",
+                members=[self.name(member) for member in self.founding.unconfirmed],
+            )
+
+    def name(self, member: int) -> str:
+        """Return a member's name for messages."""
+        return self._names.get(member, f"node {member}")
+
+
+async def ask_for_place(
+    local: LocalPeer,
+    addresses: Mapping[int, Sequence[str]],
+    listen: tuple[str, int],
+    peer_address: str,
+    seed: int,
+    founders: Founders | None = None,
+    learn: Learn | None = None,
+) -> int:
+    """Ask the peers until this node has a place in a cluster. Return its incarnation.
+
+    This is a new incarnation from the leader, or its own if it founds the cluster with the others.
+
+    Args:
+        local: this node's identity, with `wiped` set.
+        addresses: the peers' addresses: node id -> host:ports to try in turn.
+        listen: the host and port to listen on, because answers arrive on the peers' own connections.
+        peer_address: host:port where the peers reach this node, which may have changed.
+        seed: for the pauses between connection attempts, and the id of this request; not 0.
+        founders: given if the cluster may be new.
+        learn: see `Learn`.
+
+    Raises:
+        ConfigError: this node can't listen on the port.
+        ReplacedError: another incarnation has replaced this one.
+        GrownError: the cluster is not new, although `founders` was given.
+        FailedPreconditionError: there is nobody to ask.
+        GoneError: this node was removed from the cluster.
+        StorageError: the disk failed.
+    """
+    if not addresses.keys() - {local.node_id}:
+        raise FailedPreconditionError(
+            f"the settings of node {local.node_id} name no other member, so it has nobody to ask for its"
+            " place: name the running members in `[cluster]`, as in the file that `raftstate member add` or"
+            " `raftstate member replace` writes"
+        )
+    asker = _Asker(local, addresses, peer_address, seed, founders, learn)
+    links = PeerLinks(local, addresses, asker.events(), seed)
+    await links.start(*listen)
+    try:
+        return await asker.ask(links)
+    finally:
+        await links.close()
+
+
+class _Asker:
+    """Asks for a place, using the events of its links. See `ask_for_place`."""
+
+    def __init__(
+        self,
+        local: LocalPeer,
+        addresses: Mapping[int, Sequence[str]],
+        peer_address: str,
+        id: int,
+        founders: Founders | None,
+        learn: Learn | None,
+    ) -> None:
+        self._local = local
+        self._learn = learn
+        self._addresses = dict(addresses)
+        self._peer_address = peer_address
+        self._id = id
+        self._founders = founders
+        self._answer: asyncio.Future[int] = asyncio.get_running_loop().create_future()
+        self._news = asyncio.Event()
+        self._answer.add_done_callback(lambda _answer: self._news.set())
+        self._able: set[int] = set()
+        self._heard_s: dict[int, float] = {}
+        """For each reachable peer: when it became reachable, or last sent anything (loop time)."""
+        self._places: dict[int, str] = {}
+        """The addresses announced by other waiting nodes."""
+        self._heard: set[int] = set()
+        self._refusals: dict[int, str] = {}
+        self._ended_by: set[int] = set()
+        """Peers that say that this node was removed."""
+
+    def events(self) -> LinkEvents:
+        # A lost peer may be using an old address of this node, so it is asked again like the others.
+        return LinkEvents(body=self._take, met=self._met, refused=self._refused, admit=self._admit)
+
+    async def ask(self, links: PeerLinks) -> int:
+        """Ask repeatedly, and at once when there is news."""
+        loop = asyncio.get_running_loop()
+        tell_due_s = loop.time() + TELL_FIRST_S
+        while not self._answer.done():
+            self._news.clear()
+            links.set_peers(self._addresses)
+            founding = None if self._founders is None else self._founders.founding
+            for peer in sorted(self._able):
+                request = ReplaceRequest(
+                    self._local.incarnation, self._peer_address, self._id, peer in self._heard, founding
+                )
+                links.send(peer, request)
+                if self._founders is not None and self._places.keys() - {peer}:
+                    # If two nodes have both moved, they can only find each other through a third.
+                    links.send(peer, ReplaceReply(0, members=self._others(peer, self._founders)))
+            if founding is not None and founding.is_founded:
+                return self._local.incarnation
+            if loop.time() >= tell_due_s:
+                tell_due_s = loop.time() + TELL_S
+                self._tell()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(ASK_S):
+                    await self._news.wait()
+        return self._answer.result()
+
+    def _others(self, peer: int, founders: Founders) -> tuple[Member, ...]:
+        """Return the announced addresses of others than `peer`."""
+        places = self._places.items()
+        return tuple(Member(id, 0, founders.name(id), place, "") for id, place in places if id != peer)
+
+    def _tell(self) -> None:
+        """Log what this node is waiting for."""
+        for peer, refusal in sorted(self._refusals.items()):
+            log.warning("no place in the cluster yet", peer=peer, reason=refusal)
+        if self._refusals:
+            return  # the cluster exists
+        now_s = asyncio.get_running_loop().time()
+        if silent := [peer for peer, heard_s in self._heard_s.items() if now_s - heard_s > SILENT_S]:
+            log.warning(
+                "members run, and their answers do not arrive: they look for this node at another address."
+                " Have the cluster replace it at its address: `raftstate member replace NAME"
+                " --address HOST:PORT --peer-address HOST:PORT --out DIR`",
+                members=silent,
+                peer_address=self._peer_address,
+            )
+            return
+        if self._founders is not None:
+            self._founders.tell()
+        else:
+            log.warning(
+                "no place in the cluster yet: no member that this node knows of answers. Start them, or have"
+                " this node replaced by those that run: `raftstate member replace NAME --out DIR`",
+                members=sorted(self._able),
+            )
+
+    def _take(self, sender: int, body: PeerBody) -> None:
+        self._heard_s[sender] = asyncio.get_running_loop().time()
+        if isinstance(body, ReplaceRequest):  # another waiting node
+            self._hear(body.founding)
+            if body.peer_address and self._learn is not None:
+                # It may have moved since this node's settings were written.
+                self._places[sender] = body.peer_address
+                self._dial_also(self._learn((), {sender: Announce(body.peer_address, "")}))
+            return
+        if not isinstance(body, ReplaceReply):
+            return  # meant for a running node
+        if body.id and body.id != self._id:
+            return  # meant for another process, which may still be there
+        if sender not in self._heard:
+            self._heard.add(sender)
+            self._news.set()  # the leader only answers a second question
+        self._hear(body.founding)
+        if self._answer.done():
+            return
+        if body.incarnation > self._local.incarnation:
+            self._answer.set_result(body.incarnation)
+        elif body.refusal:
+            self._refusals[sender] = body.refusal
+        if body.members and self._learn is not None:
+            self._dial_also(self._learn(body.members, {}))
+
+    def _dial_also(self, addresses: Mapping[int, Sequence[str]]) -> None:
+        for peer, each in addresses.items():
+            known = self._addresses.get(peer, ())
+            if not set(each) <= set(known):
+                self._addresses[peer] = tuple(dict.fromkeys((*known, *each)))
+                self._news.set()
+
+    def _hear(self, told: Founding | None) -> None:
+        if told is None or self._founders is None or self._answer.done():
+            return
+        try:
+            if self._founders.hear(told):
+                self._news.set()
+        except StorageError as error:
+            self._answer.set_exception(error)
+
+    def _met(self, peer: int, _version: int) -> None:
+        self._able.add(peer)
+        self._heard_s.setdefault(peer, asyncio.get_running_loop().time())
+        self._news.set()
+
+    def _admit(self, hello: Hello) -> Welcome:
+        local = self._local
+        if hello.cluster_id != local.cluster_id or hello.to_id != local.node_id:
+            return Welcome(f"this is node {local.node_id} of cluster {local.cluster_id:016x}")
+        is_later = self._founders is not None and hello.from_id not in self._founders.founding.members
+        if is_later and not hello.wiped and not self._answer.done():
+            self._answer.set_exception(
+                GrownError(
+                    f"node {hello.from_id} takes part in the cluster, and was added after it began: this node"
+                    " has lost its disk"
+                )
+            )
+        return Welcome()
+
+    def _refused(self, peer: int, welcome: Welcome) -> None:
+        if self._answer.done():
+            return
+        message = f"{welcome.refusal}; its directory may be deleted"
+        if welcome.reason == Reason.REPLACED:
+            self._answer.set_exception(ReplacedError(message, welcome.incarnation))
+        elif welcome.reason == Reason.REMOVED:
+            self._ended_by.add(peer)
+            others = self._addresses.keys() - {self._local.node_id}
+            if is_over(self._local.birth, welcome.birth, self._ended_by, others):
+                self._answer.set_exception(GoneError(message))
+            else:
+                self._refusals[peer] = welcome.refusal
+        elif welcome.reason == Reason.WANTS_TLS:
+            self._refusals[peer] = (
+                "it speaks TLS, and this node does not: start this one with --tls DIR; `raftstate certs"
+                " issue` makes DIR"
+            )

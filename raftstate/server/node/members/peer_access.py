@@ -1,0 +1,246 @@
+"""Decides which peers may connect, which of their messages to accept, and whether this node is still a
+member.
+
+A connection belongs to one incarnation of a node. When the node loses its data, that incarnation's promises
+(votes and acknowledgements) are lost, too. So removed and replaced nodes are refused, and their messages in
+transit are dropped. Votes and acknowledgements are only accepted from an incarnation that this node knows to
+be a member.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+from raftstate.server.machine.machine import member_records
+from raftstate.server.machine.types import Birth
+from raftstate.server.node.applied import AppliedState
+from raftstate.server.node.consensus.driver import Driver
+from raftstate.server.node.environment import GoneError
+from raftstate.server.node.members.cluster_identity import ClusterIdentity
+from raftstate.server.node.peers.frames import Hello, Reason, Welcome
+from raftstate.server.node.peers.messages import PeerBody, ReplaceRequest
+from raftstate.server.raft.types import ConfChange, ConfChangeV2, Message, MessageType
+
+_COUNTED = frozenset(
+    {
+        MessageType.APP_RESP,
+        MessageType.HEARTBEAT_RESP,
+        MessageType.VOTE_RESP,
+        MessageType.PRE_VOTE_RESP,
+    }
+)
+"""Responses in which a member makes a promise."""
+_ASK_FOR_VOTES = frozenset({MessageType.VOTE, MessageType.PRE_VOTE, MessageType.TIMEOUT_NOW})
+
+
+class OwnMember(NamedTuple):
+    """This node's identity, according to its settings."""
+
+    cluster_id: int
+    node_id: int
+    incarnation: int
+    name: str
+    peer_address: str
+    client_address: str
+    alone: bool = False
+    """Whether other nodes can't reach it, because it runs within a program."""
+    birth: Birth | None = None
+    """The birth of its cluster, as noted at its last run."""
+    others: frozenset[int] = frozenset()
+    """The other members, as known without a state."""
+
+
+class PeerAccess:
+    """This node's knowledge about the identity of its peers.
+
+    Args:
+        driver: this node's driver.
+        own: this node.
+        leave: called with the reason when it is certain that this node was removed or replaced.
+        reached_at: called with the id and address of a member that this node has never heard of.
+
+    Raises GoneError if the state says that this node is no longer a member.
+    """
+
+    def __init__(
+        self,
+        driver: Driver,
+        own: OwnMember,
+        leave: Callable[[str], None],
+        reached_at: Callable[[int, str], None],
+    ) -> None:
+        self._driver = driver
+        self._own = own
+        self._leave = leave
+        self._reached_at = reached_at
+        self.identity = ClusterIdentity(driver, own.name, own.birth, own.others)
+        self._incarnations = {member.id: member.incarnation for member in driver.applied.members}
+        """According to all committed entries, applied or not."""
+        gone = self.why_gone()
+        if gone:
+            raise GoneError(gone)
+        self._note_whether_joined()
+
+    # -- membership changes
+
+    def configuration_changed(self, change: ConfChange | ConfChangeV2) -> list[int]:
+        """Learn from a committed change. Return the ids of the members that start over because of it."""
+        renewed = []
+        for record in member_records(change):
+            if record.incarnation > self._incarnations.get(record.id, record.incarnation):
+                renewed.append(record.id)
+            self._incarnations[record.id] = record.incarnation
+        return renewed
+
+    def applied(self, applied: AppliedState) -> None:
+        """Learn from the newly applied state, after changes or a snapshot."""
+        for member in applied.members:
+            # The core, and with it `configuration_changed`, may be ahead of the applied state.
+            self._incarnations[member.id] = max(member.incarnation, self._incarnations.get(member.id, 0))
+        for id in self._incarnations.keys() - {member.id for member in applied.members}:
+            if id not in self._driver.raw.raft.tracker.progress:
+                del self._incarnations[id]
+        self._note_whether_joined()
+
+    # -- connections and messages
+
+    def admit(self, hello: Hello) -> Welcome:
+        """Answer a Hello, except for this node's machine version. `refusal` is empty if the caller is
+        admitted.
+
+        Unknown members are admitted, because this node may be behind, and all members that it knows may have
+        left. `takes` decides which of their messages are accepted.
+        """
+        own = self._own
+        if hello.cluster_id != own.cluster_id:
+            return Welcome(
+                f"this node is of cluster {own.cluster_id:016x}, the caller of {hello.cluster_id:016x}",
+                reason=Reason.WRONG_CLUSTER,
+            )
+        if hello.to_id != own.node_id:
+            return Welcome(
+                f"this is node {own.node_id}, but the caller expects node {hello.to_id}",
+                reason=Reason.NOT_ME,
+            )
+        if hello.from_id == own.node_id:
+            return Welcome(f"node {hello.from_id} is this node itself")
+        was_removed = self._was_removed(hello.from_id)
+        if self.identity.is_stranger(hello, was_removed=was_removed):
+            return Welcome(
+                f"node {own.node_id} is of another cluster with the same id, and does not know the caller",
+                reason=Reason.WRONG_CLUSTER,
+            )
+        known = self._incarnations.get(hello.from_id, 0)
+        if was_removed:
+            return Welcome(
+                f"node {hello.from_id} was removed from the cluster",
+                reason=self._unless_unsure(Reason.REMOVED, hello),
+            )
+        record = self._driver.applied.member(hello.from_id)
+        # A replacement begins as a learner, and gets its vote after it has been heard from. The leader also
+        # knows which learners have been.
+        progress = self._driver.raw.raft.tracker.progress.get(hello.from_id)
+        was_heard = progress is not None and progress.match > 0
+        has_run = record is not None and record.incarnation == known and (not record.learner or was_heard)
+        if hello.from_incarnation < known and (has_run or not hello.wiped):
+            return Welcome(
+                f"node {hello.from_id} was replaced: it has incarnation {known} now, the caller "
+                f"{hello.from_incarnation}",
+                reason=self._unless_unsure(Reason.REPLACED, hello),
+                incarnation=known,
+            )
+        if not known and not hello.wiped and hello.peer_address:
+            self._reached_at(hello.from_id, hello.peer_address)  # it may lead, and wait for answers
+        return Welcome(incarnation=known)
+
+    def _unless_unsure(self, reason: Reason, hello: Hello) -> Reason:
+        """Return the reason, which ends a running caller for good, or another one if this node can't be
+        sure.
+        """
+        # Its state may be wrong, or it may be in the wrong cluster.
+        is_sure = self._driver.fitness.may_read and self.identity.may_judge(hello)
+        return reason if is_sure or hello.wiped else Reason.OTHER
+
+    def takes(self, peer: int, incarnation: int, body: PeerBody) -> bool:
+        """Return whether the driver may have a message that a peer sent under an incarnation.
+
+        Nothing is accepted from a replaced incarnation or a removed node. From an unknown incarnation,
+        nothing that counts is accepted, because it would count as its predecessor's promise. And as long as
+        this node has not applied its own record, it does not vote, because the incarnation that it replaces
+        may have voted before.
+        """
+        known = self._incarnations.get(peer, 0)
+        if not known and self._was_removed(peer):
+            return False
+        if incarnation < known:
+            return type(body) is ReplaceRequest  # the peer may not know yet that it was replaced
+        if type(body) is not Message:
+            return True
+        if incarnation != known and body.type in _COUNTED:
+            return False
+        return body.type not in _ASK_FOR_VOTES or self.joined
+
+    def refused(self, peer: int, welcome: Welcome) -> None:
+        """Handle a peer's refusal of this node. If the peer says that this node was removed or replaced, that
+        may be final: see `ClusterIdentity`.
+        """
+        if welcome.reason not in (Reason.REMOVED, Reason.REPLACED):
+            return
+        if not self.identity.is_final(peer, welcome):
+            return
+        who = f"node {peer}, which has applied that, turned it away"
+        if welcome.reason == Reason.REMOVED:
+            self._leave(f"{_removed(self._own)} ({who})")
+        else:
+            self._leave(f"{_replaced(self._own, welcome.incarnation)} ({who})")
+
+    def _was_removed(self, id: int) -> bool:
+        applied = self._driver.applied
+        return bool(applied.members) and id <= applied.last_member_id and id not in self._incarnations
+
+    # -- this node's membership
+
+    @property
+    def joined(self) -> bool:
+        """Whether this node has applied its own membership, in its current incarnation."""
+        record = self._driver.applied.member(self._own.node_id)
+        return record is not None and record.incarnation == self._own.incarnation
+
+    def _note_whether_joined(self) -> None:
+        fitness = self._driver.fitness
+        if self.joined:
+            fitness.lift("joining")
+        elif not self.why_gone():
+            fitness.limit(
+                "joining",
+                f"{self._own.name} is new to the cluster, and waits for the leader to send it the data",
+                may_lead=False,
+            )
+
+    def why_gone(self) -> str:
+        """Return why this node no longer belongs to the cluster, according to the applied state; empty: it
+        does, or may still join.
+        """
+        own = self._own
+        applied = self._driver.applied
+        record = applied.member(own.node_id)
+        if record is None:
+            return _removed(own) if applied.members and own.node_id <= applied.last_member_id else ""
+        return _replaced(own, record.incarnation) if record.incarnation > own.incarnation else ""
+
+
+def _removed(own: OwnMember) -> str:
+    return (
+        f"{own.name} (node {own.node_id}) was removed from the cluster: it does not take part any more, "
+        "and its directory may be deleted. To have a node here again, add one under a new directory "
+        "(`raftstate member add`)"
+    )
+
+
+def _replaced(own: OwnMember, incarnation: int) -> str:
+    return (
+        f"{own.name} (node {own.node_id}) was replaced: this directory is of incarnation "
+        f"{own.incarnation}, the cluster goes on with incarnation {incarnation}. Start the directory that "
+        "`raftstate member replace` has made; this one may be deleted"
+    )

@@ -1,0 +1,162 @@
+"""Reads from one state. Short reads run on the event loop, long ones on a thread."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from concurrent.futures import Executor
+from typing import TypeVar
+
+from raftstate.errors import DataLossError
+from raftstate.server.machine.reader import LeaseStatus, RangePage, Reader, Sort
+from raftstate.server.machine.times import TimeFound
+from raftstate.server.machine.types import KeyValue
+
+T = TypeVar("T")
+
+
+class LocalReader:
+    """Reads one state, at one applied index.
+
+    Args:
+        reader: reads from that transaction.
+        bound_us: returns the state's maximum age; None: unknown.
+        lease_clock_ms: returns the node's lease clock.
+        executor: a single thread, for long reads.
+        require_shown: raises if the node may not serve its data (any more).
+        on_damage: called with damage found by a read.
+    """
+
+    def __init__(
+        self,
+        reader: Reader,
+        bound_us: Callable[[], int | None],
+        lease_clock_ms: Callable[[], int],
+        executor: Executor,
+        require_shown: Callable[[], None],
+        on_damage: Callable[[DataLossError], object],
+    ) -> None:
+        self._reader = reader
+        self._bound_us = bound_us
+        self._lease_clock_ms = lease_clock_ms
+        self._executor = executor
+        self._require_shown = require_shown
+        self._on_damage = on_damage
+
+    @property
+    def revision(self) -> int:
+        """The store's revision for these reads."""
+        return self._reader.revision
+
+    @property
+    def applied_index(self) -> int:
+        """The index of the last log entry that these reads include."""
+        return self._reader.applied_index
+
+    @property
+    def staleness_bound_us(self) -> int | None:
+        """The reads include every write acknowledged before (now - this); None: unknown.
+
+        Read this after the data.
+        """
+        return self._bound_us()
+
+    def get(self, key: bytes, *, revision: int = 0) -> KeyValue | None:
+        """Return the pair under `key` at a revision (0: the latest), or None. It runs on the loop, because
+        even reads of the past only need a few rows.
+
+        Raises `OutOfRangeError` if the revision is compacted or in the future, and `DataLossError` if the
+        data is damaged.
+        """
+        return self._here(lambda: self._reader.get(key, revision=revision))
+
+    async def revision_at(self, time_ms: int) -> TimeFound:
+        """Return what is known about the latest revision at a time, in ms since 1970.
+
+        Raises `OutOfRangeError` if the time is too long ago, and `UnimplementedError` if the cluster does not
+        record times yet.
+        """
+        return self._here(lambda: self._reader.revision_at(time_ms))
+
+    async def range(
+        self,
+        start: bytes,
+        end: bytes | None,
+        *,
+        limit: int,
+        keys_only: bool,
+        count_only: bool,
+        bytes_max: int,
+        revision: int = 0,
+        sort: Sort | None = None,
+        skip_count: bool = False,
+    ) -> RangePage:
+        """Return the pairs of start <= key < end (None: no end) at a revision (0: the latest), in the order
+        of `sort` (None: ascending by key). There are at most `limit` pairs (0: no limit) and `bytes_max`
+        bytes, but at least one pair. `skip_count`: leave the count at 0, and don't look beyond the page.
+
+        Raises the errors of `get`, and `ResourceExhaustedError` if a sorted range has too many keys.
+        """
+        return await self._beside(
+            lambda: self._reader.range(
+                start,
+                end,
+                limit=limit,
+                keys_only=keys_only,
+                count_only=count_only,
+                bytes_max=bytes_max,
+                revision=revision,
+                sort=sort,
+                skip_count=skip_count,
+            )
+        )
+
+    async def lease(self, lease_id: int, *, keys_bytes_max: int) -> tuple[LeaseStatus, list[bytes]] | None:
+        """Return a lease and its keys in order, up to `keys_bytes_max` bytes of them (0: none). None: no such
+        lease.
+        """
+        status = self._here(lambda: self._reader.lease(lease_id, self._lease_clock_ms()))
+        if status is None:
+            return None
+        keys: list[bytes] = []
+        if keys_bytes_max:
+            keys = await self._beside(lambda: self._reader.lease_keys(lease_id, keys_bytes_max))
+        return status, keys
+
+    async def leases(
+        self, *, above: int, limit: int, owner: str | None = None
+    ) -> tuple[list[LeaseStatus], bool]:
+        """Return at most `limit` leases with an id above `above`, in order, and whether there are more.
+        `owner`: only leases of this user; None: all.
+        """
+        clock_ms = self._lease_clock_ms()
+        return await self._beside(lambda: self._reader.leases(above, limit, clock_ms, owner))
+
+    def _here(self, call: Callable[[], T]) -> T:
+        """Run the read at once, on the loop."""
+        try:
+            found = call()
+        except DataLossError as error:
+            self._on_damage(error)
+            raise
+        self._require_shown()
+        return found
+
+    async def _beside(self, call: Callable[[], T]) -> T:
+        """Run the read on the thread.
+
+        The transaction must outlive the read, so even a cancelled caller waits for it.
+        """
+        job = self._executor.submit(call)
+        running = asyncio.wrap_future(job)
+        try:
+            found = await asyncio.shield(running)
+        except asyncio.CancelledError:
+            if not job.cancel():
+                await asyncio.wait([running])
+            raise
+        except DataLossError as error:
+            self._on_damage(error)
+            raise
+        self._require_shown()
+        return found

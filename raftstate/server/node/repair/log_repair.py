@@ -1,0 +1,314 @@
+"""Repairs damaged log records: fetches exactly these entries from peers, and has them written in place.
+
+This node may have acknowledged a damaged entry. An acknowledgement can't be taken back, and covers all
+earlier entries. So the core can't just ask for the entries again. They are fetched without the core. Until
+they are back, the node does not lead, and acknowledges nothing from the first damaged entry on.
+
+A peer's entry is the one that this log had at that index if one of these is true:
+
+- The two logs have the same term at the *anchor*. Then they are equal up to there (Raft paper, 5.3). The
+  anchor is the first entry at or after the damaged ones whose term is known here. That is an intact entry, or
+  the log's last one, whose term is also in the log's meta row.
+- The entry is committed, and both this node and the peer know that.
+
+If the leader has another entry at the anchor, this log's entries from the anchor on were never committed.
+Then the leader sends its own entries in an append, and the core replaces those here.
+
+Durably applied entries are not needed any more. If all damaged entries are applied, the log is cut after
+them. If all peers have compacted an entry, it can't be fetched. Then a snapshot that ends after this log must
+replace the log, as soon as the leader has one. Until then, the node reports this to its operator, who may let
+the node begin anew.
+
+May live here: which peer to ask, which entries to believe, what to do with them. The log itself writes them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+from raftstate._util.logs import get_logger
+from raftstate.server.node.consensus.driver import Driver
+from raftstate.server.node.consensus.driver_part import DriverPart
+from raftstate.server.node.environment import Timer
+from raftstate.server.node.peers.messages import RecordsReply, RecordsRequest
+from raftstate.server.raft.errors import Compacted, Damaged
+from raftstate.server.raft.roles import Role
+from raftstate.server.raft.types import NONE, Entry, Message, MessageType
+from raftstate.server.storage.files import is_full
+
+log = get_logger("raftstate.node.repair.log_repair")
+
+LIMIT, LOST = "log", "log: lost entries"
+"""Names of the limits on the node's fitness. The first applies while records are damaged, the second if no
+peer has the entries."""
+RECORDS_BYTES_MAX = 256 << 10
+"""The most bytes of entries in one answer. They take the answering node's event loop about a millisecond."""
+REPLY_S = 0.5
+"""How long to wait for an answer. Even a busy node answers sooner, and people hardly notice such a delay."""
+PAUSE_S_MIN = 0.1
+PAUSE_S_MAX = 2.0
+"""Pause after all peers were asked in vain. It doubles each time, because peers may be down for long."""
+
+
+class _Wanted(NamedTuple):
+    """Adjacent damaged records, and their anchor."""
+
+    first: int
+    last: int
+    anchor: int
+    anchor_term: int
+
+
+class Refill(DriverPart):
+    """Repairs the log of one node, and answers peers that repair theirs. Use it on the driver's thread.
+
+    Args:
+        driver: this node's driver. It passes on the peers' messages about records.
+        durable_index: returns the last index in the state's durable checkpoint.
+        need_snapshot: called if no peer's log has the damaged entries any more. Its argument is the last
+            damaged index. It is called repeatedly as long as that is so.
+    """
+
+    def __init__(
+        self,
+        driver: Driver,
+        *,
+        durable_index: Callable[[], int],
+        need_snapshot: Callable[[int], None],
+    ) -> None:
+        self._driver = driver
+        self._disk = driver.world.log_disk
+        self._network = driver.world.network
+        self._clock = driver.world.clock
+        self._durable_index = durable_index
+        self._need_snapshot = need_snapshot
+        self._wanted: _Wanted | None = None
+        """The records that were requested from the peer `_asked`. None: no answer is awaited."""
+        self._asked = NONE
+        self._tried: set[int] = set()
+        """Peers that could not help with the present damage."""
+        self._compacted: set[int] = set()
+        """Peers that have compacted the entries."""
+        self._holding: set[int] = set()
+        """Peers that have not compacted the entries, but could not prove or send them."""
+        self._writing = False
+        self._before: Sequence[int] = ()
+        """The damaged indexes when the present write began."""
+        self._timer: Timer | None = None
+        self._pause_s = PAUSE_S_MIN
+        self.handlers = {RecordsRequest: self._answer, RecordsReply: self._answered}
+        driver.add(self)
+
+    # -- repairing this node's log
+
+    def log_damaged(self, indexes: Sequence[int]) -> None:
+        """See `DriverPart.log_damaged`."""
+        if not indexes:
+            self._forget()
+            self._driver.fitness.lift(LIMIT)
+            self._driver.fitness.lift(LOST)
+            log.info("log mended", node=self._id)
+            return
+        self._driver.fitness.limit(LIMIT, self._reason(indexes), may_lead=False)
+        self._work()
+
+    @property
+    def _id(self) -> int:
+        return self._driver.raw.raft.id
+
+    def _reason(self, damaged: Sequence[int]) -> str:
+        what = (
+            f"{len(damaged)} of this node's log records are damaged, the first is entry {damaged[0]}: it "
+            "does not lead, and acknowledges nothing from there on"
+        )
+        if self._driver.raw.raft.peers:
+            return f"{what}, until it has them again from the other nodes; nothing needs to be done"
+        return (
+            f"{what}. No other node holds them: stop this node, and go on without them by `raftstate recover "
+            "DIR --accept-loss`, or restore a backup (`raftstate restore`)"
+        )
+
+    def _forget(self) -> None:
+        self._wanted, self._asked = None, NONE
+        self._tried.clear()
+        self._compacted.clear()
+        self._holding.clear()
+        self._pause_s = PAUSE_S_MIN
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def _wait(self, delay_s: float) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = self._clock.call_later(delay_s, self._timer_fired)
+
+    def _timer_fired(self) -> None:
+        self._timer = None
+        if self._wanted is not None:
+            self._tried.add(self._asked)
+            self._wanted = None
+        if self._driver.running:
+            self._work()
+
+    def _work(self) -> None:
+        """Take the next step: cut the log, ask a peer, or wait."""
+        damaged = self._disk.damaged
+        if not damaged or self._writing or self._wanted is not None:
+            return
+        if self._cut(damaged[-1]):
+            return
+        # Repair first the entries that are not durably applied. The others can then be cut off.
+        durable_index = self._durable_index()
+        wanted = self._next([index for index in damaged if index > durable_index] or damaged)
+        peer = self._next_peer()
+        if peer != NONE:
+            request = RecordsRequest(*wanted)
+            self._wanted, self._asked = wanted, peer
+            self._network.send(peer, request)  # if this is lost, the timer makes this node ask another peer
+            self._wait(REPLY_S)
+            return
+        if self._compacted and not self._holding:
+            self._need_snapshot(damaged[-1])
+        self._tried.clear()
+        self._compacted.clear()
+        self._holding.clear()
+        self._pause()
+
+    def _pause(self) -> None:
+        self._wait(self._pause_s)
+        self._pause_s = min(self._pause_s * 2, PAUSE_S_MAX)
+
+    def _cut(self, last: int) -> bool:
+        """Cut the log after the last damaged entry, if all entries up to the next one are durably applied.
+        Return whether it is being cut."""
+        at_end = last == self._driver.raw.raft.raft_log.storage.last_index()
+        boundary = last if at_end else last + 1
+        if boundary > self._durable_index():
+            return False
+        log.warning("damaged log records were applied already; the log is cut", boundary=boundary)
+        self._writing, self._before = True, self._disk.damaged
+        self._disk.compact(boundary, self._written)
+        return True
+
+    def _next(self, damaged: Sequence[int]) -> _Wanted:
+        """Return the first group of adjacent damaged records, and their anchor. All of these are durable."""
+        storage = self._driver.raw.raft.raft_log.storage
+        first = last = damaged[0]
+        for index in damaged[1:]:
+            if index != last + 1:
+                break
+            last = index
+        anchor = min(last + 1, storage.last_index())
+        try:
+            return _Wanted(first, last, anchor, storage.term(anchor))
+        except Damaged:
+            # The anchor is damaged, too. The log has just noted that, so try again.
+            return self._next(self._disk.damaged)
+
+    def _next_peer(self) -> int:
+        """Return the next peer to ask, the leader first. NONE: all that are connected were tried."""
+        raft = self._driver.raw.raft
+        able = [peer for peer in raft.peers if peer not in self._tried and self._driver.upkeep.knows(peer)]
+        return raft.lead if raft.lead in able else able[0] if able else NONE
+
+    def _answered(self, sender: int, reply: RecordsReply) -> None:
+        wanted = self._wanted
+        if wanted is None or (sender, reply.first, reply.anchor) != (
+            self._asked,
+            wanted.first,
+            wanted.anchor,
+        ):
+            return
+        self._wanted = None
+        entries, anchor = self._believed(wanted, reply)
+        if entries:
+            self._writing, self._before = True, self._disk.damaged
+            self._disk.refill(entries, anchor, self._written)
+            return
+        self._tried.add(sender)
+        (self._compacted if reply.boundary >= wanted.first else self._holding).add(sender)
+        self._work()
+
+    def _believed(
+        self, wanted: _Wanted, reply: RecordsReply
+    ) -> tuple[Sequence[Entry], tuple[int, int] | None]:
+        """Return the entries that this log certainly had, and the anchor that proves it. No anchor: they are
+        committed."""
+        entries = reply.entries
+        for index, entry in enumerate(entries, wanted.first):
+            if entry.index != index or index > wanted.last:
+                log.warning("records that were not asked for", first=wanted.first, got=entry.index)
+                return (), None
+        if reply.anchor_term and reply.anchor_term == wanted.anchor_term:
+            return entries, (wanted.anchor, wanted.anchor_term)
+        committed = min(self._driver.raw.raft.raft_log.committed, reply.commit)
+        return [entry for entry in entries if entry.index <= committed], None
+
+    def _written(self, error: BaseException | None) -> None:
+        self._writing = False
+        if not self._driver.running:
+            return
+        if error is not None and is_full(error):
+            self._pause()  # nothing was written; try again when there may be room
+            return
+        if error is not None:
+            self._driver.halt(error)
+            return
+        if self._disk.damaged is self._before:
+            self._pause()  # the log has changed meanwhile, so nothing was repaired
+            return
+        self._forget()
+        self._driver.look_at_log()  # this continues with the remaining damage
+
+    # -- answering peers
+
+    def _answer(self, sender: int, request: RecordsRequest) -> None:
+        raft = self._driver.raw.raft
+        raft_log = raft.raft_log
+        entries: list[Entry] = []
+        anchor_term = 0
+        try:
+            anchor_term = raft_log.term_or_zero(request.anchor)
+            end = min(request.last, raft_log.last_index()) + 1
+            if raft_log.first_index() <= request.first < end:
+                entries = raft_log.slice(request.first, end, RECORDS_BYTES_MAX)
+        except (Compacted, Damaged) as error:
+            # This log does not have the entries any more, or they are damaged here, too.
+            if isinstance(error, Damaged):
+                self._driver.met_damage(error)
+        boundary = raft_log.first_index() - 1
+        self._network.send(
+            sender,
+            RecordsReply(request.first, entries, request.anchor, anchor_term, raft_log.committed, boundary),
+        )
+        # Terms never decrease along a log. So if an entry here has a higher term than the peer's anchor, the
+        # peer's log has another entry there.
+        another = anchor_term not in (0, request.anchor_term)
+        if raft.state is Role.LEADER and entries and (another or entries[-1].term > request.anchor_term):
+            self._replace(sender, request)
+
+    def _replace(self, sender: int, request: RecordsRequest) -> None:
+        """As leader, send a peer this log's entries from its first damaged record to its anchor. The peer has
+        other entries there, which were never committed."""
+        raft = self._driver.raw.raft
+        raft_log = raft.raft_log
+        previous = request.first - 1
+        try:
+            previous_term = raft_log.term(previous)
+            end = min(request.anchor, raft_log.last_index()) + 1
+            entries = raft_log.slice(request.first, end, RECORDS_BYTES_MAX)
+        except (Compacted, Damaged):
+            return
+        append = Message(
+            MessageType.APP,
+            to=sender,
+            from_=raft.id,
+            term=raft.term,
+            log_term=previous_term,
+            index=previous,
+            entries=entries,
+            commit=raft_log.committed,
+        )
+        self._network.send(sender, append)

@@ -1,0 +1,289 @@
+"""Searches this node's state and log for damage on the disk, again and again, at a limited rate.
+
+So damage in data that nobody reads is found before another copy of it is damaged, too. Reads can't notice
+keys that have vanished with a damaged page of a tree. Only the scrub finds those, so reads may say "not
+found" wrongly for up to the time between two passes. That time is logged with each pass, and status shows it.
+
+The first pass begins with the part of the log that the start did not verify. The rate does not apply to that.
+
+A thread reads in slices of a millisecond or two, with pauses in between. The event loop handles the results.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Callable, Sequence
+from typing import NamedTuple, TypeVar
+
+from raftstate._util.logs import get_logger
+from raftstate._util.threads import Workers
+from raftstate.errors import ClosedError, DataLossError, RaftstateError, StorageError
+from raftstate.server.machine.digest import SumChanges
+from raftstate.server.machine.machine import Machine
+from raftstate.server.machine.rows.layout import VanishedError
+from raftstate.server.machine.verify import ROW_WORK, Scrub
+from raftstate.server.node.consensus.driver_part import DriverPart
+from raftstate.server.node.environment import Clock
+from raftstate.server.node.files.applier import StateApplier
+from raftstate.server.raft.errors import Compacted, Damaged, Unavailable
+from raftstate.server.storage.log.log import LogStore
+from raftstate.server.storage.state.state import StateStore
+
+log = get_logger("raftstate.node.repair.scrub")
+
+T = TypeVar("T")
+
+PASS_S_MIN = 60.0
+"""Shortest time between the starts of two passes, so that a small state is not read all the time."""
+RETRY_S = 5.0
+"""Delay after a pass that could not be finished."""
+HURRIED_RATE = 16 << 20
+"""Bytes a second if the settings turn off regular passes. Then a pass runs only if another node has found a
+snapshot of this node damaged."""
+JOB_S = 0.25
+"""How long the thread works before it returns to the event loop."""
+GROWN_BYTES_MAX = 64 << 20
+"""The log is not cut while its old part is being verified. If it grows by more than this, that is hurried."""
+LOG_ENTRIES = 512
+LOG_BYTES = 512 << 10
+"""Limits for one read of the log."""
+
+
+class ScrubReport(NamedTuple):
+    """When the data on this node's disk was last verified. Times are monotonic, in ns."""
+
+    passed_ns: int | None
+    """The start of the last full pass that found no damage. None: there was none since the node's start."""
+    period_ns: int | None
+    """Time from the start of the pass before to the end of that one. When the scrub finds a key hidden by a
+    damaged page, reads have missed the key for no longer than such a period."""
+
+
+class Scrubber(DriverPart):
+    """Scrubs one node. All methods and callbacks run on the node's event loop.
+
+    Args:
+        rate_bytes_per_s: how many bytes to read in a second. Each row counts as 1 KiB more than its size. 0:
+            scrub only when damage is suspected.
+        on_damage: called with damage found in the state, and whether reads can't notice it.
+        on_log_damage: called when more damaged log records were found.
+        on_log_lost: called with an error if more than single log records is damaged. The node must then halt.
+        may_scrub: returns whether to scrub the state. That is useless if the state is about to be replaced.
+    """
+
+    def __init__(
+        self,
+        machine: Machine,
+        state: StateStore,
+        log_store: LogStore,
+        applier: StateApplier,
+        clock: Clock,
+        *,
+        rate_bytes_per_s: int,
+        on_damage: Callable[[DataLossError, bool], object],
+        on_log_damage: Callable[[], None],
+        on_log_lost: Callable[[StorageError], object],
+        may_scrub: Callable[[], bool],
+    ) -> None:
+        self._machine = machine
+        self._state = state
+        self._log = log_store
+        self._applier = applier
+        self._clock = clock
+        self._rate = rate_bytes_per_s or HURRIED_RATE
+        self._only_hurried = not rate_bytes_per_s
+        self._on_damage = on_damage
+        self._on_log_damage = on_log_damage
+        self._on_log_lost = on_log_lost
+        self._may_scrub = may_scrub
+        self._thread = Workers("raftstate-scrub")
+        self._task: asyncio.Task[None] | None = None
+        self._closing = False
+        self._hurried = asyncio.Event()
+        self._changes = SumChanges()
+        self.report = ScrubReport(None, None)
+
+    def start(self) -> None:
+        """Start scrubbing."""
+        self._task = asyncio.get_running_loop().create_task(self._run())
+
+    def snapshot_damaged(self) -> None:
+        """See `DriverPart.snapshot_damaged`. The next pass begins soon."""
+        self._hurried.set()
+
+    def times_ms(self) -> tuple[int, int]:
+        """Return, in ms, how long ago the last pass without damage began, and its period; see `ScrubReport`.
+        0: there was none."""
+        passed_ns, period_ns = self.report
+        if passed_ns is None or period_ns is None:
+            return 0, 0
+        return max(1, (self._clock.monotonic_ns() - passed_ns) // 1_000_000), period_ns // 1_000_000
+
+    async def close(self) -> None:
+        """Stop, and end the thread."""
+        self._closing = True
+        self._log.stop_verifying()
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.gather(self._task, return_exceptions=True)
+        self._thread.shutdown()
+
+    async def _run(self) -> None:
+        try:
+            self._found_in_log(await self._thread.call(self._log.verify_rest))
+        except ClosedError:
+            return
+        except StorageError as error:
+            self._on_log_lost(error)
+            return
+        if self._only_hurried:
+            await self._hurried.wait()
+            self._hurried.clear()
+        await self._pass_after_pass()
+
+    async def _pass_after_pass(self) -> None:
+        before_ns: int | None = None
+        while True:
+            began_ns = self._clock.monotonic_ns()
+            rest_s: float | None = RETRY_S
+            try:
+                if self._may_scrub() and await self._scrub_state():
+                    entries = await self._scrub_log()
+                    ended_ns = self._clock.monotonic_ns()
+                    period_ns = ended_ns - (began_ns if before_ns is None else before_ns)
+                    self.report = ScrubReport(began_ns, period_ns)
+                    before_ns = began_ns
+                    log.info(
+                        "scrub found nothing wrong",
+                        took_s=round((ended_ns - began_ns) / 1e9, 1),
+                        period_s=round(period_ns / 1e9, 1),
+                        log_entries=entries,
+                    )
+                    rest_s = max(RETRY_S, PASS_S_MIN - (ended_ns - began_ns) / 1e9)
+                    if self._only_hurried:
+                        rest_s = None
+            except ClosedError:
+                return
+            except DataLossError as error:
+                log.error("scrub found damage", error=str(error))
+                self._on_damage(error, isinstance(error, VanishedError))
+            except RaftstateError as error:
+                log.warning("scrub interrupted", reason=str(error))
+            finally:
+                self._record(None)
+            await self._pause(rest_s)
+
+    async def _pause(self, rest_s: float | None) -> None:
+        """Wait `rest_s` seconds before the next pass. None: until damage is suspected.
+
+        If damage is suspected meanwhile, or was during the last pass, the wait lasts only `RETRY_S`. The last
+        pass may have been past the damaged place by then.
+        """
+        await asyncio.sleep(RETRY_S)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(None if rest_s is None else rest_s - RETRY_S):
+                await self._hurried.wait()
+        self._hurried.clear()
+
+    def may_cut_log(self) -> bool:
+        """Return whether the log may be cut. That is when the part that the start left out is verified.
+        Before, the cut would have to wait, and appends would wait behind it. If the log has grown much, the
+        verification hurries.
+        """
+        if not self._log.is_verified and self._log.grown_bytes() > GROWN_BYTES_MAX:
+            self._log.hurry_verifying()
+        return self._log.is_verified
+
+    def _record(self, changes: SumChanges | None) -> None:
+        if not self._applier.is_busy:
+            self._machine.record_sum_changes(changes)
+
+    # -- the state
+
+    async def _scrub_state(self) -> bool:
+        """Scrub the whole state. Return whether that was finished."""
+        path = self._state.path
+        scrub = Scrub(lambda: self._changes)
+        while not scrub.is_done:
+            if scrub.wants_sums:
+                while self._applier.is_busy:
+                    await asyncio.sleep(0.01)
+                    if not self._may_scrub():
+                        return False
+                self._changes = SumChanges()
+                self._record(self._changes)
+            await self._thread.call(lambda: self._slices(scrub))
+            if self._state.path != path or not self._may_scrub():
+                return False  # the state was replaced, or soon will be
+            if scrub.is_lost:
+                log.warning("scrub given up: more is written than it can follow at its rate")
+                return False
+        return True
+
+    def _slices(self, scrub: Scrub) -> None:
+        """Scrub for `JOB_S`, or until new sums are wanted. Runs on the thread."""
+        end_s = time.monotonic() + JOB_S
+        first = True
+        while not scrub.is_done and (first or not scrub.wants_sums) and time.monotonic() < end_s:
+            first = False
+            with self._state.read() as tables:
+                work = scrub.step(tables)
+            self._rest(work)
+
+    # -- the log
+
+    async def _scrub_log(self) -> int:
+        """Verify the whole log. Return its number of entries."""
+        index = self._log.first_index()
+        last = self._log.last_index()
+        while index <= last:
+            at = index
+            try:
+                index, damaged = await self._thread.call(lambda: self._log_slice(at, last))  # noqa: B023 - awaited
+            except DataLossError as error:
+                lost = self._log.distrust(error)
+                self._on_log_lost(lost)
+                raise lost from error
+            self._found_in_log(damaged)
+            index = max(index, self._log.first_index())
+        return last - self._log.first_index() + 1
+
+    def _found_in_log(self, damaged: Sequence[int]) -> None:
+        for each in damaged:
+            self._log.note_damage(each)
+        if damaged:
+            log.error("scrub found damaged log records", indexes=damaged[:10], count=len(damaged))
+            self._on_log_damage()
+
+    def _log_slice(self, index: int, last: int) -> tuple[int, list[int]]:
+        """Verify some records, on the thread. Return the next index, and the indexes of damaged records."""
+        damaged: list[int] = []
+        end_s = time.monotonic() + JOB_S
+        while index <= last and time.monotonic() < end_s:
+            work = ROW_WORK
+            try:
+                entries = self._log.stored(index, min(index + LOG_ENTRIES, last + 1), LOG_BYTES)
+                index += len(entries)
+                work = sum(ROW_WORK + len(entry.data) for entry in entries)
+            except Damaged:
+                # Some record in this slice is damaged. Reading them one by one shows which.
+                index, damaged_one = self._log_entry(index)
+                damaged += damaged_one
+            except (Compacted, Unavailable):
+                return last + 1, damaged  # the log was cut or emptied meanwhile
+            self._rest(work)
+        return index, damaged
+
+    def _log_entry(self, index: int) -> tuple[int, list[int]]:
+        try:
+            self._log.stored(index, index + 1, LOG_BYTES)
+        except Damaged:
+            return index + 1, [index]
+        return index + 1, []
+
+    def _rest(self, work: int) -> None:
+        if self._closing:
+            raise ClosedError("this node is stopping")
+        time.sleep(min(work / self._rate, JOB_S))

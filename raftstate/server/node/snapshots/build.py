@@ -1,0 +1,136 @@
+"""Builds a second state next to the one in use, from another node's snapshot, and switches to it."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from concurrent.futures import Executor, Future
+from pathlib import Path
+
+from raftstate._util.logs import get_logger
+from raftstate._util.threads import GivenUpError
+from raftstate.errors import InvariantError, StorageError
+from raftstate.server.machine.verify import check_state
+from raftstate.server.node.environment import Done, PreparedState, Thread
+from raftstate.server.raft.types import SnapshotMetadata
+from raftstate.server.storage.space import file_system
+from raftstate.server.storage.state.snapshot import PreparedGeneration, SnapshotBuilder
+from raftstate.server.storage.state.state import StateStore
+
+log = get_logger("raftstate.node.snapshots.build")
+
+ROOM_BYTES = 256 << 20
+"""The disk space that must remain free next to a second state, because the log keeps growing meanwhile."""
+ADOPT_S = 10.0
+"""How long a state waits to become current while the node is switching to another one. That takes two syncs
+and a few transactions."""
+
+
+def why_no_room(data_directory: Path, raw_bytes: int) -> str:
+    """Return why the disk has no room for a second state of this size, as readable text; empty: it has."""
+    free_bytes = file_system(data_directory).free_bytes
+    if free_bytes >= raw_bytes + ROOM_BYTES:
+        return ""
+    return (
+        f"the disk has {free_bytes >> 20} MiB free, the state needs about {raw_bytes >> 20} and "
+        f"{ROOM_BYTES >> 20} beside: free or add space"
+    )
+
+
+def adopt(state: StateStore, generation: PreparedGeneration, thread: Executor) -> None:
+    """Let readers and writers use a generation that has become current. Call it on the loop, between two
+    transactions. The thread closes and removes the old one after its last reader."""
+
+    def removed(running: Future[None]) -> None:
+        error = running.exception()
+        if error is not None:
+            log.warning("a replaced state is left over until the next start", error=str(error))
+
+    state.adopt(generation, lambda remove: thread.submit(remove).add_done_callback(removed))
+
+
+class PreparedSnapshot:
+    """A new generation of the state. Implements `environment.PreparedState` for the driver."""
+
+    def __init__(self, generation: PreparedGeneration) -> None:
+        self.generation = generation
+        meta = generation.meta
+        self.cluster_id = meta.cluster_id
+        self.metadata = SnapshotMetadata(meta.conf_state, meta.index, meta.term)
+
+    def discard(self) -> None:
+        """See `environment.PreparedState.discard`. Removing the files takes less than a second per GiB."""
+        if not self.generation.is_offered:
+            try:
+                self.generation.discard()
+            except StorageError as error:
+                log.warning("a discarded state is left over until the next start", error=str(error))
+
+
+def generation_of(prepared: PreparedState) -> PreparedGeneration:
+    """Return the generation of a state that a `StateBuild` has built."""
+    if not isinstance(prepared, PreparedSnapshot):
+        raise InvariantError(f"a state that was prepared elsewhere: {type(prepared).__name__}")
+    return prepared.generation
+
+
+class StateBuild:
+    """Implements `environment.SnapshotBuild`.
+
+    Args:
+        thread: runs the jobs, in order.
+        begin: creates the builder, on that thread.
+        rest_s: how long the thread sleeps after each millisecond or two of verifying.
+    """
+
+    def __init__(self, thread: Thread, begin: Callable[[], SnapshotBuilder], rest_s: float = 0.0) -> None:
+        self._thread = thread
+        self._begin = begin
+        self._rest_s = rest_s
+        self._made: SnapshotBuilder | None = None
+        self._is_discarded = False
+
+    def _builder(self) -> SnapshotBuilder:
+        self._require_wanted()
+        if self._made is None:
+            self._made = self._begin()
+        return self._made
+
+    def _require_wanted(self) -> None:
+        if self._is_discarded:
+            raise GivenUpError
+
+    def _rest(self) -> None:
+        self._require_wanted()
+        time.sleep(self._rest_s)
+
+    def feed(self, data: bytes, done: Done) -> None:
+        """See `environment.SnapshotBuild.feed`."""
+        self._thread.run(lambda: self._builder().feed(data), done)
+
+    def finish(self, done: Callable[[PreparedState | BaseException], None]) -> None:
+        """See `environment.SnapshotBuild.finish`."""
+
+        def finish() -> PreparedState:
+            made = self._builder().finish(lambda tables: check_state(tables, self._rest))
+            prepared = PreparedSnapshot(made)
+            if self._is_discarded:
+                prepared.discard()
+            self._require_wanted()
+            return prepared
+
+        self._thread.run(finish, done)
+
+    def discard(self) -> None:
+        """See `environment.SnapshotBuild.discard`."""
+        self._is_discarded = True
+
+        def discard() -> None:
+            if self._made is not None:
+                self._made.discard()
+
+        def discarded(error: BaseException | None) -> None:
+            if error is not None:
+                log.warning("an unfinished state is left over until the next start", error=str(error))
+
+        self._thread.run(discard, discarded)

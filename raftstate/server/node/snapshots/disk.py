@@ -1,0 +1,169 @@
+"""Makes and reads snapshot files, and builds states from them, on threads. Implements
+`environment.SnapshotDisk`.
+
+    data/snapshot-<index>-<n>   a file for followers; not needed after a restart
+    data/state-<n>              a new state (`state.snapshot`); a start removes it if it is not current
+
+One thread makes files, one reads them, and one builds states. They share the interpreter with the event loop,
+and the disk with the log. So the first and the last one sleep after each millisecond or two of work.
+"""
+
+from __future__ import annotations
+
+import itertools
+import os
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+from raftstate._util.fsync import sync_content
+from raftstate._util.logs import get_logger
+from raftstate._util.threads import GivenUpError, Workers
+from raftstate.server.machine.rows.hot_rows import read_meta
+from raftstate.server.node.environment import PreparedState, SnapshotFile
+from raftstate.server.node.snapshots.build import ADOPT_S, StateBuild, adopt, generation_of, why_no_room
+from raftstate.server.raft.types import SnapshotMetadata
+from raftstate.server.storage.files import disk_failure
+from raftstate.server.storage.state.snapshot import describe, write_snapshot
+from raftstate.server.storage.state.state import StateStore
+
+log = get_logger("raftstate.node.snapshots.disk")
+
+REST_S = 0.002
+"""The sleep after each slice of work. It leaves about as much time to the event loop and, on a small machine,
+to other processes.
+"""
+RESTS_PER_SYNC = 64
+"""A file is synced after this many slices, some 16 MiB. Otherwise the system might write hundreds of them at
+once, and the log's own sync would have to wait.
+"""
+_FILES = "snapshot-*"
+
+
+class StateSnapshots:
+    """Implements `environment.SnapshotDisk`. Removes the snapshot files of earlier runs.
+
+    Args:
+        cluster_id: the cluster whose snapshots are accepted.
+
+    Raises `StorageError` if an old file can't be removed.
+    """
+
+    def __init__(self, state: StateStore, data_directory: Path, cluster_id: int) -> None:
+        self._state = state
+        self._data_directory = data_directory
+        self._cluster_id = cluster_id
+        self._maker = Workers("raftstate-snapshot")
+        self._reader = Workers("raftstate-snapshot-read")
+        self._builder = Workers("raftstate-snapshot-build")
+        self._numbers = itertools.count(1)
+        for path in data_directory.glob(_FILES):
+            self._unlink(path)
+
+    # -- snapshots for other nodes
+
+    def make(self, done: Callable[[SnapshotFile | BaseException], None]) -> Callable[[], None]:
+        """See `environment.SnapshotDisk.make`."""
+        is_cancelled = False
+
+        def rest() -> None:
+            if is_cancelled:
+                raise GivenUpError
+            time.sleep(REST_S)
+
+        def cancel() -> None:
+            nonlocal is_cancelled
+            is_cancelled = True
+
+        def made(result: SnapshotFile | BaseException) -> None:
+            if not is_cancelled:
+                done(result)
+            elif isinstance(result, SnapshotFile):
+                self.remove(result)
+
+        self._maker.run(lambda: self._make(rest), made)
+        return cancel
+
+    def _make(self, rest: Callable[[], None]) -> SnapshotFile:
+        with self._state.read() as tables:
+            # One transaction for everything, so that the description matches the data.
+            about = describe(tables, read_meta(tables))
+            # The number is needed because an earlier snapshot of the same index may still be in use.
+            name = f"snapshot-{about.index}-{next(self._numbers)}"
+            path = self._data_directory / name
+            rests = 0
+
+            def write_back_and_rest() -> None:
+                nonlocal rests
+                rests += 1
+                if rests % RESTS_PER_SYNC == 0:
+                    _write_back(path)
+                rest()
+
+            size_bytes = write_snapshot(tables, about, path, write_back_and_rest)
+        metadata = SnapshotMetadata(about.conf_state, about.index, about.term)
+        return SnapshotFile(name, metadata, size_bytes, about.raw_bytes)
+
+    def read(
+        self, file: SnapshotFile, offset: int, size: int, done: Callable[[bytes | BaseException], None]
+    ) -> None:
+        """See `environment.SnapshotDisk.read`."""
+        path = self._data_directory / file.name
+
+        def read() -> bytes:
+            try:
+                with open(path, "rb", buffering=0) as opened:
+                    return os.pread(opened.fileno(), size, offset)
+            except OSError as error:
+                raise disk_failure("reading a snapshot", path, error) from error
+
+        self._reader.run(read, done)
+
+    def remove(self, file: SnapshotFile) -> None:
+        """See `environment.SnapshotDisk.remove`."""
+
+        def removed(result: BaseException | None) -> None:
+            if result is not None:
+                log.warning("a snapshot is left over until the next start", error=str(result))
+
+        self._reader.run(lambda: self._unlink(self._data_directory / file.name), removed)
+
+    def _unlink(self, path: Path) -> None:
+        try:
+            path.unlink(missing_ok=True)
+        except OSError as error:
+            raise disk_failure("removing a snapshot", path, error) from error
+
+    # -- snapshots from other nodes
+
+    def why_no_room(self, raw_bytes: int) -> str:
+        """See `environment.SnapshotDisk.why_no_room`."""
+        return why_no_room(self._data_directory, raw_bytes)
+
+    def build(self) -> StateBuild:
+        """See `environment.SnapshotDisk.build`."""
+        return StateBuild(self._builder, lambda: self._state.build(self._cluster_id), REST_S)
+
+    def make_current(self, prepared: PreparedState) -> None:
+        """See `environment.SnapshotDisk.make_current`. Raises what `StateStore.make_current` does."""
+        self._state.make_current(generation_of(prepared), wait_s=ADOPT_S)
+
+    def adopt(self, prepared: PreparedState) -> None:
+        """See `environment.SnapshotDisk.adopt`."""
+        adopt(self._state, generation_of(prepared), self._builder)
+
+    def close(self) -> None:
+        """End the threads. The driver must have stopped, which cancels their work."""
+        for thread in (self._maker, self._reader, self._builder):
+            thread.shutdown()
+
+
+def _write_back(path: Path) -> None:
+    try:
+        opened = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        try:
+            sync_content(opened)
+        finally:
+            os.close(opened)
+    except OSError as error:
+        raise disk_failure("writing a snapshot", path, error) from error

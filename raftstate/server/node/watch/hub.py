@@ -1,0 +1,276 @@
+"""Reads changes once for all watches of a node.
+
+    a transaction is applied ──> WatchHub    reads the new changes in a pass, at most one every 2 ms
+                                 Groups      gives them to the watches that want them and have room;
+                                             the others are behind, and get them later
+                                 Stream      holds the events that its client has yet to get
+                                 Watches     hands them out when the client's service asks, in turns (`Turns`)
+
+Watches that are behind get their changes from the history, one slice at a time. A slice serves all groups
+whose next change is in it, if their streams have room. Slices far before the tail are read on a thread.
+Slices near the tail are read on the event loop, because the tail would move on while a thread reads.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager
+from typing import Any
+
+from raftstate.errors import ClosedError, DataLossError, RaftstateError, ResourceExhaustedError
+from raftstate.server.machine.rows.hot_rows import read_meta
+from raftstate.server.machine.rows.tables import ReadTables
+from raftstate.server.node.environment import Clock, Timer
+from raftstate.server.node.service import WatchEnd, WatchSpec
+from raftstate.server.node.watch.groups import Groups
+from raftstate.server.node.watch.pending import Group, PendingMemory, Stream, WatchLimits
+from raftstate.server.node.watch.scan import Slice, read_slice
+from raftstate.server.node.watch.turns import Turns
+from raftstate.server.node.watch.waiting import finder
+
+PASS_NS = 2_000_000
+"""Shortest time between two passes. Under load, all transactions applied within it share a pass. After a
+pause, the next pass comes at once."""
+RETRY_NS = 50_000_000
+"""Delay before the next attempt when too many readers had the state open."""
+
+RunBeside = Callable[[Callable[[], Any], Callable[[Any], None]], None]
+"""Runs a job without blocking the event loop, then calls the second function on the loop with the job's
+result: `Workers.run`. If the node stops, that call never comes."""
+
+
+class WatchHub:
+    """The watches of a node. Everything here is called on its event loop.
+
+    Args:
+        read: opens the last committed state for reading. Also called on the thread that reads old changes.
+        beside: runs jobs that read old changes.
+        confirm: waits until the state here includes every write acknowledged before the call. Its argument is
+            the timeout in seconds. Raises a `RaftstateError` if that fails.
+        limits: how many watches and streams there may be, and how much they may hold.
+        on_damage: called with the error, on a later turn of the loop, when a change turns out to be damaged.
+        on_first: called when a watch is created and there is no other.
+    """
+
+    def __init__(
+        self,
+        read: Callable[[], AbstractContextManager[ReadTables]],
+        clock: Clock,
+        beside: RunBeside,
+        confirm: Callable[[float], Awaitable[object]],
+        limits: WatchLimits | None = None,
+        *,
+        on_damage: Callable[[DataLossError], object] = lambda _: None,
+        on_first: Callable[[], object] = lambda: None,
+    ) -> None:
+        self._read = read
+        self.clock = clock
+        self._beside = beside
+        self.confirm = confirm
+        self.limits = limits or WatchLimits()
+        self._withheld: DataLossError | None = None
+        self._on_first = on_first
+        self.watch_count = 0
+        """Watches, including those that have ended while their client has yet to hear of it."""
+        self._streams: dict[Stream, None] = {}
+        self.memory = PendingMemory(self.limits, self.give_room)
+        self.groups = Groups(self._streams, self.memory, self.limits, clock, on_damage)
+        self.turns = Turns(self.limits, clock, self.end)
+        self._pass_timer: Timer | None = None
+        self._pass_soon = False
+        self._passed_ns = 0
+        self._scanning = False
+        self._closed = False
+
+    # -- what the node calls
+
+    @property
+    def stream_count(self) -> int:
+        """The number of open streams."""
+        return len(self._streams)
+
+    def applied(self) -> None:
+        """Take note that a transaction was committed. This is cheap: the work follows on a later turn of the
+        loop."""
+        if self.watch_count:
+            self._schedule(PASS_NS)
+
+    def state_replaced(self) -> None:
+        """Take note that a snapshot from another node has replaced the state, at a later revision.
+
+        The snapshot has the same history, but only from its compacted revision on. The other node may have
+        deleted earlier changes that watches here have yet to get. These watches end with an error that says
+        that the changes are compacted.
+        """
+        if self._closed:
+            return
+        try:
+            with self._read() as tables:
+                compacted = read_meta(tables).compacted_revision
+        except RaftstateError as error:
+            self.groups.end_all(error)
+            return
+        self.groups.state_replaced(compacted)
+        self._schedule(PASS_NS)
+
+    def close(self) -> None:
+        """Stop: close all streams. Calls that wait for their news raise `ClosedError`.
+
+        The thread that reads old changes may go on for a moment.
+        """
+        self._closed = True
+        self._close_streams()
+        self.turns.close()
+        if self._pass_timer is not None:
+            self._pass_timer.cancel()
+
+    def _close_streams(self) -> None:
+        for stream in list(self._streams):
+            self.end(stream)
+
+    def withhold(self, error: DataLossError) -> None:
+        """Close all streams, drop their events, and open no stream until `show`, because the state can't be
+        trusted. Clients go on at other nodes."""
+        self._withheld = error
+        self._close_streams()
+
+    def show(self) -> None:
+        """Let watches begin again. The state may have been replaced meanwhile."""
+        if self._withheld is not None:
+            self._withheld = None
+            self.groups.restart()
+
+    # -- passes
+
+    def _schedule(self, gap_ns: int) -> None:
+        """Schedule a pass `gap_ns` after the last one, unless one is scheduled already."""
+        if self._pass_soon or self._closed:
+            return
+        self._pass_soon = True
+        wait_ns = self._passed_ns + gap_ns - self.clock.monotonic_ns()
+        if wait_ns <= 0:
+            self.clock.call_soon(self._pass)
+        else:
+            self._pass_timer = self.clock.call_later(wait_ns / 1e9, self._pass)
+
+    def _pass(self) -> None:
+        self._pass_soon, self._pass_timer = False, None
+        if self._closed or not self.watch_count or self._withheld is not None:
+            return
+        gap_ns, more = PASS_NS, False
+        try:
+            with self._read() as tables:
+                meta = read_meta(tables)
+                self.groups.see_compaction(meta.compacted_revision)
+                more = self.groups.read_new(tables, meta)
+                more = self.groups.read_old(tables, meta) or more
+        except ResourceExhaustedError:
+            gap_ns, more = RETRY_NS, True
+        except RaftstateError as error:
+            self.groups.end_all(error)
+        self._passed_ns = self.clock.monotonic_ns()
+        if more:
+            self._schedule(gap_ns)
+        self._begin_scan()
+
+    def _begin_scan(self) -> None:
+        """Start reading a slice far before the tail, for the groups that have waited the longest."""
+        far = None if self._scanning or self._closed else self.groups.take_far()
+        if far is None:
+            return
+        (start, groups), until = far, self.groups.tail
+        self._scanning = True
+
+        def job() -> tuple[Slice[Group], int] | RaftstateError:
+            try:
+                with self._read() as tables:
+                    meta = read_meta(tables)
+                    compacted = meta.compacted_revision
+                    first = max(start, (compacted, 0))
+                    limits = self.limits.beside
+                    return read_slice(tables, meta, first, until, finder(groups), limits), compacted
+            except RaftstateError as error:
+                return error
+
+        self._beside(job, lambda result: self._scanned(groups, result))
+
+    def _scanned(self, groups: list[Group], result: tuple[Slice[Group], int] | RaftstateError) -> None:
+        self._scanning = False
+        if self._closed:
+            return
+        gap_ns = PASS_NS
+        if isinstance(result, ResourceExhaustedError):
+            gap_ns = RETRY_NS
+            for group in groups:
+                self.groups.settle(group, groups)
+        elif isinstance(result, RaftstateError):
+            for group in groups:
+                if group.scan is groups:
+                    self.groups.end(group, result)
+        else:
+            old, compacted = result
+            self.groups.see_compaction(compacted)
+            self.groups.give_old(groups, old)
+        self._schedule(gap_ns)
+
+    # -- what streams call
+
+    def open(self, stream: Stream) -> None:
+        """Add a new stream.
+
+        Raises `ResourceExhaustedError` at the limit of streams, and `ClosedError` if the node is stopping or
+        its state can't be trusted.
+        """
+        if self._closed:
+            raise ClosedError("this node is stopping")
+        if self._withheld is not None:
+            raise ClosedError(self._withheld.message)
+        if len(self._streams) >= self.limits.streams:
+            raise ResourceExhaustedError(
+                f"{len(self._streams)} streams of watches are open at this node, its limit; put more watches "
+                "into one stream, or use another node"
+            )
+        self._streams[stream] = None
+
+    def end(self, stream: Stream, why_given_up: str = "") -> None:
+        """Close a stream and drop its events. A second time this does nothing."""
+        if stream not in self._streams:
+            return
+        for group in [*stream.pending, *stream.behind, *stream.up_to_date]:
+            stream.let_go(group)
+            self.groups.forget(group)
+        del self._streams[stream]
+        self.watch_count -= stream.end(why_given_up)
+        stream.written()
+        self.memory.forget(stream)
+
+    def count_watch(self) -> None:
+        """Count a watch that is being created. Raises `ResourceExhaustedError` at the limit of watches."""
+        if self.watch_count >= self.limits.watches:
+            raise ResourceExhaustedError(
+                f"{self.watch_count} watches are open at this node, its limit; end some, or use another node"
+            )
+        self.watch_count += 1
+        if self.watch_count == 1:
+            self._on_first()
+
+    def uncount_watches(self, count: int) -> None:
+        """Stop counting watches that are gone, once their client knows."""
+        self.watch_count -= count
+
+    def begin(self, stream: Stream, spec: WatchSpec) -> None:
+        """Begin a watch, or end it at once if that is not possible."""
+        try:
+            with self._read() as tables:
+                meta = read_meta(tables)
+        except RaftstateError as error:
+            stream.end_watch(WatchEnd(spec.watch_id, error))
+            return
+        if self.groups.begin(stream, spec, meta):
+            self._schedule(PASS_NS)
+
+    def give_room(self, stream: Stream) -> None:
+        """Resume a stream if it was full, because its client takes its events, or others made room."""
+        self.memory.forget(stream)
+        if self.groups.give_room(stream):
+            self._schedule(PASS_NS)

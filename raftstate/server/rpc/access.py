@@ -1,0 +1,298 @@
+"""Identifies callers and checks their rights, once for each request, on the node that receives it.
+
+A call proves its user by a token, or by the certificate of its connection. The user's rights come from this
+node's copy of the replicated state. That copy may be behind, so the node asks the leader to confirm it
+whenever it could be older than `RIGHTS_MS_MAX`. So a withdrawn right ends everywhere within that time, and a
+node that is cut off refuses all users. Before a node refuses a token or a request, it makes sure that it
+knows every change so far, because the user may just have been given the right.
+
+A cluster without an administrator is open to everybody. A node that has not heard yet that the cluster was
+closed still shows its state to everybody. That reveals nothing new, because everything in it was written
+while the cluster was open. Writes that such a node accepts are not run.
+
+The owner's token is a secret file next to a node's data. Its readers may do everything through this node. The
+first user is created in this way.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import hmac
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from contextvars import ContextVar
+from typing import NamedTuple
+
+from raftstate.errors import PermissionDeniedError, RaftstateError, UnauthenticatedError
+from raftstate.pb.v1 import pipeline_pb2
+from raftstate.server.machine.types import Code, Fault
+from raftstate.server.machine.users import OWNER, Need, Rights, Users
+from raftstate.server.node.local_service import LocalService
+from raftstate.server.rpc.needs import COMMANDS, METHODS
+
+RIGHTS_MS_MAX = 700
+"""The maximum age of the rights by which a request is judged. With the time to serve a call, it is below a
+second.
+"""
+LOOK_S = 0.2
+"""How often to check whether users or roles have changed, while streams are open."""
+CONFIRM_S = 0.5
+"""How long to wait for the leader to confirm the rights. Clients wait longer than this, and ask again."""
+
+
+class Proof(NamedTuple):
+    """The proof of a caller's identity. `certificate`: the name in the client's certificate."""
+
+    token: str = ""
+    certificate: str = ""
+    address: str = ""
+
+
+_NO_PROOF = Proof()
+
+
+class Caller:
+    """The caller of a request or a stream. `gate` None: the program that the node runs in, which may do
+    everything.
+    """
+
+    def __init__(self, gate: Gate | None = None, proof: Proof = _NO_PROOF) -> None:
+        self._gate = gate
+        self._proof = proof
+        self._token_hash = hash_of(proof.token) if proof.token else b""
+        self.recheck: Callable[[], Awaitable[object]] = self.rights
+        """Called when users or roles have changed. Raises if the caller's stream must end."""
+        self._scope: asyncio.Timeout | None = None
+        self._why_cut: RaftstateError | None = None
+
+    @property
+    def is_program(self) -> bool:
+        """Whether it is the program that the node runs in."""
+        return self._gate is None
+
+    @property
+    def name(self) -> str:
+        """The user's name, for the log."""
+        if self._gate is None or self._gate.is_owner(self._token_hash):
+            return OWNER
+        return self._gate.user_of(self._token_hash, self._proof) or "(nobody)"
+
+    @property
+    def address(self) -> str:
+        """The caller's address, for the log."""
+        return "(this process)" if self._gate is None else self._proof.address or "(unknown)"
+
+    @property
+    def standing(self) -> tuple[str, int] | None:
+        """The user's name, and a mark of the user's rights as this node knows them now; None: everything is
+        allowed. If this changes while a request waits, the rights have changed.
+        """
+        if self._gate is None or self._gate.service.users.is_open:
+            return None
+        return self.name, self._gate.service.users.mark_of(self.name)
+
+    async def rights(self, *, max_age_ms: int | None = RIGHTS_MS_MAX) -> Rights | None:
+        """Return the caller's rights; None: everything is allowed.
+
+        Args:
+            max_age_ms: how old this node's knowledge may be; None: any age.
+
+        Raises:
+            UnauthenticatedError: the cluster has users, and the caller is none of them.
+            NoLeaderError, DeadlineError: this node can't confirm the rights at present.
+        """
+        gate = self._gate
+        if gate is None:
+            return None
+        service = gate.service
+        if service.users.is_open:
+            return None
+        if gate.is_owner(self._token_hash):
+            return service.users.rights_of(OWNER)
+        if max_age_ms is not None:
+            await service.confirm_users(max_age_ms, timeout_s=CONFIRM_S)
+        user = gate.user_of(self._token_hash, self._proof)
+        if user is None:
+            await service.confirm_users(0, timeout_s=CONFIRM_S)
+            user = gate.user_of(self._token_hash, self._proof)
+        if user is None:
+            given = "the given token belongs to no user (any more)" if self._token_hash else "none was given"
+            raise UnauthenticatedError(
+                f"this cluster has users, and wants a token: {given}; set RAFTSTATE_TOKEN or "
+                "RAFTSTATE_TOKEN_FILE, or give --token-file, or connect(token=...)"
+            )
+        return service.users.rights_of(user)
+
+    async def require(self, method: str, request: object) -> None:
+        """Check that the caller may make a request. Raises as `rights`, and `PermissionDeniedError`."""
+        gate = self._gate
+        if gate is None:
+            return
+        max_age_ms = RIGHTS_MS_MAX
+        if method.startswith(("Users/", "Cluster/")):
+            # A user who has just lost the right to manage the cluster could use that time to regain it.
+            max_age_ms = 0
+        rights = await self.rights(max_age_ms=None if method == "Cluster/Status" else max_age_ms)
+        if rights is not None and missing(rights, METHODS[method](request)) is not None:
+            rights = await self.rights(max_age_ms=0)
+        fault = None if rights is None else missing(rights, METHODS[method](request))
+        if fault is not None:
+            raise PermissionDeniedError(fault.message, field=fault.field)
+        if rights is None and method.startswith("Users/") and not gate.is_owner(self._token_hash):
+            raise PermissionDeniedError(
+                "this cluster has no administrator, and is open to everybody. Until it has one, only the"
+                " owner of a node can see or change users and roles: run the same command with"
+                " `--data DIR` on a node's machine. DIR is the node's data directory"
+            )
+
+    @asynccontextmanager
+    async def streaming(self) -> AsyncIterator[None]:
+        """Serve a stream in this context. If the caller loses the right to it, the stream ends, and this
+        raises the reason.
+        """
+        if self._gate is None:
+            yield
+            return
+        try:
+            async with asyncio.timeout(None) as self._scope:
+                with self._gate.minding(self):
+                    yield
+        except TimeoutError:
+            if self._why_cut is None:
+                raise
+            raise self._why_cut from None
+
+    def cut(self, error: RaftstateError) -> None:
+        """End the caller's stream with this error."""
+        if self._scope is not None and self._why_cut is None:
+            self._why_cut = error
+            self._scope.reschedule(0)
+
+
+_EVERYBODY = Caller()
+asking: ContextVar[Caller] = ContextVar("asking", default=_EVERYBODY)
+"""The caller of the request or stream that is being served."""
+
+
+class Gate:
+    """Identifies a node's callers, and ends the streams of those who lose their rights.
+
+    Args:
+        service: the node.
+        secret: the node's owner's token; empty: there is none.
+    """
+
+    def __init__(self, service: LocalService, secret: str = "") -> None:
+        self.service = service
+        self._secret_hash = hash_of(secret) if secret else b""
+        self._streaming: set[Caller] = set()
+        self._minding: asyncio.Task[None] | None = None
+        self.origins: dict[str, str] = {}
+        """The real addresses of connections relayed within this machine; see `tls_listener.relay`."""
+
+    def is_owner(self, token_hash: bytes) -> bool:
+        """Return whether a token is the node's owner's token."""
+        return bool(self._secret_hash) and hmac.compare_digest(token_hash, self._secret_hash)
+
+    def knows(self, token: str) -> bool:
+        """Return whether this node knows a user with a token, or the cluster is open to everybody."""
+        if self.service.users.is_open:
+            return True
+        token_hash = hash_of(token)
+        return self.service.users.by_token(token_hash) is not None or self.is_owner(token_hash)
+
+    def user_of(self, token_hash: bytes, proof: Proof) -> str | None:
+        """Return the user with this token or certificate, as far as this node knows; None: there is none."""
+        users = self.service.users
+        if token_hash:
+            return users.by_token(token_hash)
+        name = user_of_certificate(proof.certificate)
+        return name if name in users else None
+
+    @contextmanager
+    def minding(self, caller: Caller) -> Iterator[None]:
+        """Make sure that a caller's stream ends soon after the caller has lost the right to it."""
+        self._streaming.add(caller)
+        if self._minding is None:
+            self._minding = asyncio.get_running_loop().create_task(
+                self._mind(self.service.users), name="raftstate-access"
+            )
+        try:
+            yield
+        finally:
+            self._streaming.discard(caller)
+
+    async def _mind(self, seen: Users) -> None:
+        """Check the callers of all streams again whenever users or roles have changed since `seen`. A stream
+        itself only checks before it sends something, so a silent one would stay open.
+        """
+        try:
+            while self._streaming:
+                await asyncio.sleep(LOOK_S)
+                if self.service.users is seen:
+                    continue
+                seen = self.service.users
+                for caller in list(self._streaming):
+                    try:
+                        await caller.recheck()
+                    except RaftstateError as error:
+                        if caller in self._streaming:  # it may have ended meanwhile
+                            caller.cut(error)
+        finally:
+            self._minding = None
+
+
+def user_of_certificate(name: str) -> str:
+    """Return the user named by the common name of a client's certificate."""
+    return name
+
+
+def hash_of(token: str) -> bytes:
+    """Return the hash that is stored instead of a token. Tokens have 256 random bits, so a fast hash is
+    enough.
+    """
+    return hashlib.sha256(token.encode()).digest()
+
+
+def missing(rights: Rights, needs: Iterable[Need]) -> Fault | None:
+    """Return a fault that names the first missing right; None: no right is missing."""
+    for need in needs:
+        if not rights.allow(need):
+            return Fault(
+                Code.PERMISSION_DENIED,
+                f"user {rights.user} lacks the right {_named(need)}; ask somebody who may manage users",
+            )
+    return None
+
+
+def _named(need: Need) -> str:
+    if need.action not in ("r", "w"):
+        return need.action
+    if need.end == need.start + b"\x00":
+        return f"{need.action} to the key {need.start!r}"
+    end = "the last key" if need.end is None else repr(need.end)
+    return f"{need.action} to all keys from {need.start!r} to {end}"
+
+
+def judge(batch: pipeline_pb2.CommandBatch, rights: Rights | None) -> dict[int, Fault]:
+    """Return the faults of the commands that are not allowed, by position. `rights` None: everything is
+    allowed.
+    """
+    faults: dict[int, Fault] = {}
+    if rights is None:
+        return faults
+    writable, readable = rights.keys["w"].prefixes, rights.keys["r"].prefixes
+    for position, command in enumerate(batch.commands):
+        if command.HasField("put"):  # nearly all commands are puts, and allowed
+            put = command.put
+            needs = put.needs
+            if put.key.startswith(writable) and not put.prev_kv and (not needs or needs.startswith(readable)):
+                continue
+        kind = command.WhichOneof("op")
+        if kind is None:
+            continue  # it is refused as invalid
+        fault = missing(rights, COMMANDS[kind](getattr(command, kind)))
+        if fault is not None:
+            faults[position] = fault
+    return faults

@@ -1,0 +1,91 @@
+"""Logs each request that manages the cluster: the caller, the request and its outcome.
+
+Keys appear only as hashes, because erasing a key can't remove it from a log. Tokens never appear.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from google.protobuf.message import Message
+
+from raftstate._util.logs import get_logger
+from raftstate.pb.v1 import common_pb2, pipeline_pb2
+from raftstate.server.machine.rows.layout import name_key
+from raftstate.server.machine.types import Fault
+from raftstate.server.rpc.access import Caller
+
+log = get_logger("raftstate.rpc.audit")
+
+MANAGING = frozenset(
+    {
+        *("KV/Compact", "KV/Erase", "Users/Change", "Cluster/TransferLeader", "Cluster/Defragment"),
+        *("Cluster/MemberAdd", "Cluster/MemberPromote", "Cluster/MemberRemove", "Cluster/MemberReplace"),
+    }
+)
+_COMMANDS = frozenset({"compact", "erase"})
+_UNTOLD = frozenset({"context", "token_hash"})
+
+
+def note(
+    caller: Caller,
+    method: str,
+    request: Message,
+    refusal: common_pb2.Error | Fault | None = None,
+    *,
+    user: str = "",
+) -> None:
+    """Log a call of a method that manages the cluster.
+
+    `refusal`: why it was refused; None: it was done. `user`: who the caller was before the call, which may
+    have ended the caller's token; empty: who it is now.
+    """
+    outcome = "done"
+    if refusal is not None:
+        code = common_pb2.ErrorCode.Name(refusal.code).removeprefix("ERROR_CODE_")
+        outcome = code if method.startswith("KV/") else refusal.message  # a KV message could name the key
+    log.info(
+        "administration",
+        user=user or caller.name,
+        address=caller.address,
+        call=method,
+        request=_told(request),
+        outcome=outcome,
+    )
+
+
+def note_commands(
+    caller: Caller, answers: Iterable[pipeline_pb2.Answer], batch: pipeline_pb2.CommandBatch
+) -> None:
+    """Log the commands of a batch that manage the cluster."""
+    refusals = {answer.serial: answer.error for answer in answers if answer.HasField("error")}
+    for command in batch.commands:
+        kind = command.WhichOneof("op")
+        if kind in _COMMANDS:
+            note(caller, f"KV/{kind.title()}", getattr(command, kind), refusals.get(command.serial))
+
+
+def note_refused(caller: Caller, faults: Mapping[int, Fault], batch: pipeline_pb2.CommandBatch) -> None:
+    """Log the refused commands of a batch that would have managed the cluster. `faults`: by position."""
+    for position, fault in faults.items():
+        command = batch.commands[position]
+        kind = command.WhichOneof("op")
+        if kind in _COMMANDS:
+            note(caller, f"KV/{kind.title()}", getattr(command, kind), fault)
+
+
+def _told(message: Message) -> str:
+    """Return a request on one line."""
+    parts = []
+    for field, value in message.ListFields():
+        if field.name in _UNTOLD:
+            continue
+        values = value if field.is_repeated else (value,)
+        parts.append(f"{field.name}={','.join(map(_value, values))}")
+    return " ".join(parts)
+
+
+def _value(value: object) -> str:
+    if isinstance(value, Message):
+        return f"({_told(value)})"
+    return name_key(value) if isinstance(value, bytes) else str(value)

@@ -1,0 +1,141 @@
+"""The Cluster service, for operators."""
+
+from __future__ import annotations
+
+from raftstate.pb.v1 import cluster_pb2, common_pb2
+from raftstate.server.machine.types import Member
+from raftstate.server.node.local_service import LocalService
+from raftstate.server.node.members.change_rules import check_request
+from raftstate.server.node.peers.messages import (
+    AddMember,
+    MemberRequest,
+    MembersChanged,
+    PromoteMember,
+    RemoveMembers,
+    ReplaceMember,
+)
+from raftstate.server.node.service import member_message
+from raftstate.server.rpc.access import asking
+from raftstate.server.rpc.conversion import present_header, write_header
+from raftstate.server.rpc.refusals import RefusedError, refusal_of_fault
+
+_NEEDED_BY_CLIENTS = frozenset(
+    {
+        *("header", "name", "version", "role", "leader_id", "leader_silent_ms", "machine_version"),
+        *("last_log_index", "compacted_revision", "members", "wall_clock_ms", "stream_port", "stream_token"),
+    }
+)
+_OF_OPERATORS = sorted(set(cluster_pb2.StatusResponse.DESCRIPTOR.fields_by_name) - _NEEDED_BY_CLIENTS)
+"""Status fields for operators only. They show how much other users store, and how well the nodes work."""
+
+
+class ClusterHandlers:
+    """Answers for one node."""
+
+    def __init__(self, service: LocalService) -> None:
+        self._service = service
+
+    async def status(
+        self, _request: cluster_pb2.StatusRequest, _timeout_s: float
+    ) -> cluster_pb2.StatusResponse:
+        """Return this node's status. This needs no leader."""
+        message = self._service.status()
+        message.header.CopyFrom(present_header(self._service))
+        rights = await asking.get().rights(max_age_ms=None)
+        if rights is None:
+            return message
+        if not rights.operations:
+            for field in _OF_OPERATORS:
+                message.ClearField(field)
+            message.restricted = True
+        message.user = rights.user
+        for action, keys in rights.keys.items():
+            for prefix in keys.prefixes:
+                message.rights.add(action=action, prefix=prefix)
+        for operation in sorted(rights.operations):
+            message.rights.add(action=operation)
+        return message
+
+    async def transfer_leader(
+        self, request: cluster_pb2.TransferLeaderRequest, timeout_s: float
+    ) -> cluster_pb2.TransferLeaderResponse:
+        """Hand leadership to another voter. Return the new leader."""
+        leader_id = await self._service.transfer_leader(request.target_id, timeout_s=timeout_s)
+        return cluster_pb2.TransferLeaderResponse(header=present_header(self._service), leader_id=leader_id)
+
+    async def member_list(
+        self, _request: cluster_pb2.MemberListRequest, timeout_s: float
+    ) -> cluster_pb2.MemberListResponse:
+        """Return the members, including every change acknowledged before."""
+        message = await self._service.members(timeout_s=timeout_s)
+        message.header.CopyFrom(present_header(self._service))
+        return message
+
+    async def member_add(
+        self, request: cluster_pb2.MemberAddRequest, timeout_s: float
+    ) -> cluster_pb2.MemberAddResponse:
+        """Add a node. Return what it needs to start."""
+        asked = AddMember(
+            request.name, request.peer_address, request.client_address, promote=not request.learner
+        )
+        changed = await self._change(asked, timeout_s)
+        return cluster_pb2.MemberAddResponse(
+            header=self._header(changed),
+            member=member_message(_only_one(changed)),
+            members=map(member_message, changed.members),
+            times=self._service.cluster_times(),
+            already=changed.already,
+        )
+
+    async def member_promote(
+        self, request: cluster_pb2.MemberPromoteRequest, timeout_s: float
+    ) -> cluster_pb2.MemberPromoteResponse:
+        """Give a learner a vote."""
+        changed = await self._change(PromoteMember(request.name), timeout_s)
+        return cluster_pb2.MemberPromoteResponse(
+            header=self._header(changed), members=map(member_message, changed.members)
+        )
+
+    async def member_remove(
+        self, request: cluster_pb2.MemberRemoveRequest, timeout_s: float
+    ) -> cluster_pb2.MemberRemoveResponse:
+        """Remove members. Return the remaining ones."""
+        changed = await self._change(RemoveMembers(list(request.names)), timeout_s)
+        return cluster_pb2.MemberRemoveResponse(
+            header=self._header(changed), members=map(member_message, changed.members)
+        )
+
+    async def member_replace(
+        self, request: cluster_pb2.MemberReplaceRequest, timeout_s: float
+    ) -> cluster_pb2.MemberReplaceResponse:
+        """Replace a member by an empty node. Return what it needs to start."""
+        asked = ReplaceMember(request.name, request.peer_address, request.client_address)
+        changed = await self._change(asked, timeout_s)
+        return cluster_pb2.MemberReplaceResponse(
+            header=self._header(changed),
+            member=member_message(_only_one(changed)),
+            members=map(member_message, changed.members),
+            times=self._service.cluster_times(),
+        )
+
+    async def defragment(
+        self, _request: cluster_pb2.DefragmentRequest, _timeout_s: float
+    ) -> cluster_pb2.DefragmentResponse:
+        """Start rewriting this node's state files without their free space."""
+        state_bytes = self._service.defragment()
+        return cluster_pb2.DefragmentResponse(header=present_header(self._service), state_bytes=state_bytes)
+
+    async def _change(self, request: MemberRequest, timeout_s: float) -> MembersChanged:
+        fault = check_request(request)
+        if fault is not None:
+            raise RefusedError(refusal_of_fault(fault))
+        return await self._service.change_members(request, timeout_s=timeout_s)
+
+    def _header(self, changed: MembersChanged) -> common_pb2.ResponseHeader:
+        return write_header(self._service, index=changed.index, revision=self._service.revision)
+
+
+def _only_one(changed: MembersChanged) -> Member:
+    """Return the member that was changed."""
+    (id,) = changed.ids
+    return next(member for member in changed.members if member.id == id)

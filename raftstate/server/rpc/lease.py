@@ -1,0 +1,132 @@
+"""The Lease service. Grants, revocations and renewals are commands like puts; the time to live is a read."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from raftstate.errors import InvalidArgumentError, LeaseNotFoundError, PermissionDeniedError
+from raftstate.pb.v1 import common_pb2, kv_pb2, lease_pb2, pipeline_pb2
+from raftstate.server.machine.reader import LeaseStatus
+from raftstate.server.machine.types import LeaseDone
+from raftstate.server.machine.users import READ, WRITE, Rights
+from raftstate.server.node.local_service import LocalService
+from raftstate.server.node.reader import LocalReader
+from raftstate.server.rpc.access import asking
+from raftstate.server.rpc.conversion import fill_lease, open_reader, read_header
+from raftstate.server.rpc.writing import apply_command, outcome
+
+KEYS_BYTES_MAX = 3 << 20
+"""The maximum size of the keys in a TimeToLive reply, so that it fits into a client's default limit of 4
+MiB.
+"""
+LEASES_PAGE_MAX = 10_000
+"""The maximum number of leases in a List reply: a few milliseconds of the event loop, and half a MiB."""
+
+
+class LeaseHandlers:
+    """Answers for one node."""
+
+    def __init__(self, service: LocalService) -> None:
+        self._service = service
+
+    async def grant(
+        self, request: lease_pb2.LeaseGrantRequest, timeout_s: float
+    ) -> lease_pb2.LeaseGrantResponse:
+        """Grant a lease."""
+        command = pipeline_pb2.Command(
+            lease_grant=pipeline_pb2.LeaseGrantCommand(id=request.id, ttl_ms=request.ttl_ms)
+        )
+        head, lease = await self._write(command, request.context, timeout_s)
+        return lease_pb2.LeaseGrantResponse(header=head, id=lease.id, ttl_ms=lease.ttl_ms)
+
+    async def renew(
+        self, request: lease_pb2.LeaseRenewRequest, timeout_s: float
+    ) -> lease_pb2.LeaseRenewResponse:
+        """Restart a lease's time to live."""
+        command = pipeline_pb2.Command(lease_renew=pipeline_pb2.LeaseRenewCommand(id=request.id))
+        head, lease = await self._write(command, request.context, timeout_s)
+        return lease_pb2.LeaseRenewResponse(header=head, id=lease.id, ttl_ms=lease.ttl_ms)
+
+    async def revoke(
+        self, request: lease_pb2.LeaseRevokeRequest, timeout_s: float
+    ) -> lease_pb2.LeaseRevokeResponse:
+        """End a lease and delete its keys."""
+        command = pipeline_pb2.Command(lease_revoke=pipeline_pb2.LeaseRevokeCommand(id=request.id))
+        head, answer = await apply_command(self._service, command, request.context, timeout_s)
+        return lease_pb2.LeaseRevokeResponse(header=head, deleted=answer.deleted)
+
+    async def time_to_live(
+        self, request: lease_pb2.LeaseTimeToLiveRequest, timeout_s: float
+    ) -> lease_pb2.LeaseTimeToLiveResponse:
+        """Return the time left of a lease, and its keys if requested."""
+        if request.id == 0:
+            raise InvalidArgumentError("id must be that of a lease, 1 or more, got 0", field="id")
+        async with open_reader(self._service, request, timeout_s) as reader:
+            found = await reader.lease(request.id, keys_bytes_max=KEYS_BYTES_MAX if request.keys else 0)
+            rights = await asking.get().rights()
+            if found is not None and not await _may_see(rights, found[0], reader):
+                found = None
+            head = read_header(self._service, reader)
+        if found is None:
+            raise LeaseNotFoundError(
+                f"there is no lease {request.id}: it was never granted, was revoked, or has expired",
+                field="id",
+            )
+        lease, keys = found
+        if rights is not None and not _may(READ, rights, keys):
+            # A role has changed since these keys were attached, or another user attached them.
+            raise PermissionDeniedError(
+                f"user {rights.user} may not read all keys of lease {lease.id}; ask without `keys`",
+                field="keys",
+            )
+        return lease_pb2.LeaseTimeToLiveResponse(
+            header=head,
+            id=lease.id,
+            ttl_ms=lease.ttl_ms,
+            remaining_ms=lease.remaining_ms,
+            key_count=lease.key_count,
+            keys=keys,
+        )
+
+    async def list(
+        self, request: lease_pb2.LeaseListRequest, timeout_s: float
+    ) -> lease_pb2.LeaseListResponse:
+        """Return leases in order of id."""
+        async with open_reader(self._service, request, timeout_s) as reader:
+            limit = min(request.limit or LEASES_PAGE_MAX, LEASES_PAGE_MAX)
+            rights = await asking.get().rights()
+            sees_all = rights is None or rights.has_all_keys or "backup" in rights.operations
+            owner = None if rights is None or sees_all else rights.user
+            leases, more = await reader.leases(above=request.above, limit=limit, owner=owner)
+            head = read_header(self._service, reader)
+        response = lease_pb2.LeaseListResponse(header=head, more=more)
+        for lease in leases:
+            fill_lease(response.leases.add(), lease)
+        return response
+
+    async def _write(
+        self, command: pipeline_pb2.Command, context: kv_pb2.WriteContext, timeout_s: float
+    ) -> tuple[common_pb2.ResponseHeader, LeaseDone]:
+        """Apply a grant or a renewal. Return the header of its reply, and the lease."""
+        head, answer = await apply_command(self._service, command, context, timeout_s)
+        return head, outcome(answer.lease)
+
+
+async def _may_see(rights: Rights | None, lease: LeaseStatus, reader: LocalReader) -> bool:
+    """Return whether a caller may know of a lease.
+
+    A lease that was granted before the cluster had users has no owner. It is shown to users who may read all
+    its keys, and to users who may write all of them, because a renewal would make it theirs.
+    """
+    if rights is None or rights.has_all_keys or lease.owner == rights.user:
+        return True
+    found = None if lease.owner else await reader.lease(lease.id, keys_bytes_max=KEYS_BYTES_MAX)
+    if found is None or len(found[1]) < lease.key_count:
+        return False  # it has ended, or has too many keys to check
+    return _may(READ, rights, found[1]) or _may(WRITE, rights, found[1])
+
+
+def _may(action: str, rights: Rights, keys: Iterable[bytes]) -> bool:
+    """Return whether a user may read or write all these keys. `action`: READ or WRITE."""
+    prefixes = rights.keys[action].prefixes
+    return all(key.startswith(prefixes) for key in keys)

@@ -1,0 +1,259 @@
+"""The Pipeline service: batches in, answers out, over one stream. A busy cluster gets most of its writes this
+way.
+
+    read ──> check ──> node.write ──┐   one task a batch, IN_FLIGHT_BATCHES_MAX at a time
+    read ──> check ──> node.write ──┼──> ready ──> one of these tasks writes all that is ready
+    ...                             ┘
+
+A batch goes into the log byte for byte as it arrived, unless some of its commands fail their check and have
+to be removed. It counts as in flight until its answers are written. So if a client sends without reading, or
+faster than the cluster commits, the stream's flow control slows it down, and this node's memory is safe. A
+refused batch gets an answer for each of its commands. Bytes that are not a batch, or exceed its limits, end
+the stream once everything before them is answered, because answers to all commands in such a message could be
+far larger than the message.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Iterator, Sequence
+
+import msgspec
+
+from raftstate.errors import ResourceExhaustedError
+from raftstate.pb.v1 import common_pb2, pipeline_pb2
+from raftstate.server.machine.commands.checks import check_batch, parse_batch
+from raftstate.server.machine.types import Batch, BatchResult, Fault
+from raftstate.server.node.local_service import LocalService
+from raftstate.server.node.service import TIMEOUT_S_DEFAULT
+from raftstate.server.rpc.access import asking, judge
+from raftstate.server.rpc.audit import note_commands, note_refused
+from raftstate.server.rpc.conversion import answer_message, pair_count, write_header
+from raftstate.server.rpc.pace import Pace
+from raftstate.server.rpc.refusals import RefusedError, refusal_of_error, refusal_of_fault
+from raftstate.server.rpc.stream import Stream
+from raftstate.server.rpc.validation import check_cluster
+from raftstate.server.rpc.writing import apply_item, refuse_too_new
+
+STREAMS_MAX = 1_024
+"""A process needs one stream, however many threads it has. The server's other calls are left for unary
+ones.
+"""
+IN_FLIGHT_BATCHES_MAX = 64
+IN_FLIGHT_BYTES_MAX = 64 << 20
+"""Reading stops at either limit, but a single batch may exceed the size. The number allows eight times a
+session's window in full batches. The size is what a node holds for all waiting requests
+(`requests.HELD_BYTES_MAX`).
+"""
+REPLY_BYTES_MAX = 3 << 20
+"""The maximum size of answers in one message (but at least one answer), so that it fits into a client's
+default limit of 4 MiB.
+"""
+
+
+_FEW_PAIRS = 3
+"""The maximum number of pairs for a single command that is answered without waiting. Even a full batch of
+such answers fits into a turn.
+"""
+
+
+class PipelineHandlers:
+    """Answers for one node."""
+
+    def __init__(self, service: LocalService, pace: Pace) -> None:
+        self._service = service
+        self._pace = pace
+        self._streams = 0
+
+    async def write(self, stream: Stream) -> None:
+        """Serve one stream to its end.
+
+        Raises `ResourceExhaustedError` at the limit of streams, and `RefusedError` if a message is not a
+        batch.
+        """
+        if self._streams >= STREAMS_MAX:
+            raise ResourceExhaustedError(
+                f"this node serves {self._streams} pipeline streams, its limit; use one stream for more"
+                " writes, or another node"
+            )
+        self._streams += 1
+        try:
+            await _Pipeline(self._service, self._pace, stream).serve()
+        finally:
+            self._streams -= 1
+
+
+class _Window:
+    """The batches in flight on a stream. Only one task waits on it at a time."""
+
+    def __init__(self) -> None:
+        self.batches = 0
+        self._size_bytes = 0
+        self._changed = asyncio.Event()
+
+    def enter(self, size_bytes: int) -> None:
+        self.batches += 1
+        self._size_bytes += size_bytes
+
+    def leave(self, batches: int, size_bytes: int) -> None:
+        self.batches -= batches
+        self._size_bytes -= size_bytes
+        self._changed.set()
+
+    async def wait_open(self) -> None:
+        while self.batches >= IN_FLIGHT_BATCHES_MAX or self._size_bytes >= IN_FLIGHT_BYTES_MAX:
+            self._changed.clear()
+            await self._changed.wait()
+
+
+class _Done(msgspec.Struct):
+    """The answers to a batch, ready to be written. `entry_index`: its log entry; 0: none."""
+
+    size_bytes: int
+    entry_index: int
+    revision: int
+    serials: Sequence[int]
+    revisions: Sequence[int]
+    answers: Sequence[pipeline_pb2.Answer]
+
+
+class _Pipeline:
+    """A stream: a reader, and a task for each batch."""
+
+    def __init__(self, service: LocalService, pace: Pace, stream: Stream) -> None:
+        self._service = service
+        self._pace = pace
+        self._stream = stream
+        self._window = _Window()
+        self._ready: list[_Done] = []
+        self._is_writing = False
+
+    async def serve(self) -> None:
+        """Read until the client ends the stream. Return when everything is answered."""
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                garbage = await self._read_batches(tasks)
+        except ExceptionGroup as group:
+            # The first failure cancelled all other tasks. Usually the client has disconnected.
+            raise group.exceptions[0] from None
+        if garbage is not None:
+            raise RefusedError(refusal_of_fault(garbage))
+
+    async def _read_batches(self, tasks: asyncio.TaskGroup) -> Fault | None:
+        """Start a task for each batch that arrives.
+
+        Return None at the end of the stream, or a fault if a message is not a batch.
+        """
+        while True:
+            await self._window.wait_open()
+            raw = await self._stream.read()
+            if raw is None:
+                return None
+            batch = parse_batch(raw)
+            if isinstance(batch, Fault):
+                return batch
+            self._window.enter(len(raw))
+            tasks.create_task(self._run(raw, batch))
+
+    async def _run(self, raw: bytes, batch: pipeline_pb2.CommandBatch) -> None:
+        """Answer a batch. If another task is writing, leave the answers to it: they may share a message."""
+        done = await self._answer(raw, batch)
+        self._ready.append(done)
+        if self._is_writing:
+            return
+        self._is_writing = True
+        if self._window.batches > 1:
+            await asyncio.sleep(0)  # others may get their results in this turn of the loop
+        while self._ready:
+            ready, self._ready = self._ready, []
+            for reply in self._replies(ready):
+                await self._stream.write(reply)
+            self._window.leave(len(ready), sum([done.size_bytes for done in ready]))
+        self._is_writing = False
+
+    async def _answer(self, raw: bytes, batch: pipeline_pb2.CommandBatch) -> _Done:
+        """Check a batch, apply it, and return its answers, whatever happens."""
+        size_bytes = len(raw)
+        refused: list[pipeline_pb2.Answer] = []
+        try:
+            check_cluster(batch.cluster_id, self._service.cluster_id)
+            check = check_batch(batch, size_bytes=size_bytes)
+            if check.fault is not None:
+                raise RefusedError(refusal_of_fault(check.fault))
+            denied = judge(batch, await asking.get().rights())
+            if denied:
+                denied = judge(batch, await asking.get().rights(max_age_ms=0))
+            faults = {
+                **await refuse_too_new(self._service, batch, _timeout_s(batch)),
+                **denied,
+                **check.faults,
+            }
+            if faults:
+                note_refused(asking.get(), faults, batch)
+                refused = _take_out(batch, faults)
+                raw = batch.SerializeToString()
+            index, revision, result = await self._write(Batch(raw), batch)
+        except Exception as error:  # noqa: BLE001 - every command gets an answer, and unexpected errors are logged
+            told = refusal_of_error(error, write=True).error
+            refused += _refuse_all(batch, told)
+            return _Done(size_bytes, 0, self._service.revision, (), (), refused)
+        answers = refused
+        for answer in result.answers:
+            pairs = len(answer.prev_kvs) + (0 if answer.txn is None else pair_count(answer.txn))
+            if pairs > _FEW_PAIRS:
+                await self._pace.spend(pairs)
+            answers.append(answer_message(answer))
+        if answers:
+            note_commands(asking.get(), answers, batch)
+        return _Done(size_bytes, index, revision, result.serials, result.revisions, answers)
+
+    async def _write(self, item: Batch, batch: pipeline_pb2.CommandBatch) -> tuple[int, int, BatchResult]:
+        """Apply a checked batch. Return (index of its log entry, revision, result)."""
+        if not batch.commands and not batch.HasField("session"):
+            return 0, self._service.revision, BatchResult([], [], [])
+        return await apply_item(
+            self._service, item, BatchResult, commands=len(batch.commands), timeout_s=_timeout_s(batch)
+        )
+
+    def _replies(self, ready: Iterable[_Done]) -> Iterator[pipeline_pb2.BatchReply]:
+        """Yield messages with all these answers, as few as the size limit allows."""
+        reply = pipeline_pb2.BatchReply()
+        index = revision = size_bytes = 0
+        for done in ready:
+            index, revision = max(index, done.entry_index), max(revision, done.revision)
+            reply.serials.extend(done.serials)
+            reply.revisions.extend(done.revisions)
+            for answer in done.answers:
+                answer_bytes = answer.ByteSize()
+                if size_bytes and size_bytes + answer_bytes > REPLY_BYTES_MAX:
+                    yield self._headed(reply, index, revision)
+                    reply = pipeline_pb2.BatchReply()
+                    size_bytes = 0
+                reply.answers.append(answer)
+                size_bytes += answer_bytes
+        if reply.serials or reply.answers:
+            yield self._headed(reply, index, revision)
+
+    def _headed(self, reply: pipeline_pb2.BatchReply, index: int, revision: int) -> pipeline_pb2.BatchReply:
+        reply.header.CopyFrom(write_header(self._service, index=index, revision=revision))
+        return reply
+
+
+def _timeout_s(batch: pipeline_pb2.CommandBatch) -> float:
+    return batch.timeout_ms / 1_000 if batch.timeout_ms else TIMEOUT_S_DEFAULT
+
+
+def _take_out(batch: pipeline_pb2.CommandBatch, faults: dict[int, Fault]) -> list[pipeline_pb2.Answer]:
+    """Remove the invalid commands, given by position, from a batch. Return the answers to them."""
+    answers = [
+        pipeline_pb2.Answer(serial=batch.commands[position].serial, error=refusal_of_fault(fault).error)
+        for position, fault in sorted(faults.items())
+    ]
+    kept = [command for position, command in enumerate(batch.commands) if position not in faults]
+    del batch.commands[:]
+    batch.commands.extend(kept)
+    return answers
+
+
+def _refuse_all(batch: pipeline_pb2.CommandBatch, error: common_pb2.Error) -> list[pipeline_pb2.Answer]:
+    return [pipeline_pb2.Answer(serial=command.serial, error=error) for command in batch.commands]

@@ -1,0 +1,279 @@
+"""Serves many reads over one stream. The gets of a batch share one confirmation and one read transaction.
+
+Each read is answered separately, so damage or a compacted revision affects only its own read. Only a message
+that is not a batch ends the stream.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict, deque
+from collections.abc import Awaitable, Callable, Iterable
+
+from raftstate.errors import InvalidArgumentError, NoLeaderError, ResourceExhaustedError
+from raftstate.pb.v1 import common_pb2, kv_pb2
+from raftstate.server.machine.commands.checks import has_unknown
+from raftstate.server.machine.types import Fault, KeyValue
+from raftstate.server.machine.users import Rights
+from raftstate.server.node.local_service import LocalService
+from raftstate.server.node.reader import LocalReader
+from raftstate.server.node.service import STALENESS_MS_DEFAULT, TIMEOUT_S_DEFAULT, ReadConsistency
+from raftstate.server.rpc.access import asking, missing
+from raftstate.server.rpc.conversion import fill_kv, read_header
+from raftstate.server.rpc.kv import KVHandlers, confirm_s
+from raftstate.server.rpc.needs import METHODS
+from raftstate.server.rpc.pace import Pace
+from raftstate.server.rpc.refusals import refusal_of_error, refusal_of_fault
+from raftstate.server.rpc.stream import Stream
+from raftstate.server.rpc.validation import check_consistency, check_get, check_known, decode
+
+STREAMS_MAX = 1_024
+"""A client needs one stream, however many threads it has."""
+READS_MAX = 128
+"""Reads in a batch."""
+BATCHES_MAX = 8
+"""Batches of a stream in progress at once. Meanwhile the stream is not read further."""
+REPLY_BYTES_MAX = 3 << 20
+"""The maximum size of answers in one message (but at least one answer). No more is read until it is sent."""
+RANGES_MAX = 16
+"""Concurrent ranges of a stream. Each answer may have 3 MiB, and a slow client may take it late."""
+GET_PAIRS = 10
+"""A get takes about as much time on the event loop as converting this many pairs."""
+
+LATE = 1.25
+"""An answer is dropped after this multiple of the client's timeout. A refusal may arrive at the end of the
+timeout, so the client waits a little longer than that.
+"""
+
+_Get = tuple[int, kv_pb2.GetRequest]
+"""A get with its serial. Both are kept, because each access to a protobuf field makes a new object."""
+_Send = Callable[[kv_pb2.ReadReply], Awaitable[bool]]
+"""Returns whether the reply was sent."""
+
+
+class ReadHandlers:
+    """Answers for one node. `kv` answers ranges."""
+
+    def __init__(self, service: LocalService, kv: KVHandlers, pace: Pace) -> None:
+        self._service = service
+        self._kv = kv
+        self._pace = pace
+        self._streams = 0
+
+    async def read(self, stream: Stream) -> None:
+        """Serve one stream to its end.
+
+        Raises `ResourceExhaustedError` at the limit of streams, and `InvalidArgumentError` if a message is
+        not a batch.
+        """
+        if self._streams >= STREAMS_MAX:
+            raise ResourceExhaustedError(
+                f"this node serves {self._streams} streams of reads, its limit; use one stream for more"
+                " reads, or another node"
+            )
+        self._streams += 1
+        try:
+            await self._serve(stream)
+        except ExceptionGroup as group:
+            raise _first(group) from None  # it has cancelled all others
+        finally:
+            self._streams -= 1
+
+    async def _serve(self, stream: Stream) -> None:
+        replies = _Replies(stream)
+        room = asyncio.Semaphore(BATCHES_MAX)
+        async with asyncio.TaskGroup() as tasks:
+            while True:
+                await room.acquire()
+                raw = await stream.read()
+                if raw is None:
+                    return
+                batch = decode(kv_pb2.ReadBatch, raw)
+                if has_unknown(batch):
+                    check_known(batch)
+                if len(batch.reads) > READS_MAX:
+                    raise InvalidArgumentError(
+                        f"a batch has at most {READS_MAX} reads, this one has {len(batch.reads)}",
+                        field="reads",
+                    )
+                answering = tasks.create_task(self._answer(batch, replies))
+                answering.add_done_callback(lambda _: room.release())
+
+    async def _answer(self, batch: kv_pb2.ReadBatch, replies: _Replies) -> None:
+        timeout_s = batch.timeout_ms / 1_000 if batch.timeout_ms else TIMEOUT_S_DEFAULT
+        send = replies.within(timeout_s)
+        if batch.confirm_ms:
+            timeout_s = min(timeout_s, batch.confirm_ms / 1_000)
+        refused = await _take_refused(batch)
+        send = _while_allowed(send)
+        if refused:
+            await send(kv_pb2.ReadReply(answers=refused))
+        groups, others = _sorted_out(batch.reads)
+        if len(groups) == 1 and not others:  # the usual case needs no further task
+            await self._get(groups[0], timeout_s, send)
+            return
+        async with asyncio.TaskGroup() as tasks:
+            for gets in groups:
+                tasks.create_task(self._get(gets, timeout_s, send))
+            for read in others:
+                tasks.create_task(self._range(read, timeout_s, replies, send))
+
+    async def _range(
+        self, read: kv_pb2.ReadCommand, timeout_s: float, replies: _Replies, send: _Send
+    ) -> None:
+        async with replies.ranges:
+            reply = kv_pb2.ReadReply()
+            answer = reply.answers.add(serial=read.serial)  # in place, because each copy of a page takes time
+            try:
+                if not read.HasField("range"):
+                    raise InvalidArgumentError("a read needs `get` or `range`", field="reads.op")
+                answer.range.CopyFrom(await self._kv.range(read.range, timeout_s))
+            except Exception as error:  # noqa: BLE001 - becomes the answer, and unexpected errors are logged
+                answer.error.CopyFrom(refusal_of_error(error, write=False).error)
+            await send(reply)
+
+    async def _get(self, gets: list[_Get], timeout_s: float, send: _Send) -> None:
+        """Answer gets that have the same freshness requirements."""
+        first = gets[0][1]
+        waiting = deque(gets)
+        while waiting:
+            reply, asked = kv_pb2.ReadReply(), list(waiting)
+            try:
+                consistency = check_consistency(first.consistency)
+                is_bounded = consistency is ReadConsistency.BOUNDED
+                if is_bounded:  # the data must not grow old while it waits for its turn
+                    await self._pace.spend(GET_PAIRS * len(waiting))
+                async with self._service.reader(
+                    consistency,
+                    max_staleness_ms=first.max_staleness_ms or STALENESS_MS_DEFAULT,
+                    timeout_s=confirm_s(first, timeout_s),
+                    min_applied_index=max([get.min_applied_index for _, get in waiting]),
+                ) as reader:
+                    if not is_bounded:
+                        await self._pace.spend(GET_PAIRS * len(waiting))
+                    self._fill(reply, waiting, reader)
+            except Exception as error:  # noqa: BLE001 - becomes the answer to each, and unexpected errors are logged
+                told = refusal_of_error(error, write=False).error
+                reply = kv_pb2.ReadReply(
+                    answers=(kv_pb2.ReadAnswer(serial=serial, error=told) for serial, _ in asked)
+                )
+                waiting.clear()
+            if not await send(reply):
+                return
+
+    def _fill(self, reply: kv_pb2.ReadReply, waiting: deque[_Get], reader: LocalReader) -> None:
+        """Answer as many gets as fit into a reply, within this reply."""
+        size_bytes, of_past = 0, waiting[0][1].revision > 0
+        answers = reply.answers
+        responses: list[kv_pb2.GetResponse] = []
+        while waiting:
+            serial, get = waiting[0]
+            kv: KeyValue | None = None
+            fault: common_pb2.Error | None = None
+            try:
+                check_get(get)
+                kv = reader.get(get.key, revision=get.revision)
+            except Exception as error:  # noqa: BLE001 - becomes the answer, and unexpected errors are logged
+                fault = refusal_of_error(error, write=False).error
+            size_bytes += 0 if kv is None else len(kv.value)
+            if size_bytes > REPLY_BYTES_MAX and answers:
+                break
+            waiting.popleft()
+            answer = answers.add()
+            answer.serial = serial
+            if fault is not None:
+                answer.error.CopyFrom(fault)
+                continue
+            responses.append(answer.get)
+            if kv is not None:
+                fill_kv(responses[-1].kv, kv)
+        header = read_header(self._service, reader, of_past=of_past)
+        for response in responses:
+            response.header.CopyFrom(header)
+
+
+class _Replies:
+    """Sends the replies of a stream, one message at a time."""
+
+    def __init__(self, stream: Stream) -> None:
+        self._stream = stream
+        self._turn = asyncio.Lock()
+        self.ranges = asyncio.Semaphore(RANGES_MAX)
+        """Held by each range until its answer is sent."""
+
+    def within(self, timeout_s: float) -> _Send:
+        """Return a function that sends replies to a batch while the client still waits for them. If late
+        replies were sent, too, a slow client would get the answer to its current request after all those that
+        it has given up.
+        """
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + timeout_s * LATE
+
+        async def send(reply: kv_pb2.ReadReply) -> bool:
+            async with self._turn:
+                if loop.time() >= deadline:
+                    return False
+                await self._stream.write(reply)
+                return True
+
+        return send
+
+
+def _while_allowed(send: _Send) -> _Send:
+    """Return a function that sends replies while the caller's rights stay as they are now. After a change, it
+    ends the stream instead, and the client asks again.
+    """
+    caller = asking.get()
+    standing = caller.standing
+
+    async def checked(reply: kv_pb2.ReadReply) -> bool:
+        if caller.standing != standing:
+            raise NoLeaderError("what this user may do has changed since the node was asked; ask again")
+        return await send(reply)
+
+    return checked
+
+
+async def _take_refused(batch: kv_pb2.ReadBatch) -> list[kv_pb2.ReadAnswer]:
+    """Remove the reads that the caller may not do from a batch. Return the answers to them."""
+    caller = asking.get()
+    faults = _faults(batch, await caller.rights())
+    if faults:
+        faults = _faults(batch, await caller.rights(max_age_ms=0))
+    if not faults:
+        return []
+    refused = [
+        kv_pb2.ReadAnswer(serial=batch.reads[position].serial, error=refusal_of_fault(fault).error)
+        for position, fault in faults.items()
+    ]
+    kept = [read for position, read in enumerate(batch.reads) if position not in faults]
+    del batch.reads[:]
+    batch.reads.extend(kept)
+    return refused
+
+
+def _faults(batch: kv_pb2.ReadBatch, rights: Rights | None) -> dict[int, Fault]:
+    """Return the faults of the reads in a batch that are not allowed, by position."""
+    if rights is None:
+        return {}
+    found = (missing(rights, METHODS["KV/Read"](read)) for read in batch.reads)
+    return {position: fault for position, fault in enumerate(found) if fault is not None}
+
+
+def _sorted_out(reads: Iterable[kv_pb2.ReadCommand]) -> tuple[list[list[_Get]], list[kv_pb2.ReadCommand]]:
+    """Return the gets of a batch, grouped by their freshness requirements, and its other reads."""
+    gets: defaultdict[tuple[int, int, bool, bool], list[_Get]] = defaultdict(list)
+    others = []
+    for read in reads:
+        if read.HasField("get"):
+            get = read.get
+            wanted = (get.consistency, get.max_staleness_ms, get.fail_if_stale, get.revision > 0)
+            gets[wanted].append((read.serial, get))
+        else:
+            others.append(read)
+    return list(gets.values()), others
+
+
+def _first(group: ExceptionGroup[Exception]) -> Exception:
+    error = group.exceptions[0]
+    return _first(error) if isinstance(error, ExceptionGroup) else error

@@ -1,0 +1,314 @@
+"""Builds a node's gRPC server, with all services, health checks and reflection on one port."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import ipaddress
+import socket
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import grpc
+from grpc_health.v1 import health, health_pb2, health_pb2_grpc
+from grpc_reflection.v1alpha import reflection, reflection_pb2_grpc
+
+from raftstate._util.address import is_loopback, join_address
+from raftstate._util.port_check import listen_error, why_not
+from raftstate._util.tls import Loaded
+from raftstate._util.tls_listener import Door, Security, relay
+from raftstate.errors import ConfigError, ListenError
+from raftstate.server.node.local_service import LocalService
+from raftstate.server.raft.types import NONE
+from raftstate.server.rpc.access import Gate
+from raftstate.server.rpc.meter import Meter
+from raftstate.server.rpc.methods import PACKAGE, methods_of, service_names
+from raftstate.server.rpc.public import PublicServices
+from raftstate.server.rpc.serving import Handlers
+from raftstate.server.rpc.tcp_streams import StreamServer, listen
+
+RECEIVE_BYTES_MAX = 20 << 20
+"""Room for a single command with the longest key and value. A batch of several commands has at most 1 MiB."""
+CONCURRENT_CALLS_MAX = 8_192
+"""Further calls are answered with RESOURCE_EXHAUSTED; a pipeline stream counts as one call. This limits the
+memory for waiting calls. It is far more than the loop can answer before clients time out.
+"""
+KEEPALIVE_INTERVAL_MS = 10_000
+"""If a client vanishes without closing its connection, its streams end after this and one more interval."""
+KEEPALIVE_TIMEOUT_MS = 5_000
+CLIENT_PING_INTERVAL_MS_MIN = 5_000
+"""By default, gRPC ends the connection of a client that pings more often than every 5 minutes. This server
+itself pings more often.
+"""
+
+LEADERLESS_S = 1.0
+"""How long a node still reports that it is serving after it has lost its leader. Elections are faster, and
+requests are held for a new leader a little longer (`requests.HOLD_NS_MAX`).
+"""
+NEEDS_NO_LEADER = frozenset({f"{PACKAGE}.Cluster"})
+SHOWS_STATE = frozenset({f"{PACKAGE}.KV", f"{PACKAGE}.Lease", f"{PACKAGE}.Watch"})
+
+_OPTIONS = (
+    ("grpc.max_receive_message_length", RECEIVE_BYTES_MAX),
+    ("grpc.max_send_message_length", -1),
+    # Otherwise a second node on the same port would get half of the connections instead of an error.
+    ("grpc.so_reuseport", 0),
+    ("grpc.keepalive_time_ms", KEEPALIVE_INTERVAL_MS),
+    ("grpc.keepalive_timeout_ms", KEEPALIVE_TIMEOUT_MS),
+    # This ends the wait for an answer; keepalive_timeout_ms only sets TCP's part.
+    ("grpc.http2.ping_timeout_ms", KEEPALIVE_TIMEOUT_MS),
+    ("grpc.keepalive_permit_without_calls", 1),
+    ("grpc.http2.min_ping_interval_without_data_ms", CLIENT_PING_INTERVAL_MS_MIN),
+)
+
+
+class RpcServer:
+    """A node's gRPC server. It is bound to its port at once, on the running event loop, but not started.
+
+    Args:
+        service: the node.
+        host: the address or name to listen on. For a name, all its addresses on this machine are used.
+        port: 0 lets the system choose.
+        insecure: whether to allow listening beyond loopback without encryption and authentication.
+        security: the port's security requirements; None: the port is plain.
+        secret: the owner's token of this node, which allows everything; empty: there is none.
+
+    Raises:
+        ConfigError: the address is beyond loopback and `insecure` was not given.
+        ListenError: the address can't be bound.
+    """
+
+    def __init__(
+        self,
+        service: LocalService,
+        *,
+        host: str,
+        port: int,
+        insecure: bool = False,
+        security: Security | None = None,
+        secret: str = "",
+    ) -> None:
+        if security is None or security.takes_plain:
+            check_listen_host(host, insecure=insecure)
+        methods, gate = methods_of(service), Gate(service, secret)
+        self.meter = Meter()
+        """Counts the calls."""
+        self.streams = StreamServer(methods, self.meter, gate, RECEIVE_BYTES_MAX, security)
+        """Serves the same streams over plain TCP, once started."""
+        self._service = service
+        self._services = service_names(methods)
+        self._health = health.aio.HealthServicer()
+        public = PublicServices()
+        health_pb2_grpc.add_HealthServicer_to_server(self._health, public)
+        described = (*self._services, health.SERVICE_NAME, reflection.SERVICE_NAME)
+        reflection_pb2_grpc.add_ServerReflectionServicer_to_server(
+            reflection.aio.ReflectionServicer(described), public
+        )
+        self._server = grpc.aio.server(options=_OPTIONS, maximum_concurrent_rpcs=CONCURRENT_CALLS_MAX)
+        self._server.add_generic_rpc_handlers((Handlers(methods, self.meter, gate), public))
+        self._doors: list[Door] = []
+        self._port = self._bind(host, port, _port_opener(self._server, security, self._doors, gate.origins))
+        self._stopping = False
+        self._led = False
+        self._leader_lost_s: float | None = None
+        self._said: dict[str, bool] = {}
+        self._changed = asyncio.Event()
+        self._following: asyncio.Task[None] | None = None
+
+    def _bind(self, host: str, port: int, open_port: Callable[[str, int], int]) -> int:
+        """Listen on the same port of all addresses of a host, and return the port."""
+        for address in addresses_of(host, "listen_client"):
+            try:
+                # gRPC would not say why it can't listen, and print a line of its own.
+                if port != 0 and (problem := why_not(join_address(address, port))) is not None:
+                    raise problem
+                port = open_port(address, port)
+            except (RuntimeError, OSError) as error:
+                for door in self._doors:
+                    door.close()
+                name = "" if address == host else f", an address of {host}"
+                option = "--listen HOST:PORT, or ?listen=HOST:PORT for an embedded store"
+                raise listen_error(
+                    f"{join_address(address, port)}{name}", error, option, "listen_client"
+                ) from error
+        return port
+
+    @property
+    def port(self) -> int:
+        """The port that it is bound to, even if 0 was requested."""
+        return self._port
+
+    async def start(self) -> None:
+        """Start answering, and report the node's health with the health service."""
+        await self._say_health()
+        self._following = asyncio.create_task(self._follow_health())
+        await self._server.start()
+
+    def health_changed(self) -> None:
+        """Check the node's health again, because a leader was lost or found, or a problem began or ended."""
+        self._changed.set()
+
+    async def stop_serving(self) -> None:
+        """Report with the health service that nothing is served any more."""
+        self._stopping = True
+        await self._say_health()
+
+    async def stop(self, grace_s: float) -> None:
+        """Accept no more calls, wait up to `grace_s` seconds for the open ones, and cancel the rest."""
+        if self._following is not None:
+            self._following.cancel()
+            await asyncio.wait([self._following])
+        for door in self._doors:
+            door.stop_accepting()
+        await self._health.enter_graceful_shutdown()
+        await asyncio.gather(self._server.stop(grace_s), self.streams.stop(grace_s))
+        for door in self._doors:
+            door.close()
+            await door.wait_closed()
+
+    async def _follow_health(self) -> None:
+        """Report changes of the node's health."""
+        while True:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(self._grace_s()):
+                    await self._changed.wait()
+            self._changed.clear()
+            await self._say_health()
+
+    def _grace_s(self) -> float | None:
+        """Return how many more seconds a lost leader still counts; None: no leader was lost."""
+        if self._leader_lost_s is None or not self._led:
+            return None
+        return max(0.0, self._leader_lost_s + LEADERLESS_S - asyncio.get_running_loop().time())
+
+    def _is_led(self) -> bool:
+        """Return whether there is a leader, or soon will be. Requests wait for a new leader, and clients that
+        switched to another node would only come back.
+        """
+        if self._service.leader()[0] != NONE:
+            self._led, self._leader_lost_s = True, None
+        elif self._led:
+            if self._leader_lost_s is None:
+                self._leader_lost_s = asyncio.get_running_loop().time()
+            self._led = self._grace_s() != 0
+        return self._led
+
+    def _health_now(self) -> Mapping[str, bool]:
+        """Return for each service whether it works, and under the empty name whether all do.
+
+        The Cluster service only needs a running node, because it reports the rest. All others need a leader.
+        Those that return data also need that the node may serve reads.
+        """
+        node = self._service
+        running = node.is_serving and not self._stopping
+        led = self._is_led()
+        able = {
+            name: running
+            and (name in NEEDS_NO_LEADER or (led and (name not in SHOWS_STATE or node.may_read)))
+            for name in self._services
+        }
+        return {health.OVERALL_HEALTH: all(able.values()), **able}
+
+    async def _say_health(self) -> None:
+        statuses = health_pb2.HealthCheckResponse
+        for name, can in self._health_now().items():
+            if self._said.get(name) is not can:
+                self._said[name] = can
+                await self._health.set(name, statuses.SERVING if can else statuses.NOT_SERVING)
+
+
+def _port_opener(
+    server: grpc.aio.Server, security: Security | None, doors: list[Door], origins: dict[str, str]
+) -> Callable[[str, int], int]:
+    """Return a function that makes the server listen on an address and port, and returns the port.
+
+    A gRPC port is either plain or TLS. If both kinds of connections are accepted, gRPC gets one port of each
+    kind on loopback. A `Door` on the public port passes each connection on to the right one; it is added to
+    `doors`. `origins`: see `tls_listener.relay`.
+    """
+    if security is None:
+        return lambda address, port: server.add_insecure_port(join_address(address, port))
+    credentials = _credentials(security)
+    if not security.takes_plain:
+        return lambda address, port: server.add_secure_port(join_address(address, port), credentials)
+    behind = {
+        True: server.add_secure_port("127.0.0.1:0", credentials),
+        False: server.add_insecure_port("127.0.0.1:0"),
+    }
+
+    def open_door(address: str, port: int) -> int:
+        listener = listen(address, port)
+        doors.append(Door([listener], lambda connection, is_tls: relay(connection, behind[is_tls], origins)))
+        bound: int = listener.getsockname()[1]
+        return bound
+
+    return open_door
+
+
+def _credentials(security: Security) -> grpc.ServerCredentials:
+    """Return the server's credentials. gRPC calls `renewed` for each connection, to get new certificates."""
+    shown = security.certificates.now()
+
+    def for_grpc(loaded: Loaded) -> grpc.ServerCertificateConfiguration:
+        return grpc.ssl_server_certificate_configuration([(loaded.key, loaded.certificate)], loaded.ca)
+
+    def renewed() -> grpc.ServerCertificateConfiguration | None:
+        nonlocal shown
+        loaded = security.certificates.now()
+        if loaded is shown:
+            return None
+        shown = loaded
+        return for_grpc(loaded)
+
+    return grpc.dynamic_ssl_server_credentials(
+        for_grpc(shown), renewed, require_client_authentication=security.asks
+    )
+
+
+def addresses_of(host: str, setting: str) -> list[str]:
+    """Return the addresses of `host` to bind separately. Given a name, gRPC would bind only one of them.
+
+    Addresses that this machine lacks are left out, such as ::1 without IPv6. `setting`: the name of the
+    setting, for errors.
+
+    Raises `ListenError` if none is left.
+    """
+    with contextlib.suppress(ValueError):
+        ipaddress.ip_address(host)
+        return [host]
+    try:
+        found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+    except OSError as error:
+        raise ListenError(
+            f"can't listen on {host!r}: the name can't be resolved ({error.strerror}); give an address of"
+            " this machine",
+            field=setting,
+        ) from error
+    addresses = dict.fromkeys(str(address[0]) for family, *_, address in found if _is_ours(family, address))
+    if not addresses:
+        raise ListenError(f"can't listen on {host!r}: none of its addresses is this machine's", field=setting)
+    return list(addresses)
+
+
+def _is_ours(family: int, address: tuple[Any, ...]) -> bool:
+    """Return whether an address belongs to this machine, by binding a free port on it."""
+    try:
+        with socket.socket(family, socket.SOCK_STREAM) as probe:
+            probe.bind(address)
+    except OSError as error:
+        if error.errno in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT):
+            return False
+        raise
+    return True
+
+
+def check_listen_host(host: str, *, insecure: bool) -> None:
+    """Raise `ConfigError` if other machines can reach `host` and `insecure` was not given."""
+    if not insecure and not is_loopback(host):
+        raise ConfigError(
+            f"refusing to listen on {host!r}: beyond loopback anyone could read and write without TLS; listen"
+            " on 127.0.0.1 or ::1, name certificates by --tls, or give --insecure if all of the network is"
+            " trusted",
+            field="listen_client",
+        )

@@ -1,0 +1,171 @@
+"""Serves streams over plain TCP besides gRPC; see `framing` for the format.
+
+This is for the Python client, for which gRPC itself takes most of the time of a message. Everything else is
+the same: handlers, limits, refusals and metrics.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import secrets
+import socket
+from collections.abc import Iterable, Mapping
+
+from google.protobuf.message import Message
+
+from raftstate._util import tls_listener
+from raftstate._util.tls_listener import Door, Security
+from raftstate.protocol.framing import Frames, FrameTooLongError, Kind, opened_by
+from raftstate.server.rpc.access import Caller, Gate, Proof
+from raftstate.server.rpc.meter import Meter
+from raftstate.server.rpc.methods import Method, StreamMethod, serve
+from raftstate.server.rpc.refusals import Refusal, RefusedError
+from raftstate.server.rpc.serving import kind_of
+
+OPEN_S = 5.0
+"""Connections without a request are closed after this time."""
+CLOSE_S = 1.0
+"""How long a client may take to close the connection after its stream has ended."""
+CONNECTIONS_MAX = 4_096
+"""The maximum number of connections from all clients. The services have lower limits of their own."""
+
+
+class StreamServer:
+    """A node's port for these streams.
+
+    Args:
+        methods: the node's methods.
+        meter: counts the calls.
+        gate: knows who may make calls.
+        body_bytes_max: the maximum size of a message.
+        security: the port's security requirements; None: the port is plain.
+    """
+
+    def __init__(
+        self,
+        methods: Mapping[str, Method],
+        meter: Meter,
+        gate: Gate,
+        body_bytes_max: int,
+        security: Security | None = None,
+    ) -> None:
+        self.token = secrets.randbits(64)
+        """Identifies this run of the node, because another process may use its port later."""
+        self._methods = methods
+        self._meter = meter
+        self._gate = gate
+        self._body_bytes_max = body_bytes_max
+        self._security = security
+        self._servers: list[asyncio.Server | Door] = []
+        self._serving: set[asyncio.Task[None]] = set()
+
+    async def start(self, addresses: Iterable[str], port: int) -> int:
+        """Listen on the same port of all these IP addresses, and return it. 0 lets the system choose.
+
+        Raises `OSError`, and then listens nowhere.
+        """
+        loop = asyncio.get_running_loop()
+        try:
+            for address in addresses:
+                listener = listen(address, port)
+                port = listener.getsockname()[1]
+                if self._security is None:
+                    self._servers.append(await loop.create_server(self._connected, sock=listener))
+                else:
+                    server = await tls_listener.serve(self._connected, [listener], self._security)
+                    self._servers.append(server)
+        except OSError:
+            self._close()
+            raise
+        return port
+
+    def _close(self) -> None:
+        for server in self._servers:
+            server.close()
+        self._servers.clear()
+
+    async def stop(self, grace_s: float) -> None:
+        """Accept no more streams, wait up to `grace_s` seconds for the open ones, and cancel the rest."""
+        self._close()
+        if self._serving:
+            await asyncio.wait(self._serving, timeout=grace_s)
+        for task in self._serving:
+            task.cancel()
+        if self._serving:
+            await asyncio.wait(self._serving)
+
+    def _connected(self) -> Frames:
+        frames = Frames(self._body_bytes_max, is_admitted=False)
+        serving = asyncio.get_running_loop().create_task(self._serve(frames), name="raftstate-stream")
+        self._serving.add(serving)
+        serving.add_done_callback(self._serving.discard)
+        # As with gRPC, the handler is cancelled when its client disconnects.
+        frames.closed.add_done_callback(lambda _: serving.cancel())
+        return frames
+
+    async def _serve(self, frames: Frames) -> None:
+        try:
+            with contextlib.suppress(TimeoutError, FrameTooLongError, ValueError):
+                async with asyncio.timeout(OPEN_S):
+                    opening = await frames.receive()
+                if opening is not None and opening.kind == Kind.OPEN:
+                    await self._serve_stream(frames, *opened_by(opening.body))
+        finally:
+            frames.close()
+
+    async def _serve_stream(self, frames: Frames, token: int, name: str, user_token: str) -> None:
+        method = self._methods.get(name)
+        if (
+            token != self.token
+            or not isinstance(method, StreamMethod)
+            or len(self._serving) > CONNECTIONS_MAX
+        ):
+            return  # the client then uses gRPC, which reports the problem
+        caller = Caller(self._gate, Proof(user_token, frames.certificate_name, frames.peer))
+        frames.send(Kind.OPENED)
+        try:
+            with self._meter.counting(kind_of(method)):
+                await serve(method, _ServedStream(frames, self._meter), caller)
+                frames.send(Kind.END)
+        except RefusedError as error:
+            frames.send(Kind.REFUSED, _refused(error.refusal))
+        except ConnectionResetError:
+            pass  # the client has gone
+        await frames.ignore_rest(CLOSE_S)
+
+
+def listen(address: str, port: int) -> socket.socket:
+    """Return a listening socket. As with gRPC, :: includes all IPv4 addresses."""
+    family = socket.AF_INET6 if ":" in address else socket.AF_INET
+    is_dual = address == "::" and socket.has_dualstack_ipv6()
+    return socket.create_server((address, port), family=family, dualstack_ipv6=is_dual)
+
+
+def _refused(refusal: Refusal) -> bytes:
+    number: int = refusal.status.value[0]
+    return bytes((number,)) + refusal.error.SerializeToString()
+
+
+class _ServedStream:
+    """Implements `stream.Stream`."""
+
+    def __init__(self, frames: Frames, meter: Meter) -> None:
+        self._frames = frames
+        self._meter = meter
+
+    async def read(self) -> bytes | None:
+        self._frames.admit()  # a handler runs only after its caller has shown a valid token
+        frame = await self._frames.receive()
+        if frame is None or frame.kind != Kind.MESSAGE:
+            raise ConnectionResetError("the client has gone")
+        self._meter.received_bytes += len(frame.body)
+        return frame.body
+
+    async def write(self, message: Message) -> None:
+        if not self._frames.is_open:
+            raise ConnectionResetError("the client has gone")
+        body: bytes = message.SerializeToString()
+        self._meter.sent_bytes += len(body)
+        self._frames.send(Kind.MESSAGE, body)
+        await self._frames.drain()

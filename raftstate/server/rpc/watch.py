@@ -1,0 +1,161 @@
+"""The Watch service: changes to keys as they happen, over one stream for any number of watches.
+
+    read ──> create, cancel, progress, in the order they came ──┐
+                                                                ├──> the node's watches of this stream
+    write <── their events and news, one message at a time <────┘
+
+Nothing is queued here except the message being written. `Watches` limits the memory for a slow client,
+and disconnects the client if others need that memory. If the creation of a watch is refused, the answer takes
+the place of the watch and the stream continues. A malformed request ends the stream.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from itertools import chain
+
+from raftstate.errors import ClosedError, InvalidArgumentError, NoLeaderError
+from raftstate.pb.v1 import watch_pb2
+from raftstate.server.machine.types import covers
+from raftstate.server.machine.users import Need, Rights
+from raftstate.server.node.local_service import LocalService
+from raftstate.server.node.service import TIMEOUT_S_DEFAULT, WatchSpec
+from raftstate.server.node.watch.stream import Watches
+from raftstate.server.rpc.access import asking, missing
+from raftstate.server.rpc.conversion import canceled_message, watch_message
+from raftstate.server.rpc.needs import METHODS
+from raftstate.server.rpc.stream import Stream
+from raftstate.server.rpc.validation import check_known, check_watch, decode
+
+
+class WatchHandlers:
+    """Answers for one node."""
+
+    def __init__(self, service: LocalService) -> None:
+        self._service = service
+
+    async def watch(self, stream: Stream) -> None:
+        """Serve a stream until the client has finished and no watch is left.
+
+        Raises `ResourceExhaustedError` at the limit of streams, `InvalidArgumentError` if a request is
+        malformed, and `ClosedError` if the node stops.
+        """
+        watches = self._service.watches()
+        try:
+            await _WatchStream(self._service, watches, stream).serve()
+        finally:
+            watches.close()
+
+
+class _WatchStream:
+    """One stream: a reader and a writer."""
+
+    def __init__(self, service: LocalService, watches: Watches, stream: Stream) -> None:
+        self._service = service
+        self._watches = watches
+        self._stream = stream
+        self._writing = asyncio.Lock()
+        self._open = 0
+        """The number of active watches."""
+        self._all_read = False
+        self._needs: dict[int, Sequence[Need]] = {}
+        """The rights that each watch requires, by watch id."""
+        self._caller = asking.get()
+        if not self._caller.is_program:
+            self._caller.recheck = self._check_rights
+        self._rights: Rights | None = None
+        """The rights against which `_needs` were last checked."""
+
+    async def serve(self) -> None:
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                watched = tasks.create_task(self._watches.until_given_up())
+                writer = tasks.create_task(self._write_news())
+                writer.add_done_callback(lambda _: watched.cancel())
+                await self._read_requests()
+                self._all_read = True
+                if not self._open:
+                    writer.cancel()
+        except ExceptionGroup as group:
+            # The first failure cancelled all other tasks. Usually the client has disconnected.
+            raise group.exceptions[0] from None
+
+    async def _read_requests(self) -> None:
+        while (raw := await self._stream.read()) is not None:
+            request = decode(watch_pb2.WatchRequest, raw)
+            kind = request.WhichOneof("request")
+            if kind == "create":
+                await self._create(request)
+                continue
+            check_known(request)
+            if kind == "cancel":
+                self._watches.cancel(request.cancel.watch_id)
+            elif kind == "progress":
+                self._watches.request_progress()
+            else:
+                raise InvalidArgumentError(
+                    "a request must hold create, cancel or progress, got none of them", field="request"
+                )
+
+    async def _create(self, request: watch_pb2.WatchRequest) -> None:
+        """Add a watch, or answer why that is refused."""
+        create = request.create
+        self._open += 1
+        try:
+            check_known(request)
+            check_watch(create)
+            await self._caller.require("Watch/Watch", create)
+            start, end = covers(create.key, create.range_end)
+            spec = WatchSpec(
+                watch_id=create.watch_id,
+                start=start,
+                end=end,
+                start_revision=create.start_revision,
+                prev_kv=create.prev_kv,
+                progress_notify=create.progress_notify,
+                no_put=create.no_put,
+                no_delete=create.no_delete,
+            )
+            await self._watches.create(spec, timeout_s=TIMEOUT_S_DEFAULT)
+            # Not earlier: if the id is taken, `create` raises, and the needs of the other watch must stay.
+            self._needs[create.watch_id] = tuple(METHODS["Watch/Watch"](create))
+            self._rights = None  # they may have changed meanwhile
+        except ClosedError:
+            raise
+        except Exception as error:  # noqa: BLE001 - becomes the answer, which logs unexpected errors
+            self._open -= 1
+            refused = canceled_message(self._service, create.watch_id, error)
+            await self._write(refused)
+
+    async def _write_news(self) -> None:
+        while not self._all_read or self._open:
+            await self._write(await self._next_message())
+
+    async def _next_message(self) -> watch_pb2.WatchResponse:
+        # Release the news here, because the message has a copy of them while it is written.
+        news = await self._watches.next()
+        for end in news.ended:  # before any wait, after which another watch may have the id
+            self._needs.pop(end.watch_id, None)
+        await self._check_rights()
+        self._open -= len(news.ended)
+        return watch_message(self._service, news)
+
+    async def _check_rights(self) -> None:
+        """Check that the caller may still watch these keys.
+
+        Raises `UnauthenticatedError` if it is no user any more. If only some watches are now forbidden,
+        raises `NoLeaderError`: the client then creates all of them again, and only the forbidden ones are
+        refused.
+        """
+        rights = await self._caller.rights()
+        if rights is self._rights or rights is None:
+            return
+        self._rights = rights
+        fault = missing(rights, chain.from_iterable(self._needs.values()))
+        if fault is not None:
+            raise NoLeaderError(f"rights have changed: {fault.message}")
+
+    async def _write(self, message: watch_pb2.WatchResponse) -> None:
+        async with self._writing:
+            await self._stream.write(message)

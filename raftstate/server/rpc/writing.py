@@ -1,0 +1,166 @@
+"""Writes to the log for all services, and returns the results."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TypeVar
+
+from raftstate.errors import InvalidArgumentError, InvariantError
+from raftstate.pb.v1 import common_pb2, kv_pb2, pipeline_pb2
+from raftstate.server.machine.commands.checks import check_batch, parse_batch
+from raftstate.server.machine.commands.too_new import too_new
+from raftstate.server.machine.types import (
+    MACHINE_VERSION,
+    Answer,
+    Batch,
+    BatchResult,
+    ByUser,
+    Cancelled,
+    ClientItem,
+    Closed,
+    Fault,
+    Item,
+    LeaseDone,
+    PlainItem,
+    Refused,
+    Registered,
+    TxnDone,
+)
+from raftstate.server.machine.types import Done as DoneItem
+from raftstate.server.node.local_service import LocalService
+from raftstate.server.rpc.access import asking
+from raftstate.server.rpc.conversion import write_header
+from raftstate.server.rpc.refusals import RefusedError, refusal_of_fault
+from raftstate.server.rpc.validation import check_cluster
+
+SERIAL_WITHOUT_SESSION = 1
+MOVE_WAIT_S = 3.0
+"""How long a command that is too new waits for the cluster to move to its machine version. A new cluster
+begins with an old version, and moves soon after it has elected a leader.
+"""
+_MOVE_LOOK_S = 0.02
+
+Result = TypeVar("Result", BatchResult, Registered, Cancelled, Closed, DoneItem)
+Done = TypeVar("Done", TxnDone, LeaseDone)
+
+
+async def apply_item(
+    service: LocalService, item: PlainItem, expected: type[Result], *, commands: int = 1, timeout_s: float
+) -> tuple[int, int, Result]:
+    """Apply an item. If the cluster has users, the log entry names the caller.
+
+    Args:
+        service: the node.
+        item: the item, checked as far as possible without the state.
+        expected: the type of its result.
+        commands: the number of commands in a batch; 1 for other items.
+        timeout_s: how long the node may take, in seconds.
+
+    Returns:
+        The index of the item's log entry, the store's revision after it, and the result.
+
+    Raises:
+        RefusedError: the machine refused it.
+        RaftstateError: see `LocalService.write`.
+    """
+    asked: Item = item
+    users = service.users
+    if isinstance(item, ClientItem) and not users.is_open:
+        user = asking.get().name
+        asked = ByUser(user, users.mark_of(user), item)
+    index, revision, result = await service.write(asked, commands=commands, timeout_s=timeout_s)
+    if isinstance(result, Refused):
+        raise RefusedError(refusal_of_fault(result.fault))
+    if not isinstance(result, expected):
+        raise InvariantError(
+            f"{type(item).__name__} was answered with {type(result).__name__}, expected {expected.__name__}"
+        )
+    return index, revision, result
+
+
+async def apply_command(
+    service: LocalService, command: pipeline_pb2.Command, context: kv_pb2.WriteContext, timeout_s: float
+) -> tuple[common_pb2.ResponseHeader, Answer]:
+    """Apply one command as a batch of its own.
+
+    Args:
+        service: the node.
+        command: without a serial, and not checked yet.
+        context: the request's context: its cluster, session and serial, if any.
+        timeout_s: how long the node may take, in seconds.
+
+    Returns:
+        The header of the reply, and the answer, which has no fault.
+
+    Raises:
+        RefusedError: the command is invalid, or the machine refused it.
+        WrongClusterError, InvalidArgumentError: the context is invalid.
+        RaftstateError: see `LocalService.write`.
+    """
+    raw = _batch_of_one(service, command, context).SerializeToString()
+    # The same check runs on every node that applies the command. So oversized commands are also refused
+    # before they reach the log.
+    batch = parse_batch(raw)
+    if isinstance(batch, Fault):
+        raise RefusedError(refusal_of_fault(batch))
+    check = check_batch(batch, size_bytes=len(raw))
+    fault = check.fault or check.faults.get(0) or (await refuse_too_new(service, batch, timeout_s)).get(0)
+    if fault is not None:
+        raise RefusedError(refusal_of_fault(fault))
+    index, _, result = await apply_item(service, Batch(raw), BatchResult, timeout_s=timeout_s)
+    answer = _only_answer(result)
+    if answer.fault is not None:
+        raise RefusedError(refusal_of_fault(answer.fault))
+    return write_header(service, index=index, revision=answer.revision), answer
+
+
+async def refuse_too_new(
+    service: LocalService, batch: pipeline_pb2.CommandBatch, timeout_s: float
+) -> dict[int, Fault]:
+    """Return the refusals of the commands that the cluster has no rules for yet, by position.
+
+    Raises `NoLeaderError` or `ClosedError` if this node can't tell, because it may be behind.
+    """
+    if not too_new(batch, service.machine_version):
+        return {}
+    await service.freshness.confirm(timeout_s)
+    for _ in range(round(min(MOVE_WAIT_S, timeout_s / 2) / _MOVE_LOOK_S)):
+        if service.machine_version == MACHINE_VERSION:
+            break
+        await asyncio.sleep(_MOVE_LOOK_S)
+    return too_new(batch, service.machine_version)
+
+
+def outcome(done: Done | None) -> Done:
+    """Return an answer's result for its kind of command. Raises `InvariantError` if there is none."""
+    if done is None:
+        raise InvariantError("an answer without a fault does not say what came of its command")
+    return done
+
+
+def _batch_of_one(
+    service: LocalService, command: pipeline_pb2.Command, context: kv_pb2.WriteContext
+) -> pipeline_pb2.CommandBatch:
+    check_cluster(context.cluster_id, service.cluster_id)
+    batch = pipeline_pb2.CommandBatch(cluster_id=context.cluster_id, floor=context.floor, commands=[command])
+    in_session = context.HasField("session")
+    if in_session:
+        batch.session.CopyFrom(context.session)
+    elif context.serial or context.floor:
+        raise InvalidArgumentError(
+            "context.serial and context.floor count within a session, and there is none: got serial"
+            f" {context.serial}, floor {context.floor}; register a session, or leave them out",
+            field="context.session",
+        )
+    batch.commands[0].serial = context.serial if in_session else SERIAL_WITHOUT_SESSION
+    return batch
+
+
+def _only_answer(result: BatchResult) -> Answer:
+    """Return the answer to a batch of one command."""
+    count = len(result.serials) + len(result.answers)
+    if count != 1:
+        raise InvariantError(f"a batch of 1 command got {count} answers")
+    if result.serials:
+        return Answer(result.serials[0], result.revisions[0])
+    return result.answers[0]

@@ -1,0 +1,328 @@
+"""A node's data directory: its owner, and the lock that allows only one process to use it.
+
+    identity    cluster, node, incarnation, name, format version: JSON, with a checksum
+    lock        an exclusive flock for as long as the node runs; holds its process id
+    creating    exists while the directory is being filled for the first time
+    recovering  exists while `offline.recover` turns the data into another cluster
+    given-up    exists if an earlier release found that the node must never run on this data again; contains
+                the reason
+    eio         exists after the disk failed a write of the log. The page cache may then show data that is not
+                on disk, so the log must be copied (`log.renewal`) before it is opened again
+
+May live here: these files. `log.log` and `state.state` manage the log and the state in the directory.
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+import weakref
+from collections.abc import Callable
+from pathlib import Path
+
+import msgspec
+import xxhash
+
+from raftstate._util.permissions import FILE_MODE, entries, make_folder, require_access, shut_out_others
+from raftstate.errors import DataLossError, FailedPreconditionError, WrongClusterError
+from raftstate.server.storage.files import (
+    disk_errors,
+    disk_failure,
+    durable_remove,
+    durable_write,
+    fsync_directory,
+    read_if_there,
+    remove,
+)
+
+FORMAT_VERSION = 3
+"""The newest format of a data directory that this release supports. The formats differ only in their number.
+It says which machine version the data may have, so that releases that would misread them refuse it.
+"""
+_FORMATS_SINCE = (5, 6)
+"""The machine versions from which on the data have format 2, and format 3."""
+
+_IDENTITY, _LOCK, _CREATING, _EIO = "identity", "lock", "creating", "eio"
+RECOVERING = "recovering"
+GIVEN_UP = "given-up"
+IDENTITY_LOST = (
+    "it is unknown which node this data belongs to: replace the node (`raftstate member replace`), and "
+    "delete the data. In a cluster of one node, delete nothing: `raftstate recover DIR` says how to go on "
+    "with the data"
+)
+_LEFT_BY_CREATION = frozenset({_LOCK, _CREATING, _CREATING + ".new"})
+
+
+class Identity(msgspec.Struct, frozen=True, kw_only=True):
+    """The owner of a data directory. The incarnation distinguishes a node from an earlier one with the same
+    id.
+    """
+
+    cluster_id: int
+    node_id: int
+    incarnation: int
+    name: str
+    format_version: int = 1
+
+
+class _Sealed(msgspec.Struct, frozen=True):
+    """The identity file. `checksum` is the xxh3-64 of `identity` as written in the file, in hexadecimal."""
+
+    identity: msgspec.Raw
+    checksum: str
+
+
+class _Version(msgspec.Struct, frozen=True):
+    format_version: int
+
+
+class DataDirectory:
+    """A data directory locked by this process. `create` or `open` makes it; `close` unlocks it."""
+
+    def __init__(self, path: Path, identity: Identity, lock: int) -> None:
+        self.path = path
+        self.identity = identity
+        self._lock = lock
+        _locked.add(self)
+
+    @classmethod
+    def create(
+        cls, path: Path, identity: Identity, populate: Callable[[Path], None] | None = None
+    ) -> DataDirectory:
+        """Create and lock a new data directory.
+
+        Args:
+            path: a directory that is empty or does not exist. An interrupted creation starts over.
+            identity: the owner. It is written last, so where it exists, everything that `populate` made
+                exists, too.
+            populate: creates the log and the state in the directory, durably.
+
+        Raises:
+            FailedPreconditionError: the directory is in use, not empty, or belongs to another user.
+            StorageError: the disk failed.
+        """
+        require_access(path)
+        with disk_errors("making a data directory", path):
+            make_folder(path)
+            _check_free(path)
+            lock = _take_lock(path)
+            shut_out_others(path)
+        try:
+            # Check again, now that nobody else can be filling it.
+            _check_free(path)
+            durable_write(path / _CREATING, b"")
+            _clear(path)
+            if populate is not None:
+                populate(path)
+            durable_write(path / _IDENTITY, encode_identity(identity))
+            durable_remove(path / _CREATING)
+            fsync_directory(path.parent)
+        except BaseException:
+            os.close(lock)
+            raise
+        return cls(path, identity, lock)
+
+    @classmethod
+    def open(
+        cls, path: Path, expected: Identity | None = None, *, for_recovery: bool = False
+    ) -> DataDirectory:
+        """Lock an existing data directory.
+
+        Args:
+            path: the directory.
+            expected: the expected owner; None: accept any. The name may differ, because it is only a label.
+                The directory's incarnation may be later, because the cluster gave it to this directory.
+            for_recovery: whether it is to be turned into another cluster. Then it may have been given up, or
+                its recovery may be unfinished.
+
+        Raises:
+            WrongClusterError: it belongs to another cluster.
+            FailedPreconditionError: it is not a data directory, is in use, belongs to another node,
+                incarnation or user, or was written by a newer raftstate.
+            DataLossError: its identity is damaged.
+            StorageError: the disk failed.
+        """
+        require_access(path)
+        if not (path / _IDENTITY).exists():
+            raise FailedPreconditionError(
+                f"{path} is no raftstate data directory: it has no file named {_IDENTITY!r}"
+            )
+        with disk_errors("locking a data directory", path):
+            lock = _take_lock(path)
+        try:
+            identity = decode_identity(path / _IDENTITY)
+            if expected is not None:
+                _check_identity(path, identity, expected)
+            if (path / RECOVERING).exists() and not for_recovery:
+                raise FailedPreconditionError(
+                    f"a recovery of {path} was interrupted: complete it by `raftstate recover "
+                    "DIR --accept-loss`"
+                )
+            # Earlier releases created directories that everybody could read.
+            shut_out_others(path)
+            if (path / GIVEN_UP).exists() and not for_recovery:
+                raise FailedPreconditionError((path / GIVEN_UP).read_text("utf-8", "replace"))
+            # No sync is needed: next to an identity, the marker means nothing if it reappears.
+            remove(path / _CREATING)
+        except BaseException:
+            os.close(lock)
+            raise
+        return cls(path, identity, lock)
+
+    def close(self) -> None:
+        """Unlock the directory. Closing twice does nothing."""
+        if self._lock >= 0:
+            # Unlock explicitly, because a forked child may still have the descriptor and with it the lock.
+            fcntl.flock(self._lock, fcntl.LOCK_UN)
+            os.close(self._lock)
+            self._lock = -1
+
+    def _leave_to_parent(self) -> None:
+        if self._lock >= 0:
+            os.close(self._lock)
+            self._lock = -1
+
+
+_locked: weakref.WeakSet[DataDirectory] = weakref.WeakSet()
+
+
+def _in_child() -> None:
+    """A forked child must not keep the lock when its parent has died."""
+    for directory in list(_locked):
+        directory._leave_to_parent()
+
+
+os.register_at_fork(after_in_child=_in_child)
+
+
+def mark_eio(path: Path, reason: str) -> None:
+    """Record durably that the disk failed a write of the log, so that the next start does not trust its file.
+
+    Args:
+        path: the data directory.
+        reason: the failure, for people who read the marker.
+
+    Raises:
+        StorageError: the marker could not be written either.
+    """
+    durable_write(path / _EIO, reason.encode())
+
+
+def read_eio(path: Path) -> str | None:
+    """Return the reason recorded by `mark_eio` in the data directory `path`, or None.
+
+    Raises:
+        StorageError: the marker can't be read.
+    """
+    reason = read_if_there(path / _EIO)
+    return None if reason is None else reason.decode(errors="replace")
+
+
+def clear_eio(path: Path) -> None:
+    """Remove the marker durably. The log now continues in another file, which is synced.
+
+    Raises:
+        StorageError: it can't be removed.
+    """
+    durable_remove(path / _EIO)
+
+
+def _check_free(path: Path) -> None:
+    names = {entry.name for entry in entries(path)}
+    if _IDENTITY in names:
+        raise FailedPreconditionError(f"{path} is a data directory already; open it, or choose another one")
+    if _CREATING not in names and names - _LEFT_BY_CREATION:
+        raise FailedPreconditionError(
+            f"{path} is not empty (it holds {', '.join(sorted(names)[:5])}): "
+            f"choose an empty directory for a new node"
+        )
+
+
+def _clear(path: Path) -> None:
+    """Remove the remains of an interrupted creation. Nothing in them was ever acknowledged."""
+    for entry in entries(path):
+        if entry.name not in _LEFT_BY_CREATION:
+            remove(entry)
+
+
+def _take_lock(path: Path) -> int:
+    lock = os.open(path / _LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, FILE_MODE)
+    try:
+        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        os.ftruncate(lock, 0)
+        os.pwrite(lock, f"{os.getpid()}\n".encode(), 0)
+    except OSError as error:
+        holder = os.pread(lock, 32, 0).decode(errors="replace").strip()
+        os.close(lock)
+        if error.errno in (errno.EWOULDBLOCK, errno.EACCES):
+            raise FailedPreconditionError(
+                f"{path} is in use by process {holder or 'unknown'}; stop it first. For several processes,"
+                " have `raftstate serve` serve the data, and connect to it",
+                detail={"pid": holder},
+            ) from error
+        raise
+    return lock
+
+
+def encode_identity(identity: Identity) -> bytes:
+    """Return the content of an identity file."""
+    body = msgspec.json.encode(identity)
+    return msgspec.json.encode(_Sealed(msgspec.Raw(body), xxhash.xxh3_64_hexdigest(body))) + b"\n"
+
+
+def raise_format(path: Path, machine_version: int) -> None:
+    """Make releases that don't know a machine version refuse the data directory `path`. Call this before any
+    data of that version become durable there. Blocks on the disk.
+
+    Raises the errors of `decode_identity`, and `StorageError` if the disk failed.
+    """
+    file = path / _IDENTITY
+    needed = 1 + sum(machine_version >= since for since in _FORMATS_SINCE)
+    if needed == 1 or not file.exists():  # without an identity, no release opens it
+        return
+    identity = decode_identity(file)
+    if identity.format_version < needed:
+        durable_write(file, encode_identity(msgspec.structs.replace(identity, format_version=needed)))
+
+
+def decode_identity(path: Path) -> Identity:
+    """Read an identity file.
+
+    Raises:
+        FailedPreconditionError: it is of a newer raftstate.
+        DataLossError: it is damaged.
+        StorageError: it can't be read.
+    """
+    try:
+        sealed = msgspec.json.decode(path.read_bytes(), type=_Sealed)
+        body = bytes(sealed.identity)
+        if xxhash.xxh3_64_hexdigest(body) != sealed.checksum:
+            raise DataLossError(
+                f"the identity file {path} is damaged: it does not match its checksum; {IDENTITY_LOST}"
+            )
+        version = msgspec.json.decode(body, type=_Version).format_version
+        if version > FORMAT_VERSION:
+            raise FailedPreconditionError(
+                f"{path.parent} was written by a newer raftstate "
+                f"(format {version}, this one knows {FORMAT_VERSION}): use that version"
+            )
+        return msgspec.json.decode(body, type=Identity)
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        raise DataLossError(f"the identity file {path} is damaged: {error}; {IDENTITY_LOST}") from error
+    except OSError as error:
+        raise disk_failure("reading the identity", path, error) from error
+
+
+def _check_identity(path: Path, found: Identity, expected: Identity) -> None:
+    if found.cluster_id != expected.cluster_id:
+        raise WrongClusterError(
+            f"{path} belongs to cluster {found.cluster_id:016x}, "
+            f"and this node is of cluster {expected.cluster_id:016x}"
+        )
+    got, wanted = (found.node_id, found.incarnation), (expected.node_id, expected.incarnation)
+    if found.node_id != expected.node_id or found.incarnation < expected.incarnation:
+        raise FailedPreconditionError(
+            f"{path} belongs to node {got[0]}, incarnation {got[1]} ({found.name!r}); "
+            f"this one is node {wanted[0]}, incarnation {wanted[1]} ({expected.name!r})"
+        )

@@ -1,0 +1,214 @@
+"""File operations that survive power cuts, and uniform errors for disk failures.
+
+May live here: file operations shared by the log, the state and the data directory.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import shutil
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import lmdb
+
+from raftstate._util.fsync import sync_file, sync_folder
+from raftstate._util.permissions import opener
+from raftstate.errors import DataLossError, StorageError
+
+_COPY_BYTES = 16 << 20
+_READ_BYTES = 1 << 20
+
+_ADVICE = {
+    errno.ENOSPC: "the disk is full: free or add space, and the node continues by itself",
+    errno.EDQUOT: "the disk quota is used up: raise it or free space, and the node continues by itself",
+    errno.EIO: "the disk failed: check the kernel's log, the disk and its free space",
+    errno.EROFS: "the file system is read-only: check the kernel's log, remount it, start the node again",
+    errno.EACCES: "permission was denied: the node's user needs to own the data directory",
+    errno.ENOMEM: (
+        "log and state are mapped into memory, and this process has too little address space for that: "
+        "remove its limit (ulimit -v), or lower log_map_bytes and state_map_bytes (in the environment "
+        "RAFTSTATE_LOG_MAP_BYTES and RAFTSTATE_STATE_MAP_BYTES)"
+    ),
+}
+
+
+def disk_failure(doing: str, path: Path, error: OSError | lmdb.Error) -> StorageError:
+    """Return the error for a failed file or LMDB operation. The caller raises it from `error`.
+
+    Args:
+        doing: the operation, as it follows "failed while": "writing the log".
+        path: the file or directory.
+        error: the exception from the operating system or LMDB.
+
+    Returns:
+        A `StorageError` that says what to do. `detail["errno"]` is the error number, or 0.
+    """
+    # py-lmdb sets `code` on LMDB's errors, but not when opening an environment fails.
+    code = getattr(error, "code", 0) if isinstance(error, lmdb.Error) else error.errno or 0
+    if isinstance(error, lmdb.MapFullError):
+        code = errno.ENOSPC
+        advice = "the LMDB map is full: start the node again with a larger map"
+    elif isinstance(error, lmdb.PanicError):
+        # LMDB returns this for everything after a first failure, which had the disk's own error.
+        code = errno.EIO
+        advice = (
+            "LMDB could not write its meta page, and takes no more writes: check the kernel's log, the disk "
+            "and its free space"
+        )
+    else:
+        advice = _ADVICE.get(code, "writes that were not acknowledged may be lost: start the node again")
+    return StorageError(f"failed while {doing} at {path}: {error}; {advice}", detail={"errno": code})
+
+
+@contextmanager
+def disk_errors(doing: str, path: Path) -> Iterator[None]:
+    """Raise errors of the operating system and of LMDB as `StorageError`. Arguments as for `disk_failure`."""
+    try:
+        yield
+    except (OSError, lmdb.Error) as error:
+        raise disk_failure(doing, path, error) from error
+
+
+FULL = (errno.ENOSPC, errno.EDQUOT)
+"""The operating system's errors for a full disk."""
+
+
+def is_full(error: BaseException) -> bool:
+    """Whether a failure was only due to a lack of space: nothing was written, and a retry may work once there
+    is space.
+    """
+    return isinstance(error, StorageError) and error.detail.get("errno") in FULL
+
+
+def fsync_directory(path: Path) -> None:
+    """Make the names in a directory durable, after files were created, renamed or removed.
+
+    Raises:
+        StorageError: it can't be opened or synced.
+    """
+    with disk_errors("syncing a directory", path):
+        sync_folder(path)
+
+
+def durable_write(path: Path, content: bytes) -> None:
+    """Replace a file. A crash leaves either the old or the new one complete. After this returns, it is the
+    new one.
+
+    Raises:
+        StorageError: it can't be written or synced. The old file is unchanged.
+    """
+    fresh = path.with_name(path.name + ".new")
+    with disk_errors("writing a file", path):
+        with open(fresh, "wb", opener=opener) as file:
+            file.write(content)
+            file.flush()
+            sync_file(file.fileno())
+        os.replace(fresh, path)
+    fsync_directory(path.parent)
+
+
+def read_if_there(path: Path) -> bytes | None:
+    """Return the content of a small file; None: there is none. Raises `StorageError` if it can't be read."""
+    try:
+        return path.read_bytes()
+    except FileNotFoundError:
+        return None
+    except OSError as error:
+        raise disk_failure("reading a file", path, error) from error
+
+
+def remove(path: Path) -> None:
+    """Remove a file, or a folder with everything in it, if it exists. Raises `StorageError` if it can't be
+    removed.
+    """
+    with disk_errors("removing a file", path):
+        if path.is_dir() and not path.is_symlink():
+            shutil.rmtree(path)
+        else:
+            path.unlink(missing_ok=True)
+
+
+def durable_remove(path: Path) -> None:
+    """Remove a file if it exists, so that it does not reappear after a power cut.
+
+    Raises:
+        StorageError: it can't be removed, or the directory can't be synced.
+    """
+    remove(path)
+    fsync_directory(path.parent)
+
+
+def _require_readable(path: Path) -> None:
+    """Read a whole file. This distinguishes a disk that can't read the original from one that can't store a
+    copy.
+
+    Raises:
+        DataLossError: a part of it can't be read, and waiting does not help.
+        StorageError: it can't be opened, or not be read for another reason.
+    """
+    at = 0
+    try:
+        descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        try:
+            while piece := len(os.pread(descriptor, _READ_BYTES, at)):
+                at += piece
+        finally:
+            os.close(descriptor)
+    except OSError as error:
+        if error.errno == errno.EIO:
+            raise DataLossError(f"{path} can't be read from byte {at} on: {error}") from error
+        raise disk_failure("reading a file", path, error) from error
+
+
+def copy_file(
+    source: Path, target: Path, size: int | None = None, change: Callable[[int], None] = lambda _: None
+) -> None:
+    """Copy a file into a new one, and sync the copy.
+
+    Args:
+        source: the file to copy.
+        target: the new file.
+        size: how many bytes to copy; None: all.
+        change: called with the copy's descriptor before the sync.
+
+    Raises:
+        DataLossError: a part of the source can't be read.
+        OSError: the disk failed or is full.
+    """
+    try:
+        with (
+            open(source, "rb", buffering=0) as reading,
+            open(target, "xb", buffering=0, opener=opener) as writing,
+        ):
+            _copy_bytes(reading.fileno(), writing.fileno(), source.stat().st_size if size is None else size)
+            change(writing.fileno())
+            sync_file(writing.fileno())
+    except OSError as error:
+        if error.errno == errno.EIO:
+            _require_readable(source)
+        raise
+
+
+def _copy_bytes(source: int, target: int, size: int) -> None:
+    """Copy up to `size` bytes between two descriptors. File systems like XFS and Btrfs copy by reference."""
+    done = 0
+    by_kernel = hasattr(os, "copy_file_range")  # Linux has it
+    while done < size:
+        wanted = min(_COPY_BYTES, size - done)
+        if sys.platform == "linux" and by_kernel:
+            try:
+                copied = os.copy_file_range(source, target, wanted if done else size, done, done)
+            except OSError as error:
+                if error.errno not in (errno.EXDEV, errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP):
+                    raise
+                by_kernel = False
+                continue
+        else:
+            copied = os.pwrite(target, os.pread(source, wanted, done), done)
+        if copied == 0:
+            return
+        done += copied

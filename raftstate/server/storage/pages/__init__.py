@@ -1,0 +1,1 @@
+"""Reads and checks LMDB's files page by page, without LMDB."""

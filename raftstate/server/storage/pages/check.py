@@ -1,0 +1,256 @@
+"""Walks all pages of an LMDB file from one of its meta pages, before LMDB uses the file, or while a read
+transaction protects those pages.
+
+LMDB trusts its pages. With a wrong root, a wrong last page or a truncated file, it reads another tree, reuses
+pages that are in use, or is killed by a signal. The walk follows both trees from their roots and checks that
+
+- every page lies within the file and not beyond the last page, contains its own number, has the right kind,
+  and is reached only once;
+- the nodes of a leaf have no gaps or overlaps, because LMDB relies on their sizes when it moves them;
+- the page counts, entry count and depth of both trees match the meta page;
+- the keys of a tree ascend and fit the keys in its branches, because LMDB's searches rely on it;
+- no page in use is on the free list, and no free page lies beyond the last page;
+- the newest transaction in the free list is the meta page's, because each commit but the first frees pages.
+
+The walk reads each leaf once, so it takes longer for a longer log, like verifying the records. The format is
+that of LMDB 0.9 on a 64-bit machine. The main tree has either rows, as in the log, or the records of named
+trees, as in the state.
+
+    page header (16 bytes)  number u64, pad u16, flags u16, lower u16 and upper u16 (overflow: page count u32)
+    node (8 bytes + key)    low u16, high u16, flags u16, key size u16; a leaf's data follows the key
+"""
+
+from __future__ import annotations
+
+import mmap
+import struct
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+from raftstate.errors import DataLossError
+from raftstate.server.storage.pages.meta_page import MetaPage, TreeRecord
+from raftstate.server.storage.pages.tables import mapped
+
+_HEADER = struct.Struct("=QHHHH")
+_OVERFLOW_PAGES = struct.Struct("=I")
+_NODE = struct.Struct("=HHHH")
+_NUMBER = struct.Struct("=Q")
+_FIRST_DATA_PAGE = 2
+_NO_PAGE = (1 << 64) - 1
+"""The root of an empty tree."""
+_BRANCH, _LEAF, _OVERFLOW = 0x01, 0x02, 0x04
+_BYTE_ORDER_FLAGS_NOT = 0x02 | 0x04 | 0x08
+"""MDB_REVERSEKEY, MDB_DUPSORT, MDB_INTEGERKEY: trees with one of these flags, such as the free list, have
+another order.
+"""
+_NODE_BIG_DATA, _NODE_TREE = 0x01, 0x02
+_TREE = struct.Struct("=IHHQQQQQ")
+
+
+def check_pages(
+    data_file: Path,
+    meta: MetaPage,
+    *,
+    named: bool = False,
+    trusted_key: bytes = b"",
+    step: Callable[[], None] | None = None,
+) -> int:
+    """Check everything that `meta` leads to.
+
+    Args:
+        data_file: the data file. Nobody may be writing to the pages that `meta` leads to.
+        meta: the meta page to start from.
+        named: whether the main tree has records of named trees, which are then walked, too. In that case the
+            free list may end before the meta page's transaction.
+        trusted_key: don't read the pages with the large values of keys up to this one in the main tree, which
+            are by far the most. The caller must make sure that they are not freed before another walk.
+        step: called for each row.
+
+    Returns:
+        The highest page number in use or on the free list; 1 if there is none.
+
+    Raises:
+        DataLossError: the pages contradict the meta page.
+        StorageError: the file can't be read.
+    """
+    with mapped(data_file) as content:
+        try:
+            if trusted_key and hasattr(content, "madvise"):
+                content.madvise(mmap.MADV_RANDOM)  # few pages are read, and their neighbours are not needed
+            return _Walk(content, meta, named=named, trusted_key=trusted_key, step=step).run()
+        except (struct.error, DataLossError) as error:
+            raise DataLossError(
+                f"the pages of {data_file} do not agree with its meta page {meta.page_number} "
+                f"(transaction {meta.transaction_id}): {error}"
+            ) from error
+
+
+class _Walk:
+    """One pass over the trees of a meta page."""
+
+    def __init__(
+        self,
+        content: mmap.mmap,
+        meta: MetaPage,
+        *,
+        named: bool = False,
+        trusted_key: bytes = b"",
+        step: Callable[[], None] | None = None,
+    ) -> None:
+        self._content = content
+        self._named = named
+        self._trusted_key = b""
+        self._trusted_key_in_main = trusted_key
+        self._step = step
+        self._meta = meta
+        self._page_count = min(meta.last_page + 1, len(content) // meta.page_bytes)
+        self._reached: set[int] = set()
+        self._branch_pages = self._leaf_pages = self._overflow_pages = 0
+
+    def run(self) -> int:
+        free_pages: set[int] = set()
+        newest = 0
+        for key_at, data_at, size in self._tree("free", self._meta.free):
+            newest = max(newest, _NUMBER.unpack_from(self._content, key_at)[0])
+            (count,) = _NUMBER.unpack_from(self._content, data_at)
+            if (count + 1) * _NUMBER.size > size:
+                raise DataLossError(f"a free list of {size} bytes says that it has {count} pages")
+            free_pages.update(struct.unpack_from(f"={count}Q", self._content, data_at + _NUMBER.size))
+        if not self._named:
+            if self._meta.free.entries and newest != self._meta.transaction_id:
+                raise DataLossError(f"the free list ends with transaction {newest}")
+            if self._meta.transaction_id > 1 and not self._meta.free.entries:
+                raise DataLossError("the free list is empty, and only that of the first transaction can be")
+        trees = []
+        self._trusted_key = self._trusted_key_in_main
+        kind = _NODE_TREE if self._named else 0
+        for key_at, data_at, size in self._tree("main", self._meta.main, kind):
+            if self._named:
+                trees.append((repr(self._content[key_at:data_at]), self._record(data_at, size)))
+        for name, tree in trees:
+            for _ in self._tree(name, tree):
+                pass
+        shared = self._reached & free_pages
+        if shared:
+            raise DataLossError(f"page {min(shared)} is in use and on the free list")
+        if free_pages and not _FIRST_DATA_PAGE <= min(free_pages) <= max(free_pages) <= self._meta.last_page:
+            raise DataLossError(
+                f"pages {min(free_pages)} to {max(free_pages)} are free, the last is {self._meta.last_page}"
+            )
+        return max(self._reached | free_pages, default=_FIRST_DATA_PAGE - 1)
+
+    def _record(self, data_at: int, size: int) -> TreeRecord:
+        if size != _TREE.size:
+            raise DataLossError(f"the record of a named tree has {size} bytes, not {_TREE.size}")
+        return TreeRecord(*_TREE.unpack_from(self._content, data_at))
+
+    def _tree(self, name: str, tree: TreeRecord, kind: int = 0) -> Iterator[tuple[int, int, int]]:
+        """Yield (offset of key, offset and size of data) of each node in the leaves, then check the
+        counts.
+        """
+        self._branch_pages = self._leaf_pages = self._overflow_pages = entries = 0
+        pages: list[tuple[int, int, bytes, bytes | None]] = []
+        if tree.root != _NO_PAGE:
+            pages.append((tree.root, 1, b"", None))
+        is_ordered = not tree.flags & _BYTE_ORDER_FLAGS_NOT
+        while pages:
+            page, depth, first_key, end_key = pages.pop()
+            offset, flags, upper, nodes = self._page(page)
+            keys = self._keys(offset, nodes) if is_ordered else [b""] * len(nodes)
+            if flags == _BRANCH and depth < tree.depth:
+                self._branch_pages += 1
+                if is_ordered:
+                    keys[:1] = [first_key]  # the first key of a branch has no meaning
+                    self._check_order(page, keys, first_key, end_key)
+                for at, node in enumerate(nodes):
+                    low, high, top, _ = _NODE.unpack_from(self._content, offset + node)
+                    behind = keys[at + 1] if at + 1 < len(nodes) else end_key
+                    pages.append((low | high << 16 | top << 32, depth + 1, keys[at], behind))
+            elif flags == _LEAF and depth == tree.depth:
+                self._leaf_pages += 1
+                entries += len(nodes)
+                if is_ordered:
+                    self._check_order(page, keys, first_key, end_key)
+                end = self._meta.page_bytes
+                for node in sorted(nodes, reverse=True):
+                    if self._step is not None:
+                        self._step()
+                    yield self._leaf_node(offset + node, offset + end, kind)
+                    end = node
+                if end != upper:
+                    raise DataLossError(f"the nodes of page {page} begin at {end}, its space ends at {upper}")
+            else:
+                raise DataLossError(f"page {page} of the {name} tree has flags {flags:#x} at depth {depth}")
+        got = (self._branch_pages, self._leaf_pages, self._overflow_pages, entries)
+        expected = (tree.branch_pages, tree.leaf_pages, tree.overflow_pages, tree.entries)
+        if got != expected or (tree.root == _NO_PAGE and tree.depth):
+            raise DataLossError(
+                f"the {name} tree's branch, leaf, overflow pages and entries are {got}, not {expected}"
+            )
+
+    def _keys(self, offset: int, nodes: tuple[int, ...]) -> list[bytes]:
+        keys = []
+        for node in nodes:
+            at = offset + node + _NODE.size
+            keys.append(self._content[at : at + _NODE.unpack_from(self._content, offset + node)[3]])
+        return keys
+
+    def _check_order(self, page: int, keys: list[bytes], first_key: bytes, end_key: bytes | None) -> None:
+        """Check that the keys of a page ascend, beginning at `first_key`, and stay below `end_key`."""
+        ends = [*keys[1:], *([] if end_key is None else [end_key])]
+        if keys and (keys[0] < first_key or any(key >= end for key, end in zip(keys, ends, strict=False))):
+            raise DataLossError(f"the keys of page {page} are not in order")
+
+    def _page(self, page: int) -> tuple[int, int, int, tuple[int, ...]]:
+        """Visit a branch or leaf page. Return its offset in the file, its flags, the end of its space, and
+        the offsets of its nodes within the page.
+        """
+        offset = self._reach(page, 1)
+        number, _, flags, lower, upper = _HEADER.unpack_from(self._content, offset)
+        if number != page or not _HEADER.size <= lower <= upper <= self._meta.page_bytes:
+            raise DataLossError(
+                f"page {page} says that it is page {number}, with its space at {lower} to {upper}"
+            )
+        count = (lower - _HEADER.size) // 2
+        return offset, flags, upper, struct.unpack_from(f"={count}H", self._content, offset + _HEADER.size)
+
+    def _leaf_node(self, offset: int, end: int, kind: int) -> tuple[int, int, int]:
+        """Check the node between `offset` and `end`. Its flags must be `kind`, unless its value has pages of
+        its own. Return the offsets of its key and data, and its size.
+        """
+        low, high, flags, key_bytes = _NODE.unpack_from(self._content, offset)
+        size = low | high << 16
+        key_at = offset + _NODE.size
+        data_at = key_at + key_bytes
+        node_end = data_at + (_NUMBER.size if flags == _NODE_BIG_DATA else size)
+        if node_end + (node_end & 1) != end:
+            raise DataLossError(f"the node at offset {offset} ends at {node_end}, the next begins at {end}")
+        if flags == _NODE_BIG_DATA:
+            (page,) = _NUMBER.unpack_from(self._content, data_at)
+            count = -(-(size + _HEADER.size) // self._meta.page_bytes)
+            data_at = self._reach(page, count) + _HEADER.size
+            self._overflow_pages += count
+            if self._trusted_key and self._content[key_at : key_at + key_bytes] <= self._trusted_key:
+                return key_at, data_at, size
+            number, _, kind = _HEADER.unpack_from(self._content, data_at - _HEADER.size)[:3]
+            (held,) = _OVERFLOW_PAGES.unpack_from(self._content, data_at - _OVERFLOW_PAGES.size)
+            if (number, kind, held) != (page, _OVERFLOW, count):
+                raise DataLossError(
+                    f"overflow page {page} has (number, flags, pages) {(number, kind, held)}, "
+                    f"and should have {(page, _OVERFLOW, count)}"
+                )
+        elif flags != kind:
+            raise DataLossError(f"the node at offset {offset} has flags {flags:#x} and {size} bytes of data")
+        return key_at, data_at, size
+
+    def _reach(self, page: int, count: int) -> int:
+        """Mark `count` pages from `page` on as used. Return the offset of the first one in the file."""
+        if not _FIRST_DATA_PAGE <= page <= self._page_count - count:
+            raise DataLossError(
+                f"pages {page} to {page + count - 1} are in use, and the last page is {self._page_count - 1}"
+            )
+        pages = range(page, page + count)
+        if not self._reached.isdisjoint(pages):
+            raise DataLossError(f"page {page} is reached twice")
+        self._reached.update(pages)
+        return page * self._meta.page_bytes

@@ -1,0 +1,244 @@
+"""Reads the rows of an LMDB file without LMDB, starting from one of its meta pages.
+
+This is for readers that must neither change a file nor be killed by it. LMDB opens its newest meta page,
+which after a crash is not the checkpoint, and it trusts the pages. Here the file is mapped for reading, any
+meta page can be used, and every inconsistency raises a `DataLossError`. This is about ten times slower than
+LMDB. Only counting the rows between two keys is faster, because the page headers contain the numbers, while
+LMDB would have to visit every row. So the running node counts here, too.
+
+May live here: lookups, scans and counts. `check` decides whether the pages are intact as a whole.
+"""
+
+from __future__ import annotations
+
+import mmap
+import os
+import struct
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from raftstate.errors import DataLossError
+from raftstate.server.machine.rows.tables import Table
+from raftstate.server.storage.files import disk_failure
+from raftstate.server.storage.pages.meta_page import MetaPage, TreeRecord
+from raftstate.server.storage.state.transactions import table_name
+
+_HEADER = struct.Struct("=QHHHH")
+_NODE = struct.Struct("=HHHH")
+_NUMBER = struct.Struct("=Q")
+_TREE = struct.Struct("=IHHQQQQQ")
+_NO_PAGE = (1 << 64) - 1
+_BRANCH, _LEAF = 0x01, 0x02
+_NODE_BIG_DATA = 0x01
+
+
+class PageTree:
+    """The rows of one tree, in key order."""
+
+    def __init__(self, content: mmap.mmap, page_bytes: int, tree: TreeRecord) -> None:
+        self._content = content
+        self._page_bytes = page_bytes
+        self._tree = tree
+
+    @property
+    def count(self) -> int:
+        """The number of rows according to the tree's record."""
+        return self._tree.entries
+
+    def get(self, key: bytes) -> bytes | None:
+        """Return the value under `key`, or None. Raises `DataLossError`."""
+        for found, value in self.scan(key):
+            return value if found == key else None
+        return None
+
+    def scan(self, start: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
+        """Yield (key, value) from `start` on. Raises `DataLossError`."""
+        if self._tree.root == _NO_PAGE:
+            return
+        try:
+            yield from self._from(self._tree.root, 1, start)
+        except (struct.error, IndexError) as error:
+            raise DataLossError(f"the pages do not hold together: {error}") from error
+
+    def count_between(self, start: bytes, end: bytes | None) -> int:
+        """Return how many rows have start <= key < end (None: no end). Raises `DataLossError`.
+
+        It reads the header of each page within the interval, or of each page outside of it, whichever are
+        fewer. The tree's record has the total.
+        """
+        root = self._tree.root
+        if root == _NO_PAGE or (end is not None and end <= start):
+            return 0
+        try:
+            nodes = self._nodes(root, 1)
+            first, last = self._bounds(root, 1, nodes, start, end)
+            if 2 * (last - first) < len(nodes):
+                return self._between(root, 1, start, end)
+            after = 0 if end is None else self._between(root, 1, end, None)
+            return self._tree.entries - self._between(root, 1, b"", start) - after
+        except (struct.error, IndexError) as error:
+            raise DataLossError(f"the pages do not hold together: {error}") from error
+
+    def _between(self, page: int, depth: int, start: bytes, end: bytes | None) -> int:
+        nodes = self._nodes(page, depth)
+        first, last = self._bounds(page, depth, nodes, start, end)
+        if depth == self._tree.depth:
+            return last - first
+        if first == last:
+            return self._between(self._child(page, nodes[first]), depth + 1, start, end)
+        return (
+            self._between(self._child(page, nodes[first]), depth + 1, start, None)
+            + self._below(page, depth, nodes[first + 1 : last])
+            + self._between(self._child(page, nodes[last]), depth + 1, b"", end)
+        )
+
+    def _below(self, page: int, depth: int, nodes: tuple[int, ...]) -> int:
+        """Return the number of rows below some nodes of a branch."""
+        if depth + 1 < self._tree.depth:
+            children = [self._child(page, node) for node in nodes]
+            return sum(self._below(child, depth + 1, self._nodes(child, depth + 1)) for child in children)
+        # A million rows have about 20,000 leaves, so each call saved in this loop saves some milliseconds.
+        content, page_bytes, offset = self._content, self._page_bytes, page * self._page_bytes
+        read_node, read_header, header_bytes = _NODE.unpack_from, _HEADER.unpack_from, _HEADER.size
+        count = 0
+        for node in nodes:
+            low, high, top, _ = read_node(content, offset + node)
+            leaf = low | high << 16 | top << 32
+            number, _, flags, lower, upper = read_header(content, leaf * page_bytes)
+            if number != leaf or flags != _LEAF or not header_bytes <= lower <= upper <= page_bytes:
+                raise self._damage(leaf)
+            count += (lower - header_bytes) // 2
+        return count
+
+    def _from(self, page: int, depth: int, start: bytes) -> Iterator[tuple[bytes, bytes]]:
+        nodes = self._nodes(page, depth)
+        first, _ = self._bounds(page, depth, nodes, start, None)
+        for position in range(first, len(nodes)):
+            if depth == self._tree.depth:
+                yield self._row(page * self._page_bytes + nodes[position])
+            else:
+                child = self._child(page, nodes[position])
+                yield from self._from(child, depth + 1, start if position == first else b"")
+
+    # -- pages
+
+    def _nodes(self, page: int, depth: int) -> tuple[int, ...]:
+        """Return the offsets of a page's nodes, in key order."""
+        offset = page * self._page_bytes
+        if offset + self._page_bytes > len(self._content):
+            raise DataLossError(f"page {page} lies behind the end of the file")
+        number, _, flags, lower, upper = _HEADER.unpack_from(self._content, offset)
+        kind = _LEAF if depth == self._tree.depth else _BRANCH
+        if number != page or flags != kind or not _HEADER.size <= lower <= upper <= self._page_bytes:
+            raise self._damage(page)
+        return struct.unpack_from(f"={(lower - _HEADER.size) // 2}H", self._content, offset + _HEADER.size)
+
+    def _damage(self, page: int) -> DataLossError:
+        number, _, flags, lower, upper = _HEADER.unpack_from(self._content, page * self._page_bytes)
+        return DataLossError(
+            f"page {page} is not what its tree says: its head has page number {number}, flags {flags:#x} and "
+            f"bounds {lower} and {upper}"
+        )
+
+    def _bounds(
+        self, page: int, depth: int, nodes: tuple[int, ...], start: bytes, end: bytes | None
+    ) -> tuple[int, int]:
+        """Return the part of a page's nodes that covers start <= key < end. On a leaf: the first row in the
+        interval and the first one after it. On a branch: the first and the last child that may have rows in
+        it.
+        """
+        offset = page * self._page_bytes
+
+        def key(node: int) -> bytes:
+            return self._key(offset + node)
+
+        if depth == self._tree.depth:
+            first = bisect_left(nodes, start, key=key) if start else 0
+            return first, len(nodes) if end is None else bisect_left(nodes, end, key=key)
+        # The first child has no key. It covers everything before the second.
+        first = bisect_right(nodes, start, lo=1, key=key) - 1
+        return first, (len(nodes) if end is None else bisect_left(nodes, end, lo=1, key=key)) - 1
+
+    def _child(self, page: int, node: int) -> int:
+        low, high, top, _ = _NODE.unpack_from(self._content, page * self._page_bytes + node)
+        child: int = low | high << 16 | top << 32
+        return child
+
+    def _key(self, at: int) -> bytes:
+        key_bytes = _NODE.unpack_from(self._content, at)[3]
+        return self._content[at + _NODE.size : at + _NODE.size + key_bytes]
+
+    def _row(self, at: int) -> tuple[bytes, bytes]:
+        low, high, flags, key_bytes = _NODE.unpack_from(self._content, at)
+        size = low | high << 16
+        data_at = at + _NODE.size + key_bytes
+        key = self._content[at + _NODE.size : data_at]
+        if flags == _NODE_BIG_DATA:
+            (page,) = _NUMBER.unpack_from(self._content, data_at)
+            data_at = page * self._page_bytes + _HEADER.size
+        value = self._content[data_at : data_at + size]
+        if len(value) != size:
+            raise DataLossError(f"the value at byte {data_at} is cut off")  # its key must not get into logs
+        return key, value
+
+
+def table_tree(content: mmap.mmap, page_bytes: int, table: Table, record: bytes | None) -> PageTree:
+    """Return the tree of a table from its record in the table of tables. Raises `DataLossError` if the record
+    is invalid.
+    """
+    if record is None or len(record) != _TREE.size:
+        raise DataLossError(f"the record of table {table.name} is missing")
+    return PageTree(content, page_bytes, TreeRecord(*_TREE.unpack(record)))
+
+
+class PageTables:
+    """`rows.tables.ReadTables` for the named trees of a meta page."""
+
+    def __init__(self, content: mmap.mmap, meta: MetaPage) -> None:
+        records = dict(PageTree(content, meta.page_bytes, meta.main).scan())
+        self._trees: dict[Table, PageTree] = {}
+        for table in Table:
+            self._trees[table] = table_tree(content, meta.page_bytes, table, records.get(table_name(table)))
+
+    def get(self, table: Table, key: bytes) -> bytes | None:
+        """See `ReadTables.get`."""
+        return self._trees[table].get(key)
+
+    def scan(
+        self, table: Table, start: bytes = b"", end: bytes | None = None
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """See `ReadTables.scan`."""
+        for row in self._trees[table].scan(start):
+            if end is not None and row[0] >= end:
+                return
+            yield row
+
+    def count(self, table: Table) -> int:
+        """See `ReadTables.count`."""
+        return self._trees[table].count
+
+
+@contextmanager
+def mapped(data_file: Path) -> Iterator[mmap.mmap]:
+    """Map a file for reading.
+
+    Raises:
+        DataLossError: it is missing or empty.
+        StorageError: it can't be read.
+    """
+    try:
+        descriptor = os.open(data_file, os.O_RDONLY | os.O_CLOEXEC)
+        try:
+            content = mmap.mmap(descriptor, 0, access=mmap.ACCESS_READ)
+        finally:
+            os.close(descriptor)
+    except FileNotFoundError as error:
+        raise DataLossError(f"{data_file} is missing") from error
+    except ValueError as error:
+        raise DataLossError(f"{data_file} is empty") from error
+    except OSError as error:
+        raise disk_failure("reading an LMDB file", data_file, error) from error
+    with content:
+        yield content

@@ -1,0 +1,1 @@
+"""The state on disk, its checkpoints and its snapshots."""

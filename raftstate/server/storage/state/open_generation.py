@@ -1,0 +1,396 @@
+"""An open generation of the state: its transactions, checkpoints and readers.
+
+Threads: `write`, `begin_checkpoint`, the checkpoint's `finish` and `close` belong to the thread that applies.
+Any thread may begin or end a read. Never fork while one is open.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import time
+from collections.abc import Callable
+from threading import Lock
+from types import TracebackType
+
+import lmdb
+
+from raftstate._util.histogram import Histogram
+from raftstate.errors import ClosedError, InvariantError, RaftstateError, StorageError
+from raftstate.server.machine.rows.tables import Table
+from raftstate.server.storage.files import disk_errors, disk_failure, is_full, remove
+from raftstate.server.storage.pages.tables import mapped, table_tree
+from raftstate.server.storage.space import Reader, Space, environment_space, file_system, parse_readers
+from raftstate.server.storage.state.checkpoint import Checkpoint, CheckpointRecord, Pin, lost_slot
+from raftstate.server.storage.state.generation import Generation
+from raftstate.server.storage.state.start import create_environment, open_environment, open_tables
+from raftstate.server.storage.state.transactions import Handles, Rows, WritableRows, lmdb_errors, lmdb_failure
+
+
+class ReadTransaction(Rows):
+    """`CommittedTables` at the last commit. A context manager that ends the transaction."""
+
+    __slots__ = ("_source",)
+
+    def __init__(
+        self, source: OpenGeneration, transaction: lmdb.Transaction[bytes], handles: Handles
+    ) -> None:
+        super().__init__(transaction, handles, source.path)
+        self._source: OpenGeneration | None = source
+
+    def __enter__(self) -> ReadTransaction:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        source, self._source = self._source, None
+        if source is not None:
+            self._transaction.abort()
+            source._reader_left()
+
+    def count_between(self, table: Table, start: bytes, end: bytes | None) -> int:
+        """Return how many rows have start <= key < end (None: no end), from the headers of the pages. This
+        works because all pages of a commit are in the file, and none is overwritten while a transaction reads
+        it.
+
+        Raises:
+            DataLossError: a page is damaged.
+            StorageError: the file can't be read, or the transaction has ended.
+        """
+        if self._source is None:
+            raise StorageError(f"rows are counted in {self._path} after the transaction has ended")
+        record = self._record(table)
+        with mapped(self._source.generation.data_file) as content:
+            return table_tree(content, self._source.page_bytes, table, record).count_between(start, end)
+
+
+class WriteTransaction(WritableRows):
+    """`WriteTables`. A context manager that commits, or aborts if its body raises."""
+
+    __slots__ = ("_target",)
+
+    def __init__(
+        self, target: OpenGeneration, transaction: lmdb.Transaction[bytes], handles: Handles
+    ) -> None:
+        super().__init__(transaction, handles, target.path)
+        self._target = target
+
+    def __enter__(self) -> WriteTransaction:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        if kind is None:
+            self._target._commit(self._transaction, self.dirtied_bytes)
+        else:
+            self._target._abort(self._transaction)
+
+
+class OpenGeneration:
+    """A generation's environment, opened once in this process, at a checkpoint or before its first one.
+
+    Args:
+        environment: the environment, just opened.
+        generation: the environment's generation.
+        applied_index: the last log entry that it contains durably.
+    """
+
+    def __init__(self, environment: lmdb.Environment, generation: Generation, applied_index: int) -> None:
+        self.generation = generation
+        self.path = generation.path
+        """The directory, stored so that transactions don't have to build it each time."""
+        self.durable_applied_index = applied_index
+        """The last log entry that a crash can't remove from it."""
+        self.dirtied_bytes = 0
+        """The estimated size of the pages written since the last durable checkpoint began. It tends to be too
+        high.
+        """
+        self.failure: RaftstateError | None = None
+        """Why nothing can be written to it any more; None: it is healthy."""
+        self.commit_seconds = Histogram()
+        """Durations of commits, which don't wait for a disk. The next generation continues the same
+        histogram.
+        """
+        self.environment = environment
+        self.handles = open_tables(environment)
+        self._data_fd = os.open(generation.data_file, os.O_RDONLY | os.O_CLOEXEC)
+        self.page_bytes = environment.stat()["psize"]
+        self._pin: Pin | None = None
+        self._checkpoint: Checkpoint | None = None
+        self._writing = False
+        self._dirtied_bytes_at_begin = 0
+        self._lock = Lock()
+        """Held while readers are counted, but never while anything waits."""
+        self._readers = 0
+        self._ends: Callable[[], object] | None = None
+        """Called when the last reader has left. Once it is set, no new readers are admitted."""
+        self._closed = False
+
+    @classmethod
+    def open(cls, generation: Generation, record: CheckpointRecord, map_bytes: int) -> OpenGeneration:
+        """Open a generation at the checkpoint of `record`.
+
+        Args:
+            generation: the generation to open.
+            record: its last checkpoint.
+            map_bytes: the maximum size. It takes effect if it is larger than before, or if the address space
+                has no room for the old size.
+
+        Raises:
+            StorageError: LMDB or the disk failed.
+        """
+        # Set the size before anything is read, because a map must not grow under a live transaction.
+        return cls._of(
+            lambda: _open(generation, record.meta.map_bytes, map_bytes), generation, record.applied_index
+        )
+
+    @classmethod
+    def create(cls, generation: Generation, map_bytes: int) -> OpenGeneration:
+        """Create the environment of a generation, with empty tables. Raises as `open`."""
+        return cls._of(lambda: create_environment(generation, map_bytes), generation, 0)
+
+    @classmethod
+    def _of(
+        cls, open_it: Callable[[], lmdb.Environment], generation: Generation, applied_index: int
+    ) -> OpenGeneration:
+        try:
+            environment = open_it()
+            try:
+                return cls(environment, generation, applied_index)
+            except BaseException:
+                environment.close()
+                raise
+        except lmdb.Error as error:
+            raise lmdb_failure("opening the state", generation.path, error) from error
+        except OSError as error:
+            raise disk_failure("opening the state", generation.path, error) from error
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether neither a write transaction nor a checkpoint is in progress."""
+        return not self._writing and self._checkpoint is None
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether it was closed."""
+        return self._closed
+
+    @property
+    def map_bytes(self) -> int:
+        """The maximum size."""
+        return self.environment.info()["map_size"]
+
+    def space(self) -> Space:
+        """Return the used and free space of the file. Any thread may ask. Raises as `StateStore.space`."""
+        with self.read() as tables:
+            tables_bytes = sum(map(tables.stored_bytes, Table))
+            with lmdb_errors("measuring the state", self.path):
+                return environment_space(self.environment, tables_bytes)
+
+    def readers(self) -> tuple[list[Reader], int]:
+        """Return the current readers. Any thread may ask. Raises as `StateStore.readers`."""
+        with lmdb_errors("listing readers", self.path):
+            newest: int = self.environment.info()["last_txnid"]
+            return parse_readers(self.environment.readers()), newest
+
+    def size_bytes(self) -> int:
+        """Return the size of the data file, free pages included."""
+        with disk_errors("looking at the state's size", self.path):
+            return os.fstat(self._data_fd).st_size
+
+    def read(self) -> ReadTransaction:
+        """Begin to read the last commit.
+
+        Raises:
+            ClosedError: it is closed, or will close with its last reader.
+            ResourceExhaustedError: no reader slot is free. Only this read is affected.
+            StorageError: LMDB failed.
+        """
+        with self._lock:
+            self._require_open()
+            self._readers += 1
+        try:
+            transaction = self.environment.begin()
+        except lmdb.Error as error:
+            self._reader_left()
+            raise lmdb_failure("beginning to read", self.path, error) from error
+        return ReadTransaction(self, transaction, self.handles)
+
+    def write(self) -> WriteTransaction:
+        """See `StateStore.write`."""
+        self._require_open()
+        if self._writing:
+            raise InvariantError("a writing transaction is begun while another one is open")
+        self._require_protection()
+        try:
+            transaction = self.environment.begin(write=True)
+        except lmdb.Error as error:
+            raise self._write_failure("beginning to write", error, 0) from error
+        self._writing = True
+        return WriteTransaction(self, transaction, self.handles)
+
+    def begin_checkpoint(self, applied_index: int) -> Checkpoint:
+        """See `StateStore.begin_checkpoint`."""
+        self._require_open()
+        self._require_no_failure()
+        if not self.is_idle:
+            raise InvariantError(
+                "a checkpoint is begun within a transaction, or while another checkpoint is in progress"
+            )
+        if applied_index < self.durable_applied_index:
+            raise InvariantError(
+                f"a checkpoint at index {applied_index}, behind the last one's {self.durable_applied_index}"
+            )
+        pin = Pin(self.environment, self._data_fd, self.page_bytes, self.path)
+        self._dirtied_bytes_at_begin = self.dirtied_bytes
+        self._checkpoint = Checkpoint(
+            self.environment, self.generation, pin, applied_index, stop=self._stop, finished=self._finished
+        )
+        return self._checkpoint
+
+    def checkpoint(self, applied_index: int) -> None:
+        """Take a complete checkpoint. This waits for the disk, and raises the errors of each step."""
+        checkpoint = self.begin_checkpoint(applied_index)
+        checkpoint.sync()
+        checkpoint.finish()
+
+    def clear_dead_readers(self) -> int:
+        """See `StateStore.clear_dead_readers`."""
+        self._require_open()
+        with lmdb_errors("clearing dead readers", self.path):
+            return self.environment.reader_check()
+
+    # -- its end
+
+    def retire(self, ended: Callable[[], object]) -> None:
+        """Admit no new readers. Call `ended` once, when the last reader has left: on that reader's thread, or
+        here if there is none.
+
+        Nobody may write to it any more. The checkpoint's read transaction ends at once, because no start will
+        use this generation again.
+
+        Raises:
+            InvariantError: a write transaction or a checkpoint is in progress.
+        """
+        if not self.is_idle:
+            raise InvariantError(f"{self.path} is retired within a transaction or a checkpoint")
+        with self._lock:
+            self._ends = ended
+            is_last = self._readers == 0
+        pin, self._pin = self._pin, None
+        if pin is not None:
+            pin.end()
+        if is_last:
+            ended()
+
+    def close(self) -> bool:
+        """Close the environment. Return False if it was already closed. No other thread may be reading."""
+        with self._lock:
+            if self._closed:
+                return False
+            self._closed = True
+        self.environment.close()
+        os.close(self._data_fd)
+        return True
+
+    def _reader_left(self) -> None:
+        with self._lock:
+            self._readers -= 1
+            ended = self._ends if self._readers == 0 else None
+        if ended is not None:
+            ended()
+
+    # -- writing
+
+    def _require_open(self) -> None:
+        if self._closed or self._ends is not None:
+            raise ClosedError(f"the state in {self.path} is closed")
+
+    def _require_no_failure(self) -> None:
+        if self.failure is not None:
+            message = f"the state takes no writes until the node is started again: {self.failure.message}"
+            raise StorageError(message, detail=self.failure.detail) from self.failure
+
+    def _require_protection(self) -> None:
+        """Raise if the pages of the last durable checkpoint could be overwritten.
+
+        This is checked before a transaction, which may spill pages, and before it commits. At 0.3 us each,
+        this covers everything but the moment of the write itself.
+        """
+        self._require_no_failure()
+        if self._pin is None:
+            raise InvariantError("a transaction before the checkpoint that every start begins with")
+        if not self._pin.stands():
+            failure = lost_slot(self.path)
+            self._stop(failure)
+            raise failure
+
+    def _commit(self, transaction: lmdb.Transaction[bytes], dirtied_bytes: Callable[[], int]) -> None:
+        written = 0
+        try:
+            self._require_protection()
+            written = dirtied_bytes()
+            began_ns = time.perf_counter_ns()
+            transaction.commit()
+            self.commit_seconds.observe_ns(time.perf_counter_ns() - began_ns)
+        except lmdb.Error as error:
+            raise self._write_failure("committing", error, written) from error
+        finally:
+            self._abort(transaction)
+        self.dirtied_bytes += written
+
+    def _abort(self, transaction: lmdb.Transaction[bytes]) -> None:
+        transaction.abort()
+        self._writing = False
+
+    def _write_failure(self, doing: str, error: lmdb.Error, wanted_bytes: int) -> RaftstateError:
+        """Return the error for a failed write. It stops the state, unless the only problem is a lack of
+        space.
+        """
+        failure = lmdb_failure(doing, self.path, error)
+        # If the disk had room for only a part of a write, LMDB reports EIO.
+        if failure.detail.get("errno") == errno.EIO and file_system(self.path).free_bytes < wanted_bytes:
+            failure = disk_failure(doing, self.path, OSError(errno.ENOSPC, os.strerror(errno.ENOSPC)))
+        if not is_full(failure):
+            self._stop(failure)
+        return failure
+
+    def _stop(self, failure: RaftstateError) -> None:
+        self.failure = self.failure or failure
+
+    def _finished(self, checkpoint: Checkpoint) -> None:
+        """Step 5: the checkpoint is durable, so the previous one may be overwritten."""
+        if checkpoint is not self._checkpoint or self._closed:
+            raise InvariantError(
+                f"the checkpoint at index {checkpoint.applied_index} is finished twice, or after a close"
+            )
+        previous, self._pin, self._checkpoint = self._pin, checkpoint.pin, None
+        if previous is not None:
+            previous.end()
+        self.durable_applied_index = checkpoint.applied_index
+        self.dirtied_bytes -= self._dirtied_bytes_at_begin
+
+
+def remove_closed(opened: OpenGeneration) -> None:
+    """Close a retired generation and remove its directory. This blocks while its file is being unlinked.
+
+    If a crash interrupts this, CURRENT does not name the remains, and the next start removes them. Calling
+    this for a closed generation is harmless.
+
+    Raises:
+        StorageError: the directory can't be removed. The next start tries again.
+    """
+    if opened.close():
+        remove(opened.path)
+
+
+def _open(generation: Generation, former_bytes: int, map_bytes: int) -> lmdb.Environment:
+    try:
+        return open_environment(generation, max(former_bytes, map_bytes))
+    except lmdb.MemoryError:
+        if map_bytes >= former_bytes:
+            raise
+        # LMDB itself makes sure that there is room for what it stores.
+        return open_environment(generation, map_bytes)

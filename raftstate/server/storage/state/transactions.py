@@ -1,0 +1,253 @@
+"""The machine's tables in an LMDB transaction: one named database for each table, with rows as bytes.
+
+May live here: reading and writing rows in a transaction, translating LMDB's errors, and estimating how much a
+transaction has written. raftstate.server.storage.state.state decides when a transaction may begin, and what
+must hold before it commits.
+
+Rows are not wrapped in objects: a batch of a few hundred commands makes a few hundred `get`s and two or three
+`put_many`s, and each should cost little more than LMDB's own call.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from itertools import chain
+from pathlib import Path
+
+import lmdb
+
+from raftstate.errors import (
+    DataLossError,
+    InvariantError,
+    RaftstateError,
+    ResourceExhaustedError,
+    StorageError,
+)
+from raftstate.server.machine.rows.tables import Table
+from raftstate.server.storage.files import disk_failure
+from raftstate.server.storage.space import pages_bytes
+
+Handles = dict[Table, "lmdb._Database"]
+
+COMMIT_PAGES = 6
+"""Pages that every commit writes, whatever it changed: the meta page, the table of tables, and about four
+pages of the free list.
+"""
+
+_TABLE_SLOTS = max(Table) + 1
+_FREED_PER_PAGE = 256
+"""Page numbers per page of the free list: 512 fit, but a page may be half full."""
+
+
+def table_name(table: Table) -> bytes:
+    """Return the name of a table's LMDB database: its number, which never changes."""
+    return b"%d" % table
+
+
+def lmdb_failure(doing: str, path: Path, error: lmdb.Error) -> RaftstateError:
+    """Return the error for a failed LMDB operation on the state. The caller raises it from `error`.
+
+    Args:
+        doing: the operation, as it follows "failed while".
+        path: the environment's directory.
+        error: LMDB's exception.
+
+    Returns:
+        `ResourceExhaustedError` if there was no reader slot for a read, which affects nothing else;
+        `DataLossError` if a page contradicts its tree; otherwise `StorageError`.
+    """
+    if isinstance(error, lmdb.ReadersFullError):
+        return ResourceExhaustedError(
+            f"no reader slot is free in {path}: too many reads at once in this node and the processes that "
+            "read its files; try again"
+        )
+    if isinstance(error, lmdb.CorruptedError | lmdb.PageNotFoundError | lmdb.InvalidError):
+        return DataLossError(
+            f"damaged pages were found while {doing} at {path} ({error}): replace this node, the others hold "
+            "the data"
+        )
+    if isinstance(error, lmdb.MapFullError):
+        return StorageError(
+            f"failed while {doing} at {path}: the map is full, or its free pages are still being read; if "
+            "writes don't continue soon, start the node again with a larger state_map_bytes",
+            detail={"errno": errno.ENOSPC},
+        )
+    failure = disk_failure(doing, path, error)
+    if failure.detail["errno"] == errno.EAGAIN:
+        return StorageError(
+            f"failed while {doing} at {path}: a process with this pid in another pid namespace has the "
+            "environment open; run both in one",
+            detail=failure.detail,
+        )
+    return failure
+
+
+@contextmanager
+def lmdb_errors(doing: str, path: Path) -> Iterator[None]:
+    """Raise LMDB's errors as `lmdb_failure` returns them. Methods that run for each row do so themselves."""
+    try:
+        yield
+    except lmdb.Error as error:
+        raise lmdb_failure(doing, path, error) from error
+
+
+class Rows:
+    """The common part of read and write transactions (`ReadTables`). It ends with its transaction."""
+
+    __slots__ = ("_get", "_handles", "_path", "_transaction")
+
+    def __init__(self, transaction: lmdb.Transaction[bytes], handles: Handles, path: Path) -> None:
+        self._transaction = transaction
+        self._get = transaction.get
+        self._handles = handles
+        self._path = path
+
+    @property
+    def transaction_id(self) -> int:
+        """The id of the commit being read. In a write transaction, the id that its commit will have."""
+        return self._transaction.id()
+
+    def get(self, table: Table, key: bytes) -> bytes | None:
+        """Return the value under `key`, or None.
+
+        Raises:
+            DataLossError: a page on the path is damaged.
+            StorageError: LMDB can't read it, or the transaction has ended.
+        """
+        try:
+            return self._get(key, None, self._handles[table])
+        except lmdb.Error as error:
+            raise lmdb_failure("reading a row", self._path, error) from error
+
+    def scan(
+        self, table: Table, start: bytes = b"", end: bytes | None = None
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """Yield (key, value) for start <= key < end (None: no end), in key order.
+
+        Raises:
+            DataLossError: a page on the path is damaged.
+            StorageError: LMDB can't read them, or the transaction has ended.
+        """
+        try:
+            cursor = self._transaction.cursor(self._handles[table])
+            if cursor.set_range(start):
+                for row in cursor.iternext():
+                    if end is not None and row[0] >= end:
+                        return
+                    yield row
+        except lmdb.Error as error:
+            raise lmdb_failure("scanning a table", self._path, error) from error
+
+    def count(self, table: Table) -> int:
+        """Return the number of rows of a table, without reading them."""
+        with lmdb_errors("counting rows", self._path):
+            return self._transaction.stat(self._handles[table])["entries"]
+
+    def _record(self, table: Table) -> bytes | None:
+        """Return LMDB's record of a table's tree (`MDB_db`), as it was committed."""
+        with lmdb_errors("looking for a table", self._path):
+            return self._get(table_name(table))
+
+    def stored_bytes(self, table: Table) -> int:
+        """Return the size of a table's pages.
+
+        Raises:
+            StorageError: LMDB failed, or the transaction has ended.
+        """
+        with lmdb_errors("measuring a table", self._path):
+            return pages_bytes(self._transaction.stat(self._handles[table]))
+
+
+class WritableRows(Rows):
+    """The tables of a write transaction (`WriteTables`). They keep track of what they change."""
+
+    __slots__ = ("_bytes_put", "_rows_touched")
+
+    def __init__(self, transaction: lmdb.Transaction[bytes], handles: Handles, path: Path) -> None:
+        super().__init__(transaction, handles, path)
+        self._rows_touched = [0] * _TABLE_SLOTS
+        self._bytes_put = [0] * _TABLE_SLOTS
+
+    def put(self, table: Table, key: bytes, value: bytes) -> None:
+        """Insert or replace one row.
+
+        Raises:
+            StorageError: LMDB can't write it.
+        """
+        self._rows_touched[table] += 1
+        self._bytes_put[table] += len(key) + len(value)
+        try:
+            self._transaction.put(key, value, db=self._handles[table])
+        except lmdb.Error as error:
+            raise lmdb_failure("writing a row", self._path, error) from error
+
+    def put_many(self, table: Table, rows: Sequence[tuple[bytes, bytes]], *, append: bool = False) -> None:
+        """Insert or replace rows in ascending key order. `append`: every key is greater than all keys in the
+        table.
+
+        Raises:
+            InvariantError: `append` was given, but some keys are not.
+            StorageError: LMDB can't write them.
+        """
+        self._rows_touched[table] += 1 if append and rows else len(rows)
+        self._bytes_put[table] += sum(map(len, chain.from_iterable(rows)))
+        try:
+            with self._transaction.cursor(self._handles[table]) as cursor:
+                _, added = cursor.putmulti(rows, append=append)
+        except lmdb.Error as error:
+            raise lmdb_failure("writing rows", self._path, error) from error
+        if added != len(rows):
+            raise InvariantError(
+                f"{len(rows) - added} of {len(rows)} rows appended to {table.name} do not follow its last key"
+            )
+
+    def delete_many(self, table: Table, keys: Sequence[bytes]) -> None:
+        """Delete rows, given in ascending key order. Missing ones are ignored.
+
+        Raises:
+            StorageError: LMDB can't write.
+        """
+        self._rows_touched[table] += 2 * len(keys)  # as in `delete`
+        try:
+            with self._transaction.cursor(self._handles[table]) as cursor:
+                find, delete = cursor.set_key, cursor.delete
+                for key in keys:
+                    if find(key):
+                        delete()
+        except lmdb.Error as error:
+            raise lmdb_failure("deleting rows", self._path, error) from error
+
+    def delete(self, table: Table, key: bytes) -> bool:
+        """Delete one row; return whether it was there.
+
+        Raises:
+            StorageError: LMDB can't write.
+        """
+        try:
+            found = self._transaction.delete(key, db=self._handles[table])
+        except lmdb.Error as error:
+            raise lmdb_failure("deleting a row", self._path, error) from error
+        if found:
+            self._rows_touched[table] += 2  # a page that gets too empty is merged with its neighbour
+        return found
+
+    def dirtied_bytes(self) -> int:
+        """Estimate the size of the pages that a commit writes. The estimate tends to be too high.
+
+        LMDB does not report it, and page numbers don't show it, because freed pages are reused. But a commit
+        writes a new page for each changed page and for the path to the root. So the estimate is the sum of:
+        for each table, one leaf with its branches per touched row, limited to the size of the table;
+        half-full pages for the written bytes; and the free list's record of the old pages.
+        """
+        pages = COMMIT_PAGES
+        page_bytes = 0
+        for table, handle in self._handles.items():
+            rows, put = self._rows_touched[table], self._bytes_put[table]
+            if rows:
+                tree = self._transaction.stat(handle)
+                page_bytes = tree["psize"]
+                pages += min(rows, tree["leaf_pages"]) + min(rows * (tree["depth"] - 1), tree["branch_pages"])
+                pages += 2 * put // page_bytes + 1
+        return (pages + pages // _FREED_PER_PAGE) * page_bytes

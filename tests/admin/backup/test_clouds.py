@@ -1,0 +1,107 @@
+"""Backups in buckets with Google's and Azure's protocols."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from urllib.request import Request, urlopen
+
+import pytest
+
+from raftstate._connect import connect_async
+from raftstate.admin.backup import bucket
+from raftstate.admin.backup.catalog import Catalog
+from raftstate.admin.backup.places import open_place
+from raftstate.admin.backup.reading import read_parts, select, verify
+from raftstate.admin.backup.taking import begin_backup
+from raftstate.errors import StorageError
+from tests.admin.backup.clouds import PAGE, serve
+from tests.admin.backup.conftest import KEYS
+
+
+@pytest.fixture(autouse=True)
+def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
+    """Yield the server's URL. All credentials are set, so that obstore doesn't ask the machine's cloud."""
+    with serve() as url:
+        settings = {
+            "GOOGLE_BEARER_TOKEN": "token",
+            "GOOGLE_BASE_URL": url,
+            "GOOGLE_ALLOW_HTTP": "true",
+            "AZURE_STORAGE_ACCOUNT_NAME": "name",
+            "AZURE_STORAGE_ACCOUNT_KEY": "a2V5",
+            "AZURE_STORAGE_ENDPOINT": url,
+            "AZURE_ALLOW_HTTP": "true",
+            **KEYS,
+            "AWS_ENDPOINT_URL": url,
+        }
+        for name, value in settings.items():
+            monkeypatch.setenv(name, value)
+        yield url
+
+
+@pytest.mark.parametrize("place", ["gs://gs/a/place", "az://az/a/place"])
+async def test_a_backup_in_a_bucket_of_google_or_azure_is_complete(place: str, tmp_path: Path) -> None:
+    files = open_place(place)
+    catalog = Catalog(files)
+    async with connect_async(f"embedded:{tmp_path}") as client, begin_backup(client, files) as backup:
+        await client.put("a", b"1")
+        first = await backup.take()
+        await client.put("a", b"2")
+        await backup.take()
+        last = await backup.take(full=True)
+        assert len(files.list()) > PAGE
+        assert [chain.folder for chain in await backup.prune(1)] == [first.folder]
+    assert verify(catalog) == ([last], [])
+    assert not files.list(first.folder)
+    (part,) = read_parts(catalog, select(catalog))
+    assert [record.value for record in part.records if record.key == b"a"] == [b"2"]
+
+
+@pytest.mark.parametrize("place", ["gs://gs/a/place", "az://az/a/place"])
+def test_files_in_buckets_of_google_and_azure(place: str) -> None:
+    files = open_place(place)
+    assert files.read("x/y") is None
+    assert files.create("x/y", b"1")
+    assert not files.create("x/y", b"2")
+    assert files.read("x/y") == b"1"
+    files.write("x/y", b"3")
+    assert files.read("x/y") == b"3"
+    assert files.list() == files.list("x") == ["x/y"]
+    files.remove("x/y")
+    files.remove("x/y")
+    assert files.list() == []
+
+
+def put_empty(url: str) -> None:
+    """Store an empty file under a name that raftstate never uses."""
+    with urlopen(Request(url, b"", method="PUT")):
+        pass
+
+
+@pytest.mark.parametrize("folder", ["a/place/", "a/place/2026/"])
+def test_a_folder_that_was_made_in_a_web_console_is_an_empty_place(server: str, folder: str) -> None:
+    put_empty(f"{server}/gs/{folder}")
+    catalog = Catalog(open_place("gs://gs/a/place"))
+    assert catalog.claim(7).cluster_id == 7
+    assert catalog.chains() == []
+
+
+def test_errors_of_obstore_that_are_no_errors_of_a_service_are_reported(
+    server: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    put_empty(f"{server}/gs/a/place/x//y")
+    with pytest.raises(StorageError, match=r"can't list gs://gs/a/place/: .*empty path segment"):
+        open_place("gs://gs/a/place").list()
+    monkeypatch.setenv("AWS_CONDITIONAL_PUT", "disabled")
+    with pytest.raises(StorageError, match=r"can't write s3://company/x/y: .*not yet implemented"):
+        open_place("s3://company/x").create("y", b"")
+
+
+@pytest.mark.parametrize("place", ["s3://company/x", "gs://gs/x", "az://az/x"])
+def test_a_slow_connection_has_minutes_for_a_file(place: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Within obstore's default of 30 s, a file of 16 MiB needs 4.5 Mbit/s."""
+    assert bucket._REQUEST_S >= 24 * 8
+    monkeypatch.setattr(bucket, "_REQUEST_S", 0)
+    monkeypatch.setattr(bucket, "_RETRY_S", 0)
+    with pytest.raises(StorageError, match=r"HTTP error: (error sending|request or response)"):
+        open_place(place).read("y")

@@ -1,0 +1,334 @@
+"""backup and restore as an operator uses them, on real nodes."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import math
+import os
+import re
+import signal
+import sys
+import tomllib
+from pathlib import Path
+from urllib.request import urlopen
+
+import msgspec
+import pytest
+
+from raftstate._connect import connect
+from raftstate.admin.backup.bucket import open_bucket
+from raftstate.admin.backup.catalog import Catalog
+from raftstate.admin.backup.layout import Chain, Part, PartNote
+from raftstate.admin.backup.places import NoRoomError, open_place
+from raftstate.admin.doctor import cluster as doctor
+from raftstate.admin.doctor.finding import Verdict
+from raftstate.cli._shared.remote import ClusterOptions
+from raftstate.cli.cluster.backup import _take
+from raftstate.client import Client
+from raftstate.config.folder import HOST, PEER_PORT_OFFSET
+from raftstate.config.settings import ClusterConfig
+from raftstate.config.sources import load_settings
+from raftstate.errors import ConfigError, NoLeaderError, StorageError
+from raftstate.protocol.backup_note import FAILED_PREFIX, FailedBackup
+from raftstate.supervisor import LocalCluster, free_ports, is_free
+from tests.support.commands import Result, Run
+
+
+def done(result: Result, code: int = 0) -> str:
+    """Check the exit code of a command, and return its stdout and stderr."""
+    told = result.out.decode() + result.err
+    assert result.code == code, told
+    return told
+
+
+def metric(store: Client, name: str) -> float:
+    """Return a metric of a node."""
+    with urlopen(f"http://{store.status()[0].metrics_address}/metrics") as answer:
+        found = re.search(rf"(?m)^{name} (\S+)$", answer.read().decode())
+    assert found is not None
+    return float(found[1])
+
+
+def backup_age_s(store: Client) -> float:
+    """Return the age of the last backup."""
+    return metric(store, "raftstate_server_backup_age_seconds")
+
+
+@pytest.mark.processes
+def test_a_cluster_is_restored_from_its_backup(tmp_path: Path, run: Run) -> None:
+    place, folder = tmp_path / "backup", tmp_path / "restored"
+    with LocalCluster(tmp_path / "cluster", nodes=1, port=0) as cluster:
+        cluster.wait_for_leader()
+        with connect(cluster.url) as store:
+            assert doctor._backup(store).verdict is Verdict.NOTE
+            store.put("jobs/1", b"queued")
+            place.touch()
+            done(run("backup", place, "--url", cluster.url), 1)
+            assert metric(store, "raftstate_server_backups_failed") == 1
+            place.unlink()
+            done(run("backup", place, "--url", cluster.url))
+            assert metric(store, "raftstate_server_backups_failed") == 0
+            assert doctor._backup(store).verdict is Verdict.OK
+            assert 0 <= backup_age_s(store) < 3_600
+            store.delete("jobs/1")
+            told = json.loads(
+                done(run("restore", place, "--into", cluster.url, "--prefix", "jobs/", "--json"))
+            )
+            assert (told["written"], told["present"], told["leased"]) == (1, 0, 0)
+            assert store.get("jobs/1").value == b"queued"
+            done(run("backup", place, "--url", cluster.url))
+        listed = json.loads(done(run("backup", "list", place, "--json")))
+        assert [len(chain["backups"]) for chain in listed["chains"]] == [2]
+        assert json.loads(done(run("backup", "verify", place, "--json")))["ok"]
+        ports = [port for port in free_ports(50) if is_free(HOST, port + PEER_PORT_OFFSET)]
+        nodes = [f"--node=n{id}={HOST}:{port}" for id, port in enumerate(ports[:3], 1)]
+        told = json.loads(done(run("restore", place, folder, *nodes, "--json")))
+    with LocalCluster(folder) as cluster:  # as `raftstate dev --data` does
+        assert cluster.wait_for_leader() == "n1"
+        assert cluster.endpoints == [node["endpoint"] for node in told["nodes"]]
+        with connect(cluster.url) as store:
+            while any(member.learner for member in store.members()):
+                store.get("jobs/1")  # the other nodes are about to get the data, and then a vote
+            assert store.get("jobs/1").value == b"queued"
+            assert doctor._backup(store).verdict is Verdict.WARNING
+            assert backup_age_s(store) == math.inf
+            done(run("backup", tmp_path / "its own", "--url", cluster.url))
+            while doctor._backup(store).verdict is not Verdict.OK:
+                store.get("jobs/1")  # the doctor asks any node, and a follower is a moment behind
+            assert 0 <= backup_age_s(store) < 3_600
+    assert "is not empty" in done(run("restore", place, folder), 1)
+
+
+def test_a_backup_and_the_note_of_its_failure_share_an_event_loop(
+    tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    loops = []
+
+    def unreachable(*_: object, **__: object) -> None:
+        loops.append(asyncio.get_running_loop())
+        raise NoLeaderError("nobody answers")
+
+    monkeypatch.setattr("raftstate.cli.cluster.backup.connect_async", unreachable)
+    done(run("backup", tmp_path / "backup"), 4)
+    assert loops == [loops[0]] * 2
+
+
+@pytest.mark.parametrize("place", ["file", "ftp://user:secret@host/x", "gs://bucket/x"])
+def test_a_failed_backup_is_noted_until_one_into_the_same_place_succeeds(
+    tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch, place: str
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    url = f"embedded:{tmp_path / 'store'}"
+    Path("file").touch()
+    told = done(run("backup", place, "--url", url), 2 if "://" in place else 1)
+    done(run("backup", "other", "--url", url))
+    with connect(url) as store:
+        found = doctor._backup(store)
+        (note,) = store.range(prefix=FAILED_PREFIX)
+    assert found.verdict is Verdict.WARNING
+    assert found.found.removeprefix("the last one failed: ") in " ".join(told.split())
+    assert b"secret" not in note.value
+    if place == "file":
+        Path("file").unlink()
+        done(run("backup", tmp_path / "file", "--url", url))
+        with connect(url) as store:
+            assert doctor._backup(store).verdict is Verdict.OK
+
+
+def test_only_recent_failures_of_the_same_cluster_count() -> None:
+    failure = FailedBackup(time_ms=0, why="", cluster_id=7)
+    hour_ms = 3_600_000
+    assert [failure.counts(id, age_h * hour_ms) for id, age_h in ((7, 25), (7, 26), (8, 1))] == [
+        True,
+        False,
+        False,
+    ]
+
+
+def test_old_backups_are_removed_before_the_next_one_is_stored(
+    tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    url, files = f"embedded:{tmp_path / 'store'}", open_place(str(tmp_path / "backup"))
+    for _ in range(2):
+        done(run("backup", files.name, "--full", "--url", url))
+    old, write = Catalog(files).chains()[0].folder, files.write
+
+    def write_if_there_is_room(path: str, content: bytes) -> None:
+        if files.list(old):
+            raise StorageError("no space left on device")
+        write(path, content)
+
+    monkeypatch.setattr(files, "write", write_if_there_is_room)
+    _take(files, ClusterOptions(url, 30), None, follow=False, keep=1, full=False)
+    assert len(Catalog(files).chains()[0].points) == 2
+
+
+def test_a_backup_that_follows_changes_continues_after_a_part_was_damaged(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    files = open_place(str(tmp_path / "backup"))
+    write, parts = files.write, []
+
+    def write_damaged(path: str, content: bytes) -> None:
+        if "/changes" in path:
+            parts.append(path)
+        write(path, b"x" * len(content) if parts == [path] else content)
+        if len(Catalog(files).chains()) == 2:
+            os.kill(os.getpid(), signal.SIGTERM)
+
+    monkeypatch.setattr(files, "write", write_damaged)
+    _take(
+        files, ClusterOptions(f"embedded:{tmp_path / 'store'}", 30), 0.2, follow=True, keep=None, full=False
+    )
+    assert len(Catalog(files).chains()) == 2
+
+
+def test_a_backup_that_follows_changes_removes_an_unfinished_copy_if_there_is_no_room(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    url, files = f"embedded:{tmp_path / 'store'}", open_place(str(tmp_path / "backup"))
+    _take(files, ClusterOptions(url, 30), None, follow=False, keep=None, full=False)
+    (chain,) = Catalog(files).chains()
+    begun = msgspec.structs.replace(chain, base_revision=chain.last + 1, base=())
+    Catalog(files).save_begun(begun)
+    write, parts = files.write, []
+
+    def write_if_there_is_room(path: str, content: bytes) -> None:
+        if "/changes" in path:
+            parts.append(path)
+            if len(parts) > 1 and files.list(begun.folder):
+                raise NoRoomError("no space left on device")
+        write(path, content)
+        if not files.list(begun.folder):
+            os.kill(os.getpid(), signal.SIGTERM)
+
+    monkeypatch.setattr(files, "write", write_if_there_is_room)
+    _take(files, ClusterOptions(url, 30), 0.2, follow=True, keep=None, full=False)
+    assert len(parts) > 2
+
+
+def test_a_restore_says_what_belongs_into_the_settings_files(tmp_path: Path, run: Run) -> None:
+    place, folder = tmp_path / "backup", tmp_path / "restored"
+    done(run("backup", place, "--url", f"embedded:{tmp_path / 'store'}"))
+    nodes = [f"--node=n{id}=10.0.0.{id}:7001" for id in (1, 2, 3)]
+    told = done(run("restore", place, folder, *nodes))
+    settings = ClusterConfig(**tomllib.loads(told[told.index("[cluster]\ncluster_id") :])["cluster"])
+    written = [load_settings(folder / name / "node.toml", {"insecure": True}) for name in ("n1", "n2", "n3")]
+    assert [each.cluster for each in written] == [settings] * 3
+    assert [each.join for each in written] == [False, True, True]
+    assert settings.members[2].peer_address == "10.0.0.3:7101"
+    assert "is not empty" in done(run("restore", place, folder, *nodes), 1)
+
+
+def test_a_restored_node_leaves_its_port_to_a_cluster_whose_first_node_is_down(
+    tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    place = tmp_path / "backup"
+    done(run("backup", place, "--url", f"embedded:{tmp_path / 'store'}"))
+    monkeypatch.setattr("raftstate.cli.cluster.restore.is_free", lambda host, port: port != 7002)
+    told = json.loads(done(run("restore", place, tmp_path / "restored", "--json")))
+    assert told["endpoint"] != f"{HOST}:7001"
+
+
+@pytest.mark.parametrize(("letter", "is_named"), [("n", True), ("r", False)])
+def test_a_restore_names_raftstate_dev_only_where_it_can_start_the_nodes(
+    letter: str, is_named: bool, tmp_path: Path, run: Run
+) -> None:
+    place, folder = tmp_path / "backup", tmp_path / "restored"
+    done(run("backup", place, "--url", f"embedded:{tmp_path / 'store'}"))
+    nodes = [f"--node={letter}{id}={HOST}:{7000 + id}" for id in (1, 2, 3)]
+    assert (f"dev --data {folder}" in done(run("restore", place, folder, *nodes))) is is_named
+
+
+def test_a_restore_by_time_prints_the_time_of_the_revision(tmp_path: Path, run: Run) -> None:
+    place = tmp_path / "backup"
+    done(run("backup", place, "--url", f"embedded:{tmp_path / 'store'}"))
+    told = done(run("restore", place, tmp_path / "restored", "--port", 0, "--time", "2999-01-01T00:00Z"))
+    assert re.search(r"before 2999-01-01 00:00:00 UTC is \d+, of 20\d\d-", told)
+
+
+def test_a_restore_from_a_damaged_backup_advises_to_verify_it(tmp_path: Path, run: Run) -> None:
+    place = tmp_path / "backup"
+    done(run("backup", place, "--url", f"embedded:{tmp_path / 'store'}"))
+    (base,) = place.glob("*/base-*")
+    base.write_bytes(b"")
+    told = done(run("restore", place, tmp_path / "restored"), 1)
+    assert "is damaged" in told
+    assert f"backup verify {place}" in told
+
+
+def test_verify_says_where_a_new_backup_can_go(tmp_path: Path, run: Run) -> None:
+    place = tmp_path / "backup"
+    done(run("backup", place, "--url", f"embedded:{tmp_path / 'store'}"))
+    (base,) = place.glob("*/base-*")
+    base.write_bytes(b"")
+    assert f"backup {place} --full" in done(run("backup", "verify", place), 1)
+    (place / "backup.json").write_bytes(b"\xff")
+    told = done(run("backup", "verify", place), 1)
+    assert "new backups need another place" in told
+    assert "--full" not in told
+
+
+@pytest.mark.parametrize("command", [["backup", "verify"], ["restore"]])
+def test_a_terminated_reader_removes_its_mark(
+    tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch, command: list[str]
+) -> None:
+    place = tmp_path / "backup"
+    done(run("backup", place, "--url", f"embedded:{tmp_path / 'store'}"))
+    read, before = Catalog.read, signal.signal(signal.SIGTERM, lambda number, frame: None)
+
+    def end_while_reading(catalog: Catalog, chain: Chain, note: PartNote) -> Part:
+        assert list(place.glob("reading/*"))
+        os.kill(os.getpid(), signal.SIGTERM)
+        return read(catalog, chain, note)
+
+    monkeypatch.setattr(Catalog, "read", end_while_reading)
+    folder = [tmp_path / "restored"] if command == ["restore"] else []
+    try:
+        done(run(*command, place, *folder), 130)
+    finally:
+        signal.signal(signal.SIGTERM, before)
+    assert not list(place.glob("reading/*"))
+
+
+@pytest.mark.parametrize(
+    ("url", "given", "told"),
+    [
+        ("s3://bucket/x", {"AWS_ACCESS_KEY_ID": "key"}, "no credentials for s3://bucket/x: set AWS_ACCESS"),
+        ("s3://bucket/x", {"AWS_SKIP_SIGNATURE": "false"}, "no credentials"),
+        ("gs://bucket/x", {}, "set GOOGLE_APPLICATION_CREDENTIALS"),
+        ("az://bucket/x", {"AZURE_STORAGE_ACCOUNT_NAME": "name"}, "set AZURE_STORAGE_ACCOUNT_NAME and"),
+        ("ftp://user:secret@host/x", {}, "ftp://host/x is no place"),
+        ("s3:///x", {}, "is no place for a backup"),
+    ],
+)
+def test_a_bucket_without_credentials_is_refused_before_anything_is_sent(
+    url: str, given: dict[str, str], told: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(sys.modules, "obstore", None)  # so that any request would fail
+    with pytest.raises(ConfigError, match=re.escape(told)):
+        open_bucket(url, given, machine_identity=False)
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        ["backup", "list", "x", "--keep", "1"],
+        ["backup", "verify", "--url", "embedded:store"],  # must not back up into a folder `verify`
+        ["backup", "x", "y"],
+        ["backup", "x", "--every", "soon"],
+        ["restore", "x"],
+        ["restore", "x", "y", "--prefix", "z"],
+        ["restore", "x", "y", "--time", "noon"],
+        ["restore", "x", "y", "--node", "n1"],
+        ["restore", "x", "y", "--node", "n1=a:7001", "--node", "n1=b:7001"],
+        ["restore", "x", "y", "--node", "n1=a:7001", "--port", "7002"],
+    ],
+)
+def test_wrong_arguments_are_refused(
+    arguments: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, run: Run
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    done(run(*arguments), 2)
+    assert list(tmp_path.iterdir()) == []

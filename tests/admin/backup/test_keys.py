@@ -1,0 +1,322 @@
+"""Wrapped keys stand only in the key file, which each run replaces and every restore takes."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from chaos.live.released import released_command
+from raftstate._connect import connect_async
+from raftstate._util.compression import zstd
+from raftstate.admin.backup import key_file, pending, taking
+from raftstate.admin.backup.catalog import Catalog
+from raftstate.admin.backup.giving_back import GivenBack, give_back
+from raftstate.admin.backup.keeping_keys import KeyKeeper
+from raftstate.admin.backup.places import Files, open_place
+from raftstate.admin.backup.reading import read_parts, select, verify
+from raftstate.admin.backup.taking import begin_backup
+from raftstate.client import AsyncClient
+from raftstate.errors import DataLossError, FailedPreconditionError, StorageError
+from raftstate.protocol.wrapped_keys import PREFIX, REQUIRED
+from tests.admin.backup.conftest import restored, take
+from tests.support.commands import Run
+
+ANN, BOB = PREFIX + b"ann", PREFIX + b"bob"
+ANNS, BOBS = b"7Yq-wrapped-ann" * 3, b"7Yq-wrapped-bob" * 3
+
+
+def holding(files: Files, wanted: bytes) -> list[str]:
+    """Return the files of a place that hold these bytes, as they are or when they are decompressed."""
+    found = []
+    for path in files.list():
+        content = files.read(path)
+        if content.startswith(b"\x28\xb5\x2f\xfd"):
+            content = zstd.decompress(content)
+        if wanted in content:
+            found.append(path)
+    return found
+
+
+def copies(files: Files) -> list[str]:
+    return files.list(key_file.FOLDER)
+
+
+async def values(files: Files, folder: Path, revision: int | None = None) -> dict[bytes, bytes]:
+    pairs = await asyncio.to_thread(restored, files, folder, revision)
+    return {pair.key: pair.value for pair in pairs if not pair.key.startswith(b"raftstate/")}
+
+
+async def test_after_an_erase_and_one_more_run_no_file_gives_the_key_back(
+    client: AsyncClient, files: Files, tmp_path: Path
+) -> None:
+    await client.put_many([(ANN, ANNS), (BOB, b"an earlier one")])
+    await client.put("words", b"sealed by ann", needs=ANN)
+    first = await take(client, files)
+    await client.put(ANN, ANNS + b" wrapped anew")
+    await client.put(BOB, BOBS)
+    await take(client, files, full=True)
+    assert holding(files, ANNS) == copies(files)
+    assert len(copies(files)) == 2
+    assert holding(files, b"sealed by ann") != []
+
+    await client.erase(ANN, keep_other_history=True)
+    await take(client, files)
+    assert holding(files, ANNS) == []
+    assert verify(Catalog(files))[1] == []
+    assert await values(files, tmp_path / "then", first.last) == {BOB: BOBS, b"words": b"sealed by ann"}
+
+
+async def test_the_last_key_leaves_the_place_even_if_its_erase_is_compacted(
+    client: AsyncClient, files: Files
+) -> None:
+    await client.put(ANN, ANNS)
+    await take(client, files)
+    await client.compact((await client.erase(ANN, keep_other_history=True)).revision)
+    await take(client, files)
+    assert holding(files, ANNS) == []
+    assert select(Catalog(files)).keys.records == []
+
+
+async def test_following_replaces_the_key_file_when_a_key_changes(client: AsyncClient, files: Files) -> None:
+    async def follow(chain, revision: int):
+        while chain.last < revision:
+            chain = await backup.follow(chain, for_s=0.05, store_s=0.01)
+        return chain
+
+    async with begin_backup(client, files) as backup:
+        chain = await backup.take()
+        assert (chain.format_version, copies(files)) == (1, [])
+        chain = await follow(chain, (await client.put(ANN, ANNS)).revision)
+        assert (chain.format_version, holding(files, ANNS)) == (2, copies(files))
+        keys = select(Catalog(files)).keys
+        chain = await follow(chain, (await client.put("words", b"", needs=ANN)).revision)
+        assert select(Catalog(files)).keys == keys
+        await follow(chain, (await client.erase(ANN, keep_other_history=True)).revision)
+        assert holding(files, ANNS) == []
+
+
+class Crashing:
+    """A place that fails from one of its writes or removals on, as if the backup was killed there."""
+
+    def __init__(self, files: Files, steps: int) -> None:
+        self._files, self._steps = files, steps
+
+    def __getattr__(self, name: str):
+        if name in ("write", "remove"):
+            self._steps -= 1
+            if self._steps < 0:
+                return self._fail
+        return getattr(self._files, name)
+
+    def _fail(self, *arguments) -> None:
+        raise StorageError("killed")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("full", [False, True])
+async def test_wherever_a_run_is_killed_each_copy_opens_all_data(
+    client: AsyncClient, files: Files, full: bool
+) -> None:
+    catalog = Catalog(files)
+    await client.put(ANN, ANNS)
+    await take(client, files)
+    for steps in itertools.count():
+        key = PREFIX + b"%d" % steps
+        await client.put(key, b"wrapped")
+        await client.put(b"data/%d" % steps, key, needs=key)
+        try:
+            await take(client, Crashing(files, steps), full=full)
+        except StorageError:
+            is_done = False
+        else:
+            is_done = True
+        selection = select(catalog)
+        records = [record for part in read_parts(catalog, selection) for record in part.records]
+        for needed in (record.value for record in records if record.key.startswith(b"data/")):
+            assert len(set(holding(files, needed)) & set(copies(files))) >= 2
+            assert needed in [record.key for record in selection.keys.records]
+        assert verify(catalog)[1] == []
+        if is_done:
+            break
+        await take(client, files)
+        assert len(copies(files)) == 2
+    assert steps > 6
+
+
+async def test_a_run_removes_the_key_files_of_killed_ones_and_not_those_of_later_ones(
+    client: AsyncClient, files: Files
+) -> None:
+    await client.put(BOB, BOBS)
+    await take(client, files)
+    later = f"keys/{1 << 60:020}-a"
+    for path in (f"{copies(files)[0]}.0a1b2c3d.new", later):
+        files.write(path, ANNS)
+    await take(client, files)
+    assert holding(files, ANNS) == [later]
+
+
+@pytest.mark.parametrize(
+    "harm",
+    [
+        "is damaged",
+        *(pytest.param(each, marks=pytest.mark.slow) for each in ("is missing", "is of revision")),
+    ],
+)
+async def test_verify_names_a_bad_copy_and_a_restore_needs_one_good_one(
+    client: AsyncClient, files: Files, harm: str, run: Run, tmp_path: Path
+) -> None:
+    await client.put(ANN, ANNS)
+    await take(client, files)
+    old = files.read(copies(files)[0])
+    await client.put(BOB, BOBS)
+    await take(client, files)
+    catalog, (first, second) = Catalog(files), copies(files)
+
+    def spoil(path: str) -> None:
+        if harm == "is missing":
+            files.remove(path)
+        else:
+            files.write(path, old if harm == "is of revision" else files.read(path).replace(b"bob", b"rob"))
+
+    spoil(first)
+    [problem] = verify(catalog)[1]
+    assert f"{first} {harm}" in problem
+    assert "The other copy of the key file is whole" in problem
+    assert [record.value for record in select(catalog).keys.records] == [ANNS, BOBS]
+
+    spoil(second)
+    assert "No encrypted value can be restored" in verify(catalog)[1][-1]
+    with pytest.raises(DataLossError, match="no copy of the key file"):
+        select(catalog)
+    restoring = ("restore", files.name, tmp_path / "rest", "--port", "0")
+    assert "--without-keys" in run(*restoring).err
+    assert run(*restoring, "--without-keys").code == 0
+
+    await take(client, files)
+    assert verify(catalog)[1] == []
+
+
+async def test_keys_that_an_earlier_release_copied_are_named_and_not_restored(
+    client: AsyncClient, files: Files, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await client.put_many([(ANN, ANNS), (BOB, BOBS)])
+    with monkeypatch.context() as earlier:
+        earlier.setattr(taking.wrapped_keys, "PREFIX", b"none")
+        earlier.setattr(pending, "PREFIX", b"none")
+        earlier.setattr(KeyKeeper, "store", lambda self: asyncio.sleep(0))
+        old = await take(client, files)
+    await client.erase(ANN, keep_other_history=True)
+    told = []
+    async with begin_backup(client, files, tell=told.append) as backup:
+        await backup.take()
+        assert "--keep 1" in told[0]
+        assert await values(files, tmp_path / "old", old.last) == {BOB: BOBS}
+        assert holding(files, ANNS) != []
+        await backup.prune(1)
+    assert holding(files, ANNS) == []
+
+
+async def test_keys_are_given_back_only_to_another_cluster_without_keys(
+    client: AsyncClient, files: Files, tmp_path: Path
+) -> None:
+    await client.put_many([(ANN, ANNS), (BOB, BOBS), (REQUIRED, b"")])
+    await client.put("words", b"sealed", needs=BOB)
+    await take(client, files)
+    catalog = Catalog(files)
+
+    async def give(to: AsyncClient, prefix: bytes = b"", *, overwrite: bool = False) -> GivenBack:
+        return await give_back(to, catalog, select(catalog), prefix, overwrite=overwrite)
+
+    await client.erase(ANN, keep_other_history=True)
+    await client.delete("words")
+    assert await give(client, overwrite=True) == GivenBack(written=1, leased=1, in_clear=1)
+    assert (await client.get(ANN), (await client.get("words")).value) == (None, b"sealed")
+    async with connect_async(f"embedded:{tmp_path / 'other'}") as other:
+        assert await give(other, b"w") == GivenBack(written=1, encryption_keys_left_out=3)
+        await other.put(BOB, b"of another store")
+        assert (await give(other)).encryption_keys_left_out == 2
+        await other.delete(BOB)
+        assert (await give(other)).written == 3
+        assert (await other.get(ANN)).value == ANNS
+
+
+async def test_a_restore_as_of_a_time_before_the_first_key_is_a_plain_store(
+    client: AsyncClient, files: Files, tmp_path: Path
+) -> None:
+    await client.put("words", b"in clear")
+    plain = await take(client, files)
+    await client.put_many([(ANN, ANNS), (REQUIRED, b"")])
+    await take(client, files)
+    assert await values(files, tmp_path / "then", plain.last) == {b"words": b"in clear"}
+
+
+@pytest.mark.parametrize("is_emptied", [False, pytest.param(True, marks=pytest.mark.slow)])
+async def test_a_cluster_that_lost_keys_leaves_the_key_file_alone_and_can_get_them_back(
+    files: Files, tmp_path: Path, is_emptied: bool
+) -> None:
+    """It has the same id: it began anew with its settings, or went back to an old copy of its data."""
+    folder, old = tmp_path / "store", tmp_path / "old"
+    async with connect_async(f"embedded:{folder}") as client:
+        await client.put("first", b"")
+        if not is_emptied:
+            await client.put(ANN, ANNS)
+            await take(client, files)
+    shutil.copytree(folder, old)
+    async with connect_async(f"embedded:{folder}", keys=False) as client:
+        await client.put_many([(ANN, ANNS), (BOB, BOBS)])
+        chain = await take(client, files)
+    catalog = Catalog(files)
+    async with connect_async(f"embedded:{old}", keys=False) as client:
+        await client.put_many((b"%d" % number, b"") for number in range(chain.last + 10))
+        with pytest.raises(FailedPreconditionError, match="would destroy keys"):
+            await take(client, files)
+        assert (holding(files, BOBS), select(catalog).revision) == (copies(files), chain.last)
+        await give_back(client, catalog, select(catalog), b"", overwrite=False)
+        assert [pair.value async for pair in client.scan(prefix=PREFIX)] == [ANNS, BOBS]
+
+
+async def test_backups_go_on_when_their_notes_were_deleted_and_no_key_is_lost(
+    client: AsyncClient, files: Files
+) -> None:
+    await client.put(ANN, ANNS)
+    await take(client, files)
+    await client.delete("raftstate/", prefix=True)
+    await client.put(BOB, BOBS)
+    await take(client, files)
+    assert holding(files, BOBS) == copies(files)
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+async def test_an_earlier_release_refuses_a_backup_with_keys_and_reads_one_without(
+    client: AsyncClient, tmp_path: Path
+) -> None:
+    try:
+        released = released_command(tmp_path / "released", "ec38c40")
+    except FailedPreconditionError as error:
+        pytest.skip(error.message)  # a copy without the git history
+    place = str(tmp_path / "backup")
+
+    async def restore(name: str) -> subprocess.CompletedProcess[str]:
+        command = [
+            *released[: released.index("serve")],
+            "restore",
+            place,
+            str(tmp_path / name),
+            "--port",
+            "0",
+        ]
+        return await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True)
+
+    await take(client, open_place(place))
+    assert (await restore("plain")).returncode == 0
+    await client.put(ANN, ANNS)
+    await take(client, open_place(place))
+    refused = await restore("sealed")
+    assert refused.returncode != 0
+    assert "written by a newer raftstate" in refused.stderr

@@ -1,0 +1,88 @@
+"""A killed backup never looks like a finished one, and the next backup completes it."""
+
+from __future__ import annotations
+
+import random
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from raftstate._connect import connect
+from raftstate.admin.backup.catalog import Catalog
+from raftstate.admin.backup.places import open_place
+from raftstate.admin.backup.reading import read_parts, select, verify
+from raftstate.errors import FailedPreconditionError, OutOfRangeError
+from raftstate.supervisor import LocalCluster
+
+SMALL_PARTS = """
+from raftstate.admin.backup import taking
+taking.PART_BYTES, taking.LOCK_TTL_S = 50_000, 1.0
+from raftstate.cli import main
+main()
+"""
+KEYS = 800
+KILLS = 12
+
+
+@pytest.fixture
+def url(tmp_path: Path) -> Iterator[str]:
+    with LocalCluster(tmp_path / "cluster", nodes=1, port=0) as cluster:
+        cluster.wait_for_leader()
+        yield cluster.url
+
+
+def begin(place: str, url: str) -> subprocess.Popen[bytes]:
+    """Start a backup with small parts."""
+    return subprocess.Popen([sys.executable, "-c", SMALL_PARTS, "backup", place, "--url", url])
+
+
+def written(catalog: Catalog, ignored: str) -> list[str]:
+    """Return the files of a place, except those with an ignored ending."""
+    return [path for path in catalog.files.list() if not path.endswith(ignored)]
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.parametrize("seed", [1])
+def test_a_killed_backup_is_completed_by_the_next(place: str, url: str, seed: int) -> None:
+    draw = random.Random(seed)
+    catalog = Catalog(open_place(place))
+    with connect(url, timeout=60) as store:
+        store.put_many((f"k{number:05}", b"x" * 200) for number in range(KEYS))
+        whole = 0
+        for number in range(KILLS):
+            ignored = draw.choice((".json", ".new"))
+            before = written(catalog, ignored)
+            process = begin(place, url)
+            while process.poll() is None and written(catalog, ignored) == before:
+                time.sleep(0.002)  # until it has written a file
+            time.sleep(draw.random() * draw.choice((0.02, 0.2, 1.0)))
+            process.send_signal(signal.SIGKILL)
+            process.wait()
+            try:
+                selection = select(catalog)
+            except (OutOfRangeError, FailedPreconditionError):
+                continue  # no backup is finished yet
+            whole += 1
+            assert verify(catalog)[1] == []
+            assert sum(len(part.records) for part in read_parts(catalog, selection)) >= KEYS
+            store.put_many((f"k{draw.randrange(KEYS):05}", b"%d" % number * 50) for _ in range(500))
+        assert begin(place, url).wait() == 0
+        selection = select(catalog)
+        pairs = {}
+        for part in read_parts(catalog, selection):
+            pairs |= {record.key: record for record in part.records}
+        held = [
+            (each.key, each.value, each.mod_revision) for _, each in sorted(pairs.items()) if each.version
+        ]
+        read = [(pair.key, pair.value, pair.mod_revision) for pair in store.scan(revision=selection.revision)]
+    assert held == read
+    named = {chain.path(part) for chain in catalog.chains() for part in chain.parts}
+    left = {path for path in catalog.files.list() if not path.endswith(".json")}
+    print(f"{whole} of {KILLS} kills came after a whole backup")
+    assert named <= left

@@ -1,0 +1,226 @@
+"""Selecting, checking and removing chains. The tests write the chains by hand."""
+
+from __future__ import annotations
+
+import hashlib
+import threading
+import tracemalloc
+from collections.abc import Sequence
+from pathlib import Path
+
+import pytest
+
+from raftstate.admin.backup.catalog import Catalog
+from raftstate.admin.backup.giving_back import give_back
+from raftstate.admin.backup.layout import Chain, Moment, Part, PartNote, PlaceNote, Record, pack, unseal
+from raftstate.admin.backup.places import open_place
+from raftstate.admin.backup.reading import Selection, select, verify
+from raftstate.errors import DataLossError, OutOfRangeError, StorageError
+
+
+@pytest.fixture
+def catalog(tmp_path: Path) -> Catalog:
+    catalog = Catalog(open_place(str(tmp_path / "place")))
+    catalog.claim(7)
+    return catalog
+
+
+def stored(
+    catalog: Catalog,
+    records: list[Record],
+    last: int,
+    time_ms: int = 0,
+    times: Sequence[Moment] = (),
+    at: int = 10,
+) -> PartNote:
+    """Write a part of the chain whose base is revision `at`, and return its entry."""
+    file, name = pack(Part(records, times=list(times))), f"{records[0].key.decode()}-{last}"
+    catalog.files.write(f"{at:020}/{name}", file)
+    return PartNote(
+        name=name,
+        first=records[0].mod_revision,
+        last=last,
+        records=len(records),
+        bytes=len(file),
+        content_bytes=len(records),
+        sha256=hashlib.sha256(file).hexdigest(),
+        time_ms=time_ms,
+    )
+
+
+def changes(first: int, last: int) -> list[Record]:
+    return [Record(b"a", b"", first, revision, 1) for revision in range(first, last + 1)]
+
+
+def test_a_time_selects_the_last_revision_known_to_have_existed_then(
+    catalog: Catalog,
+) -> None:
+    base = stored(catalog, changes(10, 10), 10, 1_000)
+    earlier = stored(catalog, changes(11, 20), 20, 2_000, [Moment(20, 2_000)])
+    times = [Moment(18, 1_900), Moment(25, 4_000), Moment(30, 5_000)]
+    later = stored(catalog, changes(21, 30), 30, 5_000, times)
+    catalog.save(
+        Chain(
+            cluster_id=7,
+            writer=1,
+            base_revision=10,
+            base_time_ms=1_000,
+            base=(base,),
+            changes=(earlier, later),
+        )
+    )
+    found = {time_ms: select(catalog, time_ms=time_ms).revision for time_ms in (1_999, 3_000, 4_500, 9_000)}
+    assert found == {1_999: 10, 3_000: 20, 4_500: 25, 9_000: 30}
+
+
+def test_a_time_before_the_base_is_refused_even_if_a_clock_was_wrong(catalog: Catalog) -> None:
+    base = stored(catalog, changes(10, 10), 10, 9_000)
+    later = stored(catalog, changes(11, 20), 20, 3_000, [Moment(8, 1_000), Moment(20, 3_000)])
+    catalog.save(
+        Chain(cluster_id=7, writer=1, base_revision=10, base_time_ms=9_000, base=(base,), changes=(later,))
+    )
+    with pytest.raises(OutOfRangeError, match="the oldest backup"):
+        select(catalog, time_ms=2_000)
+
+
+@pytest.fixture
+def overlapping(catalog: Catalog) -> tuple[Chain, Chain]:
+    """Two chains, with revisions 10 to 30 and 20 to 40. Revision N was made at N * 100 ms."""
+    chains = []
+    for first, last in ((10, 30), (20, 40)):
+        base = stored(catalog, changes(first, first), first, first * 100, at=first)
+        times = [Moment(revision, revision * 100) for revision in range(first + 1, last + 1)]
+        later = stored(catalog, changes(first + 1, last), last, last * 100, times, at=first)
+        chain = Chain(
+            cluster_id=7,
+            writer=1,
+            base_revision=first,
+            base_time_ms=first * 100,
+            base=(base,),
+            changes=(later,),
+        )
+        catalog.save(chain)
+        chains.append(chain)
+    return chains[0], chains[1]
+
+
+@pytest.mark.parametrize("damaged", [0, 1])
+@pytest.mark.parametrize("part", [0, 1])
+def test_a_revision_is_restored_from_the_chain_that_is_not_damaged(
+    catalog: Catalog, overlapping: tuple[Chain, Chain], damaged: int, part: int
+) -> None:
+    chain, whole = overlapping[damaged], overlapping[1 - damaged]
+    catalog.files.write(chain.path(chain.parts[part]), b"damaged")
+    assert select(catalog, 25) == Selection(whole, 25)
+
+
+def test_a_list_whose_parts_were_removed_is_not_restored_from(
+    catalog: Catalog, overlapping: tuple[Chain, Chain]
+) -> None:
+    removed, whole = overlapping
+    for part in removed.parts:
+        catalog.files.remove(removed.path(part))
+    assert select(catalog) == Selection(whole, 40)
+    assert select(catalog, 25) == Selection(whole, 25)
+    assert select(catalog, time_ms=2_550) == Selection(whole, 25, 2_500)
+
+
+@pytest.mark.parametrize("left", [None, b"damaged"])
+def test_backups_can_be_restored_without_backup_json(
+    catalog: Catalog, overlapping: tuple[Chain, Chain], left: bytes | None
+) -> None:
+    catalog.files.remove("backup.json") if left is None else catalog.files.write("backup.json", left)
+    assert select(catalog) == Selection(overlapping[1], 40)
+    assert catalog.cluster_id() == 7
+    chains, (problem,) = verify(catalog)
+    assert len(chains) == 2
+    assert "backup.json is" in problem
+    with pytest.raises(DataLossError, match="can be restored, but new backups need another place"):
+        catalog.claim(7)
+
+
+def test_a_flipped_bit_in_a_list_is_reported_as_damage(
+    catalog: Catalog, overlapping: tuple[Chain, Chain]
+) -> None:
+    """Some bits make the file no longer UTF-8, for which msgspec has another error."""
+    for path, kind in (("backup.json", PlaceNote), (overlapping[0].file("chain"), Chain)):
+        whole = catalog.files.read(path)
+        assert whole is not None
+        for bit in range(len(whole) * 8):
+            damaged = bytearray(whole)
+            damaged[bit // 8] ^= 1 << bit % 8
+            with pytest.raises(DataLossError, match=f"{path} is damaged"):
+                unseal(path, bytes(damaged), kind)
+
+
+def test_verify_names_a_damaged_list_and_reads_the_other_backups(
+    catalog: Catalog, overlapping: tuple[Chain, Chain]
+) -> None:
+    damaged, whole = overlapping
+    catalog.files.write(damaged.file("chain"), b"\xff")
+    chains, (problem,) = verify(catalog)
+    assert chains == [whole]
+    assert damaged.file("chain") in problem
+    assert f"Move {damaged.folder} away" in problem
+
+
+def test_verify_fails_if_there_is_only_an_unfinished_backup(catalog: Catalog) -> None:
+    catalog.save_begun(Chain(cluster_id=7, writer=1, base_revision=10, base_time_ms=1_000))
+    with pytest.raises(OutOfRangeError, match="finished yet"):
+        verify(catalog)
+
+
+def test_the_files_of_an_old_backup_are_removed_in_parallel(
+    catalog: Catalog, overlapping: tuple[Chain, Chain], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    remove, both = catalog.files.remove, threading.Barrier(2, timeout=30)
+
+    def remove_with_another(path: str) -> None:
+        if "/chain" not in path:
+            both.wait()
+        remove(path)
+
+    monkeypatch.setattr(catalog.files, "remove", remove_with_another)
+    assert catalog.prune(1, pytest.fail) == [overlapping[0]]
+    assert not catalog.files.list(overlapping[0].folder)
+
+
+def test_a_place_that_still_lists_a_removed_file_raises_an_error(
+    catalog: Catalog, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    chain = Chain(cluster_id=7, writer=1, base_revision=10, base_time_ms=1_000)
+    monkeypatch.setattr(catalog.files, "list", lambda folder="": [chain.file("chain")])
+    with pytest.raises(StorageError, match="its listing is out of date"):
+        catalog.chains()
+
+
+class Counted:
+    """A client that only counts the keys that are put."""
+
+    def __init__(self) -> None:
+        self.keys = 0
+
+    async def get(self, key: bytes) -> None:
+        return None
+
+    async def put(self, key: bytes, value: bytes, *, needs: None) -> None:
+        self.keys += 1
+
+
+async def test_copying_keys_into_a_cluster_needs_little_memory(catalog: Catalog) -> None:
+    parts, keys = 40, 1_000
+    base = tuple(
+        stored(catalog, [Record(b"%02d/%05d" % (part, key), b"", 10, 10, 1) for key in range(keys)], 10)
+        for part in range(parts)
+    )
+    later = stored(catalog, [Record(b"00/00000", b"", 0, 11, 0)], 11)
+    catalog.save(Chain(cluster_id=7, writer=1, base_revision=10, base_time_ms=0, base=base, changes=(later,)))
+    client = Counted()
+    tracemalloc.start()
+    try:
+        await give_back(client, catalog, select(catalog), b"", overwrite=True)
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert client.keys == parts * keys - 1
+    assert peak_bytes < parts * keys * 50

@@ -1,0 +1,184 @@
+"""Restores from complete and damaged backups."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import time
+from functools import partial
+from itertools import pairwise
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from raftstate._connect import connect, connect_async
+from raftstate.admin.backup.catalog import Catalog
+from raftstate.admin.backup.giving_back import GivenBack, give_back
+from raftstate.admin.backup.places import Files, open_place
+from raftstate.admin.backup.reading import select, verify
+from raftstate.admin.offline.restore import check_target, restore
+from raftstate.client import AsyncClient
+from raftstate.errors import (
+    DataLossError,
+    FailedPreconditionError,
+)
+from raftstate.server.machine.new_cluster import REVISION_STEP
+from tests.admin.backup.conftest import CONFIG, everywhere, pairs, restored, take
+
+
+@everywhere
+@pytest.mark.usefixtures("small_parts")
+async def test_damage_is_found_before_anything_is_written(
+    client: AsyncClient, files: Files, tmp_path: Path
+) -> None:
+    await client.put_many((f"k{number}", b"x" * 100) for number in range(50))
+    chain = await take(client, files)
+    path = chain.path(chain.base[1])
+    content = files.read(path)
+    assert content is not None
+    for damaged in (content[:-1], content[:-1] + bytes((content[-1] ^ 1,)), None):
+        files.remove(path) if damaged is None else files.write(path, damaged)
+        _, problems = verify(Catalog(files))
+        assert len(problems) == 1
+        assert path in problems[0]
+        assert problems[0].endswith("these can be restored: none")
+        with pytest.raises(DataLossError, match=path):
+            restored(files, tmp_path / "restored")
+        assert not (tmp_path / "restored").exists()
+
+
+@pytest.mark.usefixtures("small_parts")
+async def test_damaged_changes_leave_the_revisions_before_them(
+    client: AsyncClient, files: Files, tmp_path: Path
+) -> None:
+    await take(client, files)
+    for _ in range(3):
+        await client.put("a", b"x" * 1_500)
+        chain = await take(client, files)
+    files.write(chain.path(chain.changes[1]), b"damaged")
+    _, (problem,) = verify(Catalog(files))
+    whole = chain.changes[0].last
+    assert problem.endswith(f"these can be restored: {chain.base_revision} to {whole}")
+    assert restored(files, tmp_path / "restored", whole) == await pairs(client, whole)
+
+
+async def test_a_restore_refuses_a_folder_that_another_restore_has_filled(
+    client: AsyncClient, files: Files, tmp_path: Path
+) -> None:
+    await client.put("a", b"1")
+    await take(client, files)
+    folder, catalog = tmp_path / "restored", Catalog(files)
+    check_target(folder, CONFIG)  # the second restore checks the folder before the first one has filled it
+    pairs = restored(files, folder)
+    with pytest.raises(FailedPreconditionError, match="is not empty"):
+        restore(catalog, select(catalog), folder, CONFIG)
+    with connect(f"embedded:{folder}") as store:
+        assert list(store.scan()) == pairs
+
+
+async def test_a_restore_that_was_killed_twice_can_be_run_again(
+    client: AsyncClient, files: Files, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    folder = tmp_path / "restored"
+    chain = await take(client, files)
+    rename, rmtree = os.rename, shutil.rmtree
+
+    def die_before_the_settings(old: Path, new: Path) -> None:
+        if new.name == "node.toml":
+            raise KeyboardInterrupt
+        rename(old, new)
+
+    def die_after_the_first(leftover: Path) -> None:
+        rmtree(leftover)
+        raise KeyboardInterrupt
+
+    for module, name, dying in (
+        (os, "rename", die_before_the_settings),
+        (shutil, "rmtree", die_after_the_first),
+    ):
+        with monkeypatch.context() as patch:
+            patch.setattr(module, name, dying)
+            with pytest.raises(KeyboardInterrupt):
+                restored(files, folder)
+    assert restored(files, folder) == await pairs(client, chain.last)
+
+
+async def test_a_lease_that_ended_before_a_backup_keeps_its_time_to_live(
+    client: AsyncClient, files: Files, tmp_path: Path
+) -> None:
+    lease = await client.lease(600).grant()
+    await client.put("a", b"1", lease=lease)
+    await take(client, files)
+    revision = (await client.put("a", b"2", lease=lease)).revision
+    await lease.revoke()
+    await take(client, files)
+    restored(files, tmp_path / "restored", revision)
+    with connect(f"embedded:{tmp_path / 'restored'}") as store:
+        assert [each.ttl_s for each in store.leases() if each.id == lease.id] == [600]
+
+
+async def test_a_store_larger_than_the_default_is_restored(
+    client: AsyncClient, files: Files, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await client.put_many((f"k{number}", b"x" * 2_100) for number in range(400))
+    await take(client, files)
+    monkeypatch.setattr("raftstate.admin.offline.restore._STATE_MAP_BYTES", 1 << 20)
+    assert len(restored(files, tmp_path / "restored")) >= 400
+
+
+async def test_revisions_go_on_above_those_of_earlier_restores(
+    client: AsyncClient, files: Files, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    now_s = time.time()
+    old = await take(client, files)
+    catalog = Catalog(files)
+    old_ms = round((now_s - 1e6) * 1_000)
+    base = [msgspec.structs.replace(part, time_ms=old_ms) for part in old.base]
+    catalog.save(msgspec.structs.replace(old, base_time_ms=old_ms, base=base))
+    new = await take(client, files, full=True)
+    given_out = []
+    for later_s, revision in ((0, old.last), (1_000, new.last), (2_000, new.last), (3_000, old.last)):
+        monkeypatch.setattr(time, "time", partial(float, now_s + later_s))
+        restored(files, tmp_path / f"restored-{later_s}", revision)
+        async with connect_async(f"embedded:{tmp_path / f'restored-{later_s}'}") as store:
+            given_out.append((await store.put("a", b"2")).revision)
+    assert given_out[0] > REVISION_STEP
+    assert all(later - earlier > 1_000 * 200_000 for earlier, later in pairwise(given_out))
+
+
+async def test_revisions_go_on_above_those_of_a_cluster_that_was_restored_twice(
+    client: AsyncClient, files: Files, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    now_s, source, given_out = time.time(), files, []
+    await take(client, files)
+    for later_s in range(3):
+        monkeypatch.setattr(time, "time", partial(float, now_s + later_s))
+        restored(source, tmp_path / f"restored-{later_s}")
+        async with connect_async(f"embedded:{tmp_path / f'restored-{later_s}'}") as store:
+            given_out.append((await store.put("a", b"1")).revision)
+            source = open_place(str(tmp_path / "its own"))
+            if later_s == 0:
+                await take(store, source)
+            else:
+                source = files  # go back to the first backup
+    assert given_out == sorted(given_out)
+
+
+async def test_keys_are_copied_into_a_running_cluster(client: AsyncClient, files: Files) -> None:
+    lease = await client.lease(600).grant()
+    await client.put("jobs/1", b"old")
+    await client.put("jobs/2", b"old")
+    await client.put("jobs/leased", b"old", lease=lease)
+    await client.put("other", b"old")
+    await take(client, files)
+    await client.put("jobs/1", b"new")
+    await client.delete("jobs/2")
+    await client.delete("other")
+    catalog = Catalog(files)
+    done = await give_back(client, catalog, select(catalog), b"jobs/", overwrite=False)
+    assert done == GivenBack(written=1, present=1, leased=1)
+    assert [pair.value async for pair in client.scan(prefix="jobs/")] == [b"new", b"old", b"old"]
+    await give_back(client, catalog, select(catalog), b"jobs/", overwrite=True)
+    assert [pair.value async for pair in client.scan(prefix="jobs/")] == [b"old", b"old", b"old"]
+    assert await client.get("other") is None

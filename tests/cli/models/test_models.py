@@ -1,0 +1,199 @@
+"""Tests `raftstate workflow` and `raftstate conversation`."""
+
+from __future__ import annotations
+
+import json
+import sys
+from datetime import UTC, datetime
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+import raftstate
+from raftstate.integrations.langgraph.rows import Namespace
+from tests.models.older import Clock
+from tests.support.commands import Run
+
+
+@pytest.fixture
+def url(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
+    url = f"embedded:{tmp_path / 'store'}"
+    monkeypatch.setenv("RAFTSTATE_URL", url)
+    return url
+
+
+def test_workflow_list_show_prune_and_delete(run: Run, url: str) -> None:
+    long = "w" * 300
+    with raftstate.connect(url) as store:
+        with store.workflow("a").claim() as claimed:
+            claimed.step("second name", lambda: 1)
+            claimed.step("first", lambda: {"x": 1})
+            for number in range(5):
+                claimed.checkpoint({"number": number})
+        store.workflow(long).checkpoint(1)
+    assert run("workflow", "list").out.decode().split() == [long, "a"]
+    with raftstate.connect(url) as store, store.workflow("v" * 300).claim() as claimed:
+        assert set(store.workflows()) == {long, "a"}
+        claimed.step("first", lambda: 1)
+        assert set(store.workflows()) == {long, "a", "v" * 300}
+        claimed.delete()
+    code, out, err = run("workflow", "show", "a")
+    assert (code, err) == (0, "")
+    lines = out.decode().splitlines()
+    assert lines[0] == "claimed by nobody"
+    assert [line.split("  ")[0].strip() for line in lines[1:4]] == ["step", "second name", "first"]
+    shown = json.loads(run("workflow", "show", "a", "--limit", "2", "--json").out)
+    assert [step["name"] for step in shown["steps"]] == ["second name", "first"]
+    assert len(shown["checkpoints"]) == 2
+    assert "--keep 10, or --older-than-days 30" in run("workflow", "prune", "a").err
+    assert int(json.loads(run("workflow", "prune", "a", "--keep", "1", "--json").out)["deleted"]) >= 3
+    assert run("workflow", "delete", "a").code == 0
+    assert json.loads(run("workflow", "list", "--json").out) == long
+
+
+def test_workflows_checkpoints_and_events_are_filtered(run: Run, url: str) -> None:
+    with raftstate.connect(url) as store:
+        store.workflow("a").checkpoint(1, {"status": "done", "tries": 2}, tag="t")
+        store.workflow("b").checkpoint(1, {"status": "done"})
+        store.workflow("b").checkpoint(2, {"status": "failed"})
+        for kind, order in [("paid", "o1"), ("sent", "o1"), ("paid", "o2")]:
+            store.workflow("b").events.append(kind, {"n": 1}, correlation_id=order)
+    assert run("workflow", "list", "--tag", "t").out == b"a\n"
+    assert run("workflow", "list", "--metadata", "status=done", "--metadata", "tries=2").out == b"a\n"
+    assert run("workflow", "list", "--status", "idle", "--since", "2d").out == b"a\nb\n"
+    assert run("workflow", "list", "--status", "running").out == b""
+    assert run("workflow", "list", "--until", "2020-01-12").out == b""
+    shown = json.loads(run("workflow", "show", "b", "--metadata", "status=done", "--json").out)
+    assert [each["metadata"] for each in shown["checkpoints"]] == [{"status": "done"}]
+    found = run("workflow", "events", "b", "--type", "paid", "--correlation-id", "o2", "--json").out
+    assert json.loads(found)["position"] == 3
+    _, line = run("workflow", "events", "b", "--type", "sent").out.decode().splitlines()
+    assert line.split()[3:] == ["sent", "o1", '{"n":', "1}"]
+    assert "--since takes a time such as" in run("workflow", "list", "--since", "monday").err
+    assert "--metadata takes KEY=VALUE" in run("workflow", "list", "--metadata", "done").err
+
+
+def test_the_newest_conversations_and_upkeep(run: Run, url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = Clock(monkeypatch)
+    with raftstate.connect(url) as store:
+        for name, day in [("a", 1), ("b", 3), ("c", 2)]:
+            chat = store.conversation(name, owner="ann", title=name.upper(), keep=day)
+            chat._async._now = partial(datetime, 2020, 1, day, tzinfo=UTC)
+            chat.append("hi")
+
+    def titles(*options: str) -> list[str]:
+        lines = run("conversation", "list", "--json", *options).out.splitlines()
+        return [json.loads(line)["title"] for line in lines]
+
+    assert titles("--owner", "ann", "--newest", "2") == ["B", "C"]
+    assert titles("--owner", "ann", "--newest", "1", "--until", "2020-01-03") == ["C"]
+    assert titles("--since", "2020-01-02T01:00+01:00") == ["B", "C"]
+    assert "--newest needs --owner" in run("conversation", "list", "--newest", "2").err
+    clock.tick(2)
+    assert titles() == ["B"]
+    assert json.loads(run("upkeep", "--json").out)["conversations"] == 2
+
+
+def test_conversation_list_show_and_erase(run: Run, url: str) -> None:
+    with raftstate.connect(url) as store:
+        store.conversation("c", owner="ann").append({"role": "user", "content": "h\u00e4"}, id="m1")
+        store.conversation("c").append("plain", pending=True)
+        store.conversation("c").fork("d", owner="bob")
+    lines = run("conversation", "list").out.decode().splitlines()
+    assert [line.split()[:4] for line in lines] == [
+        ["conversation", "owner", "messages", "pending"],
+        ["c", "ann", "2", "1"],
+        ["d", "bob", "2", "0"],
+    ]
+    listed = json.loads(run("conversation", "list", "--pending", "--json").out)
+    assert (listed.pop("last_at")[:2], listed) == (
+        "20",
+        {"name": "c", "owner": "ann", "messages": 2, "pending": 1, "title": None},
+    )
+    assert json.loads(run("conversation", "list", "--owner", "bob", "--json").out)["name"] == "d"
+    lines = run("conversation", "show", "c").out.decode().splitlines()
+    assert lines[0].endswith('{"role": "user", "content": "h\u00e4"}')
+    assert lines[1].endswith("plain")
+    assert json.loads(run("conversation", "show", "c", "--limit", "1", "--json").out)["position"] == 2
+    assert json.loads(run("conversation", "show", "c", "--before", "2", "--json").out)["id"] == "m1"
+    assert run("conversation", "erase", "d").out == b"c still has some of its messages\n"
+    assert json.loads(run("conversation", "erase", "c", "--forks", "--json").out) == {"shared_with": []}
+    assert run("conversation", "list").out == b""
+
+
+def test_workflow_timeline_diff_restore_fork_and_verify(run: Run, url: str) -> None:
+    with raftstate.connect(url) as store, store.workflow("a").claim() as claimed:
+        claimed.step("load", lambda: 1)
+        first = claimed.checkpoint({"files": ["x"], "at": b"\x00"}, tag="loaded")
+        claimed.checkpoint({"files": ["x", "y"], "at": b"\x00"})
+    told = [line.split()[2:] for line in run("workflow", "timeline", "a").out.decode().splitlines()]
+    assert told[1:] == [["step", "load", "1", "bytes"], ["checkpoint", first.id, "loaded"], told[3]]
+    lines = run("workflow", "timeline", "a", "--json").out.splitlines()
+    assert [json.loads(line)["what"] for line in lines] == ["step", "checkpoint", "checkpoint"]
+    assert run("workflow", "diff", "a", "loaded").out == b"+ files[1]: 'y'\n"
+    assert json.loads(run("workflow", "diff", "a", "loaded", "--json").out) == {
+        "path": ["files", 1],
+        "kind": "added",
+        "old": None,
+        "new": "y",
+    }
+    shown = run("workflow", "restore", "a", "--tag", "loaded", "--save").out
+    assert json.loads(shown) == json.loads(run("workflow", "restore", "a", "--json").out)
+    assert json.loads(shown) == {"files": ["x"], "at": "AA=="}
+    assert run("workflow", "fork", "a", "b", "--id", first.id).code == 0
+    assert run("workflow", "list").out == b"a\nb\n"
+    forked = json.loads(run("workflow", "fork", "a", "d", "--tag", "loaded", "--json").out)
+    shown = json.loads(run("workflow", "show", "d", "--json").out)
+    assert forked == {"name": "d", "checkpoint": shown["checkpoints"][0]["id"]}
+    assert json.loads(run("workflow", "delete", "d", "--json").out) == {"deleted": "d"}
+    assert run("workflow", "verify", "a") == (0, b"", "")
+    with raftstate.connect(url) as store:
+        store.put(store.workflow("a")._async._rows.key(first.id), b"junk")
+    code, out, _ = run("workflow", "verify", "a")
+    assert (code, f"checkpoint {first.id} is not readable" in out.decode()) == (1, True)
+    assert run("workflow", "prune", "a", "--older-than-days", "1").out == b"0 checkpoints deleted\n"
+    # The newest checkpoint needs the damaged one, which may still be repaired. So both are kept.
+    assert run("workflow", "prune", "a", "--with-tagged", "--keep", "1").out == b"1 checkpoints deleted\n"
+
+
+def test_special_characters_in_names_and_messages_are_escaped(run: Run, url: str) -> None:
+    step = "load [/data] [bold] :smile:"
+    with raftstate.connect(url) as store:
+        with store.workflow("a\nb").claim() as claimed:
+            claimed.step(step, lambda: 1)
+        store.conversation("a\nb").append("two\nlines \x1b[31m")
+    assert step in run("workflow", "show", "a\nb").out.decode()
+    assert run("workflow", "list").out == b"a\\nb\n"
+    assert run("conversation", "list").out.splitlines()[1].strip().startswith(b"a\\nb ")
+    assert run("conversation", "show", "a\nb").out.endswith(b"  two\\nlines \\x1b[31m\n")
+
+
+def test_a_thread_of_langgraph_needs_langgraph_to_be_shown(
+    run: Run, url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with raftstate.connect(url) as store:
+        store.put(Namespace("t", "").checkpoint_key("1f1fd22d-0b63-6dda-bfff-09af867da0cc"), b"")
+    monkeypatch.setitem(sys.modules, "langgraph.checkpoint.base", None)
+    monkeypatch.delitem(sys.modules, "raftstate.integrations.langgraph", raising=False)
+    monkeypatch.delitem(sys.modules, "raftstate.integrations.langgraph.timeline", raising=False)
+    told = "raftstate: 't' is a thread of LangGraph, which is not installed here: pip install langgraph\n"
+    assert run("workflow", "timeline", "t") == (1, b"", told)
+
+
+def test_an_unknown_name_is_an_error(run: Run, url: str) -> None:
+    with raftstate.connect(url) as store:
+        store.workflow("a").events.append("begun")
+        store.conversation("c").append("hi")
+    told = "raftstate: there is no workflow 'b'; `raftstate workflow list` shows the names\n"
+    for command in ("show", "timeline", "verify", "restore", "prune", "delete"):
+        assert run("workflow", command, "b") == (1, b"", told)
+    assert run("workflow", "restore", "a") == (1, b"", "raftstate: workflow 'a' has no checkpoint\n")
+    told = "raftstate: there is no conversation 'd'; `raftstate conversation list` shows the names\n"
+    assert run("conversation", "show", "d") == (1, b"", told)
+    assert run("conversation", "erase", "d") == (
+        0,
+        b"",
+        told,
+    )  # no error: it may complete an interrupted erasure
+    assert run("workflow", "delete", "a").err == run("conversation", "erase", "c").err == ""

@@ -1,0 +1,100 @@
+"""The commands for queues."""
+
+from __future__ import annotations
+
+import json
+import sys
+from pathlib import Path
+
+import pytest
+
+import raftstate
+from raftstate.models.base import records
+from raftstate.models.queue import rows
+from tests.support.commands import Run
+
+MODULE = """
+def send(job):
+    job.log("dialling")
+    job.progress(0.5)
+    return 10 // job.data
+
+def send_to(address, text):
+    return address, text
+"""
+
+
+@pytest.fixture
+def _worked(tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A queue `send` with a job that is done, a dead one and a delayed one."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", list(sys.path))
+    monkeypatch.setenv("RAFTSTATE_URL", f"embedded:{tmp_path / 'store'}")
+    Path("senders.py").write_text(MODULE)
+    with raftstate.connect(timeout=60) as store:
+        store.queue("send").add(5, id="good")
+        store.queue("send").add(0, id="bad")
+    assert run("queue", "work", "senders:send", "--retries", 0, "--ttl", 60, "--until-empty").code == 0
+    with raftstate.connect(timeout=60) as store:
+        store.queue("send").add(1, id="later", delay=3_600)
+
+
+def lines(run: Run, *arguments: object) -> list[dict[str, object]]:
+    return [json.loads(line) for line in run("queue", *arguments, "--json").out.splitlines()]
+
+
+@pytest.mark.usefixtures("_worked")
+def test_queues_and_jobs_are_shown(run: Run) -> None:
+    [queue] = lines(run, "list")
+    assert [queue[name] for name in ("name", "waiting", "delayed", "done", "dead")] == ["send", 0, 1, 1, 1]
+    assert run("queue", "list").out.splitlines()[1].split()[:6] == b"send 0 1 0 1 1".split()
+    assert [(job["id"], job["status"]) for job in lines(run, "show", "send")] == [
+        ("later", "waiting"),
+        ("good", "done"),
+        ("bad", "dead"),
+    ]
+    assert b"ZeroDivisionError" in run("queue", "show", "send", "--status", "dead").out
+    [good] = lines(run, "show", "send", "good")
+    assert (good["result"], good["progress"], good["log"][0]["message"]) == (2, 0.5, "dialling")
+    assert b"return 10 // job.data" in run("queue", "show", "send", "bad").out
+    assert b'raftstate_queue_jobs{queue="send",status="dead"} 1.0' in run("queue", "metrics").out
+    assert json.loads(run("upkeep", "--json").out)["jobs"] == 0
+
+
+@pytest.mark.usefixtures("_worked")
+def test_jobs_are_retried_and_cancelled(run: Run) -> None:
+    assert lines(run, "retry", "send", "--dead") == [{"retried": ["bad"]}]
+    refused = run("queue", "cancel", "send", "later", "good")
+    assert refused == (1, b"cancelled 1 job\n", "raftstate: job 'good' was not cancelled: it is done\n")
+    assert [job["id"] for job in lines(run, "show", "send", "--status", "waiting")] == ["bad"]
+
+
+@pytest.mark.usefixtures("_worked")
+def test_a_worker_is_told_how_long_dead_jobs_stay(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert lines(run, "retry", "send", "--dead") == [{"retried": ["bad"]}]
+    assert lines(run, "retry", "send", "--dead") == [{"retried": []}]
+    assert run("queue", "cancel", "send", "later").code == 0
+    options = ("--retries", 0, "--keep-dead", 3_600, "--ttl", 60, "--until-empty")
+    assert "--queue names another" in run("queue", "work", "senders:send", *options).err
+    later_ms = records.now_ms() + 7_200_000
+    monkeypatch.setattr(rows, "now_ms", lambda: later_ms)
+    assert json.loads(run("upkeep", "--json").out)["jobs"] == 1
+    assert lines(run, "show", "send", "--status", "dead") == []
+
+
+@pytest.mark.usefixtures("_worked")
+def test_mistakes_are_named(run: Run) -> None:
+    for arguments, code, says in (
+        (["show", "sned"], 1, "there is no queue 'sned'"),
+        (["cancel", "send", "god"], 1, "queue 'send' has no job 'god'"),
+        (["retry", "send"], 2, "or --dead"),
+        (["work", "senders"], 2, "give MODULE:FUNCTION"),
+        (["work", "senders.py:send"], 2, "there is no module 'senders.py'"),
+        (["work", "shop/senders.py:send"], 2, "as in an import: shop.senders:send"),
+        (["work", "snders:send"], 2, "check the name"),
+        (["work", "senders:sned"], 2, "has no function 'sned'; did you mean 'send'?"),
+        (["work", "senders:send_to", "--until-empty"], 2, "must take one argument"),
+        (["retry", "sned", "--dead"], 1, "there is no queue 'sned'"),
+    ):
+        result = run("queue", *arguments)
+        assert (result.code, says in result.err) == (code, True), result

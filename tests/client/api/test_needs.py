@@ -1,0 +1,54 @@
+"""A put that needs a key, from the client to a real store."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from raftstate import AsyncClient, Get, InvalidArgumentError, NeededKeyMissingError, Put, connect_async, where
+from tests.support.etcd_server import EtcdServer, needs_etcd
+
+
+@pytest.fixture(
+    params=["embedded", pytest.param("etcd", marks=[needs_etcd, pytest.mark.processes, pytest.mark.slow])]
+)
+async def store(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[AsyncClient]:
+    if request.param == "embedded":
+        async with connect_async(f"embedded:{tmp_path}") as store:
+            yield store
+        return
+    with EtcdServer(tmp_path) as server:
+        async with connect_async(server.url) as store:
+            yield store
+
+
+async def test_puts_and_transactions_run_only_while_the_key_exists(store: AsyncClient) -> None:
+    with pytest.raises(InvalidArgumentError, match="needs"):
+        await store.put("a", b"", needs="")
+    await store.put("key", b"")
+    await store.put("a", b"1", needs="key")
+    assert (await store.put("a", b"2", needs="key", prev_kv=True)).prev_kv.value == b"1"
+    txn = store.txn().when(where("a").missing()).then(Put("a", b"3", needs="key")).otherwise(Get("a"))
+    done = await txn.commit()
+    assert (done.succeeded, done[0].value) == (False, b"2")
+
+    await store.delete("key")
+    with pytest.raises(NeededKeyMissingError) as refused:
+        await store.put("a", b"4", needs="key")
+    assert (refused.value.definite, refused.value.field) == (True, "needs")
+    with pytest.raises(NeededKeyMissingError):
+        await store.txn().then(Put("b", b"")).otherwise(Put("a", b"5", needs="key")).commit()
+    assert [(pair.key, pair.value) async for pair in store.scan()] == [(b"a", b"2")]
+
+
+async def test_nothing_is_committed_together_if_the_key_goes_meanwhile(store: AsyncClient) -> None:
+    async def write(both) -> None:
+        await both.put("a", b"", needs="key")
+        await store.delete("key")
+
+    await store.put("key", b"")
+    with pytest.raises(NeededKeyMissingError):
+        await store.together(write)
+    assert await store.get("a") is None

@@ -1,0 +1,128 @@
+"""Releases of locks that are cancelled, fail, or happen when the client is closed."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+import raftstate
+from raftstate.client.coordination.lock import AsyncLock
+from raftstate.errors import (
+    FailedPreconditionError,
+    LockLostError,
+    NoLeaderError,
+)
+from raftstate.pb.v1 import common_pb2
+from tests.client.fake_cluster import hold, lose_leader, refuse
+from tests.client.waiting import until
+from tests.client.watched_cluster import WatchedCluster
+
+
+def hold_next_write(cluster: WatchedCluster) -> tuple[asyncio.Event, asyncio.Event]:
+    """Hold the next write at the node, and refuse it once it is released. Return the event that says that the
+    write has arrived, and the event that releases it."""
+    arrived, release = asyncio.Event(), asyncio.Event()
+    cluster.faults.append(hold(arrived, release, refuse(common_pb2.ERROR_CODE_NO_LEADER)))
+    return arrived, release
+
+
+async def cancelled_release(cluster: WatchedCluster, lock: AsyncLock) -> asyncio.Event:
+    """Cancel a release that the node has received. Return the event that lets it continue."""
+    arrived, release = hold_next_write(cluster)
+    releasing = asyncio.create_task(lock.release())
+    await arrived.wait()
+    releasing.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await releasing
+    return release
+
+
+async def test_a_cancelled_release_continues_and_the_next_one_waits_for_it(
+    cluster: WatchedCluster, store: raftstate.AsyncClient
+) -> None:
+    lock = store.lock("l", ttl=60)
+    await lock.acquire()
+    release = await cancelled_release(cluster, lock)
+    with pytest.raises(LockLostError):
+        lock.check()
+    again = [asyncio.create_task(lock.release()) for _ in range(2)]
+    await asyncio.sleep(0)
+    assert not any(task.done() for task in again)
+    release.set()
+    await asyncio.gather(*again)
+    assert cluster.keys() == []
+    assert len({command.serial for command in cluster.commands("lease_revoke")}) == 1
+    with pytest.raises(FailedPreconditionError, match="not held"):
+        await lock.release()
+
+
+async def test_a_release_that_was_cancelled_before_it_was_sent_is_still_done(
+    cluster: WatchedCluster, store: raftstate.AsyncClient
+) -> None:
+    lock = store.lock("l", ttl=60)
+    await lock.acquire()
+    releasing = asyncio.create_task(lock.release())
+    await asyncio.sleep(0)
+    releasing.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await releasing
+    await until(lambda: cluster.keys() == [])
+    await until(lambda: lock._turn is not None and lock._turn.is_returned)
+    with pytest.raises(FailedPreconditionError, match="not held"):
+        lock.check()
+    async with lock:
+        assert cluster.keys() == [lock.key]
+    assert cluster.keys() == []
+
+
+async def test_leaving_the_block_releases_the_lock_even_if_it_is_cancelled(
+    cluster: WatchedCluster, store: raftstate.AsyncClient
+) -> None:
+    leave = asyncio.Event()
+
+    async def work() -> None:
+        async with store.lock("l", ttl=60):
+            await leave.wait()
+
+    task = asyncio.create_task(work())
+    await until(cluster.keys)
+    arrived, release = hold_next_write(cluster)
+    leave.set()
+    await arrived.wait()
+    task.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await task
+    release.set()
+    await until(lambda: cluster.keys() == [])
+
+
+async def test_closing_the_client_waits_for_a_cancelled_release(
+    cluster: WatchedCluster,
+) -> None:
+    store = cluster.connect()
+    lock = store.lock("l", ttl=60)
+    await lock.acquire()
+    release = await cancelled_release(cluster, lock)
+    closing = asyncio.create_task(store.close())
+    await asyncio.sleep(0)
+    release.set()
+    await closing
+    assert cluster.keys() == []
+
+
+async def test_a_release_that_failed_can_be_tried_again(
+    cluster: WatchedCluster, store: raftstate.AsyncClient
+) -> None:
+    lock = store.lock("l", ttl=60)
+    await lock.acquire()
+    leader = cluster.leader
+    cluster.faults.append(lose_leader)
+    with pytest.raises(NoLeaderError):
+        await lock.release(timeout=0.2)
+    assert cluster.keys() != []
+    cluster.move_leader(leader)
+    await lock.release()
+    assert cluster.keys() == []
+    with pytest.raises(FailedPreconditionError, match="not held"):
+        await lock.release()

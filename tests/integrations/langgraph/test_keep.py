@@ -1,0 +1,104 @@
+"""Tests `keep=` of LangGraph's threads, and their list."""
+
+from __future__ import annotations
+
+import operator
+from datetime import UTC, datetime
+from typing import Annotated, Any, TypedDict
+from uuid import uuid4
+
+import pytest
+
+pytest.importorskip("langgraph.graph")
+
+from langgraph.graph import START, StateGraph
+
+import raftstate
+from raftstate.integrations.langgraph import AsyncRaftSaver, RaftSaver
+from raftstate.integrations.langgraph.rows import made_at
+from raftstate.models.base.tuples import unpack
+from tests.models.older import Clock
+
+
+class State(TypedDict):
+    said: Annotated[list[str], operator.add]
+
+
+def graph_of(saver: Any) -> Any:
+    inner = StateGraph(State).add_node("idle", lambda _: {}).add_edge(START, "idle").compile()
+    outer = StateGraph(State).add_node("ask", lambda _: inner.invoke({"said": []}))
+    return outer.add_edge(START, "ask").compile(checkpointer=saver)
+
+
+def thread(name: str) -> Any:
+    return {"configurable": {"thread_id": name}, "metadata": {"run_id": uuid4().hex}}
+
+
+def say(graph: Any, name: str, text: str) -> Any:
+    return graph.invoke({"said": [text]}, thread(name))["said"]
+
+
+def test_a_thread_that_has_expired_is_seen_by_nobody_and_begins_anew(
+    store: raftstate.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock, saver, plain = Clock(monkeypatch), RaftSaver(store, keep=60), RaftSaver(store)
+    graph = graph_of(saver)
+    for name in "abc":
+        say(graph, name, "1")
+    clock.tick(59)
+    assert say(graph, "a", "2") == ["1", "2"]
+    saver.copy_thread("a", "copy")
+    clock.tick(1)
+    assert [each.thread_id for each in plain.threads()] == ["a", "copy"]
+    assert {each.config["configurable"]["thread_id"] for each in plain.list(None)} == {"a", "copy"}
+    assert plain.get_tuple(thread("b")) is None
+    graph.update_state(thread("c"), {"said": ["by hand"]}, as_node="ask")
+    assert [each.values for each in graph.get_state_history(thread("c"))] == [{"said": ["by hand"]}]
+    assert say(graph, "b", "anew") == ["anew"]
+    clock.tick(60)
+    assert store.upkeep(timeout=60)["threads"] == 4
+    assert {unpack(row.key)[0] for row in store.scan(timeout=60)} == {"langgraph-ended"}
+
+
+def test_a_new_thread_clears_old_ones_but_none_that_another_saver_wrote_to(
+    store: raftstate.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock, graph = Clock(monkeypatch), graph_of(RaftSaver(store, keep=60))
+    for name in "ab":
+        say(graph, name, "1")
+    say(graph_of(RaftSaver(store)), "a", "2")
+    clock.tick(60)
+    say(graph, "c", "1")
+    assert store.upkeep(timeout=60)["threads"] == 0
+    assert {unpack(row.key)[1] for row in store.scan(prefix="\x07graph\x00", timeout=60)} == {"a", "c"}
+    assert say(graph, "a", "3") == ["1", "2", "3"]
+
+
+@pytest.mark.parametrize("removal", ["prune", "delete_for_runs"])
+def test_removing_checkpoints_does_not_bring_back_a_thread_that_has_expired(
+    store: raftstate.Client, monkeypatch: pytest.MonkeyPatch, removal: str
+) -> None:
+    clock, saver, last = Clock(monkeypatch), RaftSaver(store, keep=60), thread("a")
+    graph = graph_of(saver)
+    say(graph, "a", "long " * 200)
+    graph.invoke({"said": ["2"]}, last)
+    clock.tick(60)
+    getattr(saver, removal)(["a" if removal == "prune" else last["metadata"]["run_id"]])
+    assert list(saver.threads()) == []
+
+
+async def test_threads_are_listed_with_their_newest_checkpoint(async_store: raftstate.AsyncClient) -> None:
+    saver = AsyncRaftSaver(async_store)
+    graph = (
+        StateGraph(State).add_node("idle", lambda _: {}).add_edge(START, "idle").compile(checkpointer=saver)
+    )
+    for name in "ba":
+        await graph.ainvoke({"said": ["hi"]}, thread(name))
+    found = [each async for each in saver.athreads()]
+    assert [each.thread_id for each in found] == ["a", "b"]
+    for each in found:
+        newest = (await saver.aget_tuple(thread(each.thread_id))).checkpoint
+        assert each.checkpoint_id == newest["id"]
+        assert each.updated_at == made_at(newest["id"]) is not None
+    assert made_at("1ec9414c-232a-6b00-b3c8-9f6bdeced846") == datetime(2022, 2, 22, 19, 22, 22, tzinfo=UTC)
+    assert made_at("chosen by a tool") is None

@@ -1,0 +1,115 @@
+"""Runs that are stopped, and what the user says next."""
+
+from __future__ import annotations
+
+import asyncio
+import operator
+from contextlib import suppress
+from typing import Annotated, Any
+
+import pytest
+
+import raftstate
+
+pytest.importorskip("langgraph.graph", reason="pip install '.[langgraph]'")
+
+from langgraph.graph import START, StateGraph
+from typing_extensions import TypedDict
+
+from raftstate.integrations.langgraph import AsyncRaftSaver, RaftSaver
+from raftstate.integrations.langgraph.rows import Namespace
+from raftstate.integrations.langgraph.unfinished import Unfinished
+
+PLACE = Namespace("t", "")
+
+
+class State(TypedDict):
+    said: Annotated[list[str], operator.add]
+
+
+def graph_of(saver: Any) -> Any:
+    def step(name: str) -> Any:
+        async def run(state: State) -> dict[str, list[str]]:
+            await asyncio.sleep(0)
+            return {"said": [name]}
+
+        return run
+
+    builder = StateGraph(State).add_node("read", step("read")).add_node("answer", step("answer"))
+    return builder.add_edge(START, "read").add_edge("read", "answer").compile(saver)
+
+
+@pytest.mark.parametrize("durability", ["async", "exit"])
+@pytest.mark.parametrize("is_cancelled", [False, True], ids=["left", "cancelled"])
+async def test_the_message_after_a_stop_is_answered(
+    async_store: raftstate.AsyncClient, is_cancelled: bool, durability: str
+) -> None:
+    async def until_the_first_step(config: dict[str, Any]) -> None:
+        async for _ in graph_of(AsyncRaftSaver(async_store)).astream(
+            {"said": ["first"]}, config, durability=durability
+        ):
+            if is_cancelled:
+                asyncio.current_task().cancel()
+                await asyncio.sleep(0)
+            break
+
+    for number in range(2):
+        config = {"configurable": {"thread_id": str(number)}}
+        with suppress(asyncio.CancelledError):
+            await asyncio.create_task(until_the_first_step(config))
+        # A program may make a saver for each request.
+        state = await graph_of(AsyncRaftSaver(async_store)).ainvoke({"said": ["second"]}, config)
+        assert state["said"][-3:] == ["second", "read", "answer"]
+
+
+async def test_an_update_after_a_stop_changes_the_last_step(
+    store: raftstate.Client,
+) -> None:
+    graph, config = graph_of(RaftSaver(store)), {"configurable": {"thread_id": "t"}}
+    async for _ in graph.astream({"said": ["first"]}, config):
+        break
+    await graph.aupdate_state(config, {"said": ["changed"]}, as_node="answer")
+    assert (await graph.ainvoke({"said": ["second"]}, config))["said"] == [
+        *("first", "read", "changed"),
+        *("second", "read", "answer"),
+    ]
+
+
+async def test_a_read_is_repeated_if_something_was_stored_meanwhile() -> None:
+    unfinished, reads = Unfinished(), 0
+
+    async def read() -> int:
+        nonlocal reads
+        reads += 1
+        if reads < 3:
+            with unfinished.storing(PLACE):
+                await asyncio.sleep(0)
+        with unfinished.storing(Namespace("another", "")):
+            return reads
+
+    assert await unfinished.settled(PLACE, read) == 3
+
+
+async def test_a_read_begins_when_all_that_was_begun_is_stored() -> None:
+    unfinished, events = Unfinished(), []
+
+    async def store(name: str, may_end: asyncio.Event) -> None:
+        with suppress(ConnectionError), unfinished.storing(PLACE):
+            await may_end.wait()
+            events.append(name)
+            raise ConnectionError
+
+    async def read() -> None:
+        events.append("read")
+
+    first, second = asyncio.Event(), asyncio.Event()
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(store("first", first))
+        tasks.create_task(store("second", second))
+        await asyncio.sleep(0)
+        tasks.create_task(unfinished.settled(PLACE, read))
+        second.set()
+        for _ in range(9):
+            await asyncio.sleep(0)
+        first.set()
+    assert events == ["second", "first", "read"]

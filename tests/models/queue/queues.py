@@ -1,0 +1,43 @@
+"""What the tests of queues share."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from datetime import UTC, datetime
+from pathlib import Path
+
+import pytest
+
+import raftstate
+from raftstate.models import AsyncJob
+from raftstate.models.base import records
+
+
+class Clock:
+    """The time of day of the models, which stands still unless a test moves it."""
+
+    def __init__(self) -> None:
+        self.now_s = datetime(2030, 1, 7, 6, 0, tzinfo=UTC).timestamp()  # a Monday
+
+    def time_ns(self) -> int:
+        return int(self.now_s) * 1_000_000_000
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
+    made = Clock()
+    monkeypatch.setattr(records, "time", made)
+    return made
+
+
+@pytest.fixture
+async def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[raftstate.AsyncClient]:
+    """An embedded store whose leases outlast any stall of the machine."""
+    async with raftstate.connect_async(f"embedded:{tmp_path}", timeout=60) as store:
+        lease = store.lease
+        monkeypatch.setattr(store, "lease", lambda ttl=None, **others: lease(ttl and 600, **others))
+        yield store
+
+
+async def echo(job: AsyncJob) -> object:
+    return job.data

@@ -1,0 +1,78 @@
+"""What keeps busy workers fast: which jobs they claim, and when."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+import raftstate
+from raftstate.models import AsyncJob
+from raftstate.models.queue.finder import OTHERS_S, OWN_FIRST_S, JobFinder
+from raftstate.models.queue.rows import JobRecord
+from tests.models.queue import queues
+from tests.models.queue.queues import Clock
+
+store, clock = queues.store, queues.clock
+
+
+async def test_a_worker_prefers_its_own_share_but_not_to_urgent_jobs_or_for_long(
+    store: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    queue, now_s = store.queue("q"), 0.0
+    for id in ("other-1", "other-2", "own-1", "own-2"):
+        await queue.add(id=id)
+    await queue.add(id="other-urgent", priority=1)
+    finder = JobFinder(queue._rows, 1)
+    monkeypatch.setattr(finder, "_is_own", lambda key: b"own-" in key)
+    monkeypatch.setattr(finder, "_now_s", lambda: now_s)
+
+    async def look() -> list[str]:
+        return [job.id for job in await finder.look(5)]
+
+    assert await look() == ["own-1", "own-2"]
+    now_s = OTHERS_S
+    found = await look()
+    assert (found[:3], sorted(found[3:])) == (["other-urgent", "own-1", "own-2"], ["other-1", "other-2"])
+    now_s = OWN_FIRST_S
+    assert await look() == ["other-urgent", "other-1", "other-2", "own-1", "own-2"]
+
+
+async def test_one_look_finds_all_delayed_jobs_that_are_due(
+    store: raftstate.AsyncClient, clock: Clock
+) -> None:
+    queue = store.queue("q")
+    for id, delay, priority in (("first", 1, 0), ("urgent", 2, 1), ("not due", 9, 2)):
+        await queue.add(id=id, delay=delay, priority=priority)
+    clock.now_s += 2
+    assert [job.id for job in await JobFinder(queue._rows, 1).look(4)] == ["urgent", "first"]
+
+
+async def test_the_next_job_begins_while_an_end_is_recorded_but_ends_do_not_pile_up(
+    store: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    queue, ran = store.queue("q"), []
+    jobs = [await queue.add(id=id) for id in "abc"]
+    move, may_record = queue._rows.move, asyncio.Event()
+    held: asyncio.Queue[str] = asyncio.Queue()
+
+    async def hold(old: JobRecord, new: JobRecord) -> bool:
+        held.put_nowait(old.id)
+        await may_record.wait()
+        return await move(old, new)
+
+    async def note(job: AsyncJob) -> None:
+        ran.append(job.id)
+
+    monkeypatch.setattr(queue._rows, "move", hold)
+    async with queue.worker(note, tasks=1):
+        try:
+            assert [await held.get(), await held.get()] == ["a", "b"]
+            for _ in range(5):  # more round trips than a look and a claim take
+                await store.put("k", b"")
+            assert ran == ["a", "b"]
+        finally:
+            may_record.set()
+        for job in jobs:
+            await job.result()
+    assert ran == ["a", "b", "c"]

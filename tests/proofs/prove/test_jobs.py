@@ -1,0 +1,207 @@
+"""Ten worker processes with wrong clocks do 5,000 jobs, while they are killed and paused at random.
+
+There are two witnesses: a watch that sees each change of each job in the store, and what the workers print.
+With `-s`, the test also tells how soon the jobs of killed workers began again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import signal
+import statistics
+import subprocess
+import sys
+import time
+from collections import Counter, defaultdict
+from itertools import pairwise
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+import raftstate
+from raftstate.models import AsyncQueue
+from raftstate.models.codec import codec
+from raftstate.models.queue.rows import JobRecord
+from raftstate.supervisor import LocalCluster
+from tests.proofs.prove.job_worker import TTL_S
+from tests.support.etcd_server import EtcdServer, needs_etcd
+
+JOBS, GROUPS, WORKERS = 5_000, 100, 10
+JOBS_PER_FAULT = 100
+"""Faults come by progress and not by time, so that a slow machine does not only start processes."""
+
+
+class Try(NamedTuple):
+    """A try as its process has told it. `ends_s` None: the process was killed in it."""
+
+    id: str
+    begins_s: float
+    ends_s: float | None
+    killed_s: float | None
+
+
+class Workers:
+    """The worker processes. The clock of each is a minute ahead of the one before."""
+
+    def __init__(self, url: str, folder: Path) -> None:
+        self._url, self._folder = url, folder
+        self._outputs: dict[subprocess.Popen[bytes], Path] = {}
+        self._killed_s: dict[subprocess.Popen[bytes], float] = {}
+        self._paused: set[subprocess.Popen[bytes]] = set()
+        self._draw = random.Random(0)
+        self.released_s: dict[tuple[str, int], float] = {}
+        """When the watch saw each claim end, by job and token."""
+        self.faults: Counter[str] = Counter()
+
+    def _start(self, number: int) -> subprocess.Popen[bytes]:
+        path = self._folder / f"worker-{len(self._outputs)}"
+        command = [sys.executable, "-m", "tests.proofs.prove.job_worker", self._url, str(60 * (number - 5))]
+        with path.open("wb") as output, path.with_suffix(".log").open("wb") as log:
+            process = subprocess.Popen(command, stdout=output, stderr=log, cwd=Path(__file__).parents[3])
+        self._outputs[process] = path
+        return process
+
+    def start(self) -> None:
+        self._running = [self._start(number) for number in range(WORKERS)]
+
+    async def harm_one(self) -> None:
+        """Pause a worker for less or more than its lease, or kill and replace it."""
+        number = self._draw.randrange(WORKERS)
+        process = self._running[number]
+        assert process.poll() is None, self._outputs[process].with_suffix(".log").read_text()
+        if process in self._paused or not self._outputs[process].stat().st_size:
+            return
+        if self._draw.random() < 0.5:
+            self.faults["kills"] += 1
+            process.kill()
+            self._killed_s[process] = time.monotonic()
+            self._running[number] = self._start(number)
+        else:
+            self.faults["pauses"] += 1
+            self._paused.add(process)
+            process.send_signal(signal.SIGSTOP)
+            await asyncio.sleep(self._draw.uniform(0.5, 2.5) * TTL_S)
+            process.send_signal(signal.SIGCONT)
+            self._paused.remove(process)
+
+    def close(self) -> None:
+        for process in self._outputs:
+            process.kill()
+            process.wait()
+
+    def tries(self) -> dict[tuple[str, int], Try]:
+        """Return the tries by job and token."""
+        tries = {}
+        for process, path in self._outputs.items():
+            for word, id, token, at_s in map(str.split, path.read_text().splitlines()):
+                key = id, int(token)
+                if word == "begins":
+                    assert key not in tries, "one claim ran twice"
+                    tries[key] = Try(id, float(at_s), None, self._killed_s.get(process))
+                else:
+                    tries[key] = tries[key]._replace(ends_s=float(at_s))
+        return tries
+
+
+def group_of(number: int) -> str | None:
+    return str(number // 2 % GROUPS) if number % 2 else None
+
+
+async def play(store: raftstate.AsyncClient, queue: AsyncQueue, workers: Workers) -> list[JobRecord]:
+    """Return each state of each job, in the order of their revisions."""
+    claims = {}
+    history, undone = [], set(map(str, range(JOBS)))
+    async with store.watch(prefix=queue._rows.key("record")) as watch, asyncio.TaskGroup() as tasks:
+        for first in range(0, JOBS, GROUPS):
+            numbers = range(first, first + GROUPS)
+            await asyncio.gather(*(queue.add(id=str(each), group=group_of(each)) for each in numbers))
+        workers.start()
+        while undone:
+            event = await watch.next(timeout=120)
+            history.append(queue._rows.decode(event.value, event.revision))
+            if claim := claims.pop(event.key, None):
+                workers.released_s[claim] = time.monotonic()
+            if history[-1].status == "running":
+                claims[event.key] = history[-1].id, event.revision
+            elif history[-1].status == "done":
+                undone.discard(history[-1].id)
+                if len(undone) % JOBS_PER_FAULT == 0:
+                    tasks.create_task(workers.harm_one())
+    return history
+
+
+def check_history(history: list[JobRecord]) -> list[tuple[str, int]]:
+    """Check what the store has recorded. Return job and token of each try that was not taken over."""
+    last: dict[str, JobRecord] = {}
+    lines = defaultdict(list)
+    for number in range(JOBS):
+        lines[group_of(number)].append(str(number))
+    recorded = []
+    for job in history:
+        before, last[job.id] = last.get(job.id), job
+        assert before is None or before.status != "done", "a job that was done has changed"
+        if job.status == "running":
+            assert before.status == "waiting"
+            assert job.group is None or job.id == lines[job.group][0], (
+                "an earlier job of its group is not done"
+            )
+        elif job.status == "done":
+            assert (before.status, before.revision) == ("running", codec.decode(job.result))
+            lines[job.group].remove(job.id)
+        if before is not None and before.status == "running":
+            has_raised = job.tries == before.tries and job.failure and job.failure.text == "TimeoutError"
+            if job.status == "done" or has_raised:
+                recorded.append((job.id, before.revision))
+    assert not any(lines.values())
+    return recorded
+
+
+def check_groups(tries: list[Try]) -> None:
+    """Check that no two of these tries of a group have overlapped in real time."""
+    groups = defaultdict(list)
+    for each in sorted(tries, key=lambda each: each.begins_s):
+        groups[group_of(int(each.id))].append(each)
+    del groups[None]
+    assert [
+        pair for line in groups.values() for pair in pairwise(line) if pair[0].ends_s > pair[1].begins_s
+    ] == []
+
+
+def restarts_s(tries: dict[tuple[str, int], Try], workers: Workers) -> list[tuple[float, float]]:
+    """Return the times from a kill until a job that it has cut off waited again, and until it began again."""
+    return [
+        (workers.released_s[key] - one.killed_s, later.begins_s - one.killed_s)
+        for (key, one), (_, later) in pairwise(sorted(tries.items()))
+        if one.id == later.id and one.ends_s is None and one.killed_s and later.begins_s > one.killed_s
+    ]
+
+
+@pytest.mark.prove
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("kind", ["three nodes", pytest.param("etcd", marks=needs_etcd)])
+async def test_each_job_is_recorded_as_done_once_and_groups_keep_their_turns(
+    kind: str, tmp_path: Path
+) -> None:
+    with EtcdServer(tmp_path) if kind == "etcd" else LocalCluster(tmp_path / "nodes", port=0) as server:
+        workers = Workers(server.url, tmp_path)
+        async with raftstate.connect_async(server.url, timeout=60) as store:
+            queue = store.queue("q")
+            try:
+                history = await play(store, queue, workers)
+            finally:
+                workers.close()
+            stats = await queue.stats()
+    assert (stats.done, stats.waiting, stats.delayed, stats.running, stats.dead) == (JOBS, 0, 0, 0, 0)
+    tries, recorded = workers.tries(), check_history(history)
+    # A try that was taken over does not count: nothing can stop a process that stands still.
+    check_groups([tries[each] for each in recorded])
+    again_s = restarts_s(tries, workers)
+    assert (workers.faults["pauses"] > 0, again_s != []) == (True, True), "no fault has hit a job"
+    print(f"\n{kind}: {dict(workers.faults)}; {len(tries)} tries, {len(tries) - len(recorded)} taken over")
+    print(f"{len(again_s)} jobs of killed workers, whose lease was {TTL_S} s:")
+    for what, times_s in zip(("waited", "began"), zip(*again_s, strict=True), strict=True):
+        print(
+            f"  {what} again after {statistics.median(times_s):.2f} s (median), {max(times_s):.2f} s at most"
+        )

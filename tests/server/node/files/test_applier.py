@@ -1,0 +1,596 @@
+"""The applier with a real state and log: what runs on the event loop and what on a thread, and how the log is
+cut."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import threading
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import lmdb
+import pytest
+
+from raftstate.errors import ResourceExhaustedError, StorageError
+from raftstate.pb.v1.pipeline_pb2 import CommandBatch
+from raftstate.server.machine.reader import Reader
+from raftstate.server.machine.rows.tables import ReadTables, Table
+from raftstate.server.machine.types import BatchResult, CompactTo, EntryResult
+from raftstate.server.machine.verify import check_state
+from raftstate.server.node.environment import PreparedState, SnapshotFile
+from raftstate.server.node.files import applier as applier_module
+from raftstate.server.node.files import checkpoints, log_compaction
+from raftstate.server.node.files.applier import KEYS_ON_LOOP_MAX
+from raftstate.server.raft.types import HardState
+from raftstate.server.storage.files import durable_write
+from raftstate.server.storage.state import checkpoint as checkpoint_module
+from raftstate.server.storage.state.state import ReadTransaction, StateStore
+from tests.server.node.files.rig import MARGIN_BYTES, Rig
+
+
+async def test_lazy_portions_share_a_transaction_and_each_gets_its_own_results(rig: Rig) -> None:
+    first, second = (rig.entry(rig.puts([key], b"v")) for key in ("a", "b"))
+    with rig.state.read() as tables:
+        before = tables.transaction_id
+    results = await asyncio.gather(rig.apply(first, lazily=True), rig.apply(second, lazily=True))
+    assert [[each.index for each in portion] for portion in results] == [[1], [2]]
+    with rig.state.read() as tables:
+        assert tables.transaction_id == before + 1
+
+
+async def test_hurry_applies_lazy_entries_at_once(rig: Rig) -> None:
+    pending = asyncio.ensure_future(rig.apply(rig.entry(rig.puts(["a"], b"v")), lazily=True))
+    while rig.machine.applied_index == 0:
+        rig.applier.apply_now()
+        await asyncio.sleep(0)
+    assert (await pending)[0].index == 1
+
+
+async def test_a_long_range_delete_runs_on_a_thread_and_later_entries_wait_for_it(rig: Rig) -> None:
+    keys = [f"k/{number:05d}" for number in range(KEYS_ON_LOOP_MAX + 500)]
+    for at in range(0, len(keys), 500):
+        await rig.apply(rig.entry(rig.puts(keys[at : at + 500], b"v")))
+    delete = CommandBatch()
+    operation = delete.commands.add(serial=1).delete
+    operation.key, operation.range_end = b"k/", b"k0"
+    turns = 0
+    deleting = asyncio.ensure_future(rig.apply(rig.entry(delete)))
+    following = asyncio.ensure_future(rig.apply(rig.entry(rig.puts(["after"], b"v"))))
+    while not deleting.done():
+        turns += 1
+        await asyncio.sleep(0)
+    result = (await deleting)[0].items[0]
+    assert isinstance(result, BatchResult)
+    assert result.answers[0].deleted == len(keys)
+    assert turns > 10
+    assert (await following)[0].index == rig.index
+    with rig.state.read() as tables:
+        assert Reader(tables).range(b"", None).count == 1
+
+
+async def test_a_long_portion_that_began_on_the_loop_is_undone_on_a_thread(rig: Rig) -> None:
+    keys = [f"k/{number:05d}" for number in range(KEYS_ON_LOOP_MAX + 500)]
+    for at in range(0, len(keys), 500):
+        await rig.apply(rig.entry(rig.puts(keys[at : at + 500], b"v")))
+    loaded: list[bool] = []
+    load = rig.machine.load
+
+    def watched(tables: ReadTables) -> None:
+        loaded.append(threading.current_thread() is threading.main_thread())
+        load(tables)
+
+    rig.machine.load = watched  # type: ignore[method-assign]
+    delete = CommandBatch()
+    operation = delete.commands.add(serial=1).delete
+    operation.key, operation.range_end = b"k/", b"k0"
+    await rig.apply(rig.entry(delete))
+    assert loaded == [False]
+
+
+async def test_the_log_is_cut_by_bytes_if_its_entries_are_large(rig: Rig) -> None:
+    for number in range(12):
+        await rig.apply(rig.entry(rig.puts([f"k{number}"], b"x" * (1 << 20))))
+    async with asyncio.timeout(20):
+        while rig.log.first_index() == 1:  # noqa: ASYNC110 - there is no event for it
+            await asyncio.sleep(0.01)
+    assert rig.log.first_index() <= rig.state.durable_applied_index
+    kept = sum(len(entry.data) for entry in rig.log.entries(rig.log.first_index(), rig.index + 1, 1 << 30))
+    assert kept >= MARGIN_BYTES
+
+
+# -- observers
+
+
+async def test_observers_hear_of_each_transaction_that_changes_the_newest_or_the_compacted_revision(
+    rig: Rig,
+) -> None:
+    told: list[tuple[int, int]] = []
+
+    def observe() -> None:
+        with rig.state.read() as tables:
+            reader = Reader(tables)
+        told.append((reader.revision, reader.compacted_revision))
+
+    rig.events.changed = observe
+    await rig.apply(rig.entry(rig.puts(["a"], b"1")), rig.entry(rig.puts(["a"], b"2")))
+    await rig.apply(rig.entry(CommandBatch()))
+    await rig.apply(rig.entry_of(CompactTo(3)))
+    await rig.apply(rig.entry_of(CompactTo(2)))
+    await rig.until_swept()
+    assert told == [(3, 0), (3, 3)]
+
+
+async def until_durable(rig: Rig, index: int) -> None:
+    async with asyncio.timeout(20):
+        while rig.state.durable_applied_index < index:  # noqa: ASYNC110 - there is no event for it
+            await asyncio.sleep(0.001)
+
+
+async def until_cut(rig: Rig, first_index: int) -> None:
+    async with asyncio.timeout(20):
+        while rig.log.first_index() != first_index:  # noqa: ASYNC110 - there is no event for it
+            await asyncio.sleep(0.001)
+
+
+class FullDisk:
+    """Makes the state's transactions and checkpoints fail with a full disk while `full` is set."""
+
+    def __init__(self, rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.full = True
+        self.refused = 0
+        opened = rig.state._opened
+        self._commit, self._abort = opened._commit, opened._abort
+        for module in (applier_module, checkpoints):
+            monkeypatch.setattr(module, "FULL_RETRY_S", 0.001)
+        monkeypatch.setattr(opened, "_commit", self.commit)
+        monkeypatch.setattr(checkpoint_module, "durable_write", self.durable_write)
+
+    def check(self) -> None:
+        if self.full:
+            self.refused += 1
+            raise StorageError("the disk is full", detail={"errno": errno.ENOSPC})
+
+    def commit(self, transaction: Any, dirtied_bytes: Any) -> None:
+        try:
+            self.check()
+        except StorageError:
+            self._abort(transaction)
+            raise
+        self._commit(transaction, dirtied_bytes)
+
+    def durable_write(self, path: Path, content: bytes) -> None:
+        self.check()
+        durable_write(path, content)
+
+    async def until_refused(self, times: int) -> None:
+        async with asyncio.timeout(20):
+            while self.refused < times:  # noqa: ASYNC110 - there is no event for it
+                await asyncio.sleep(0.001)
+
+
+@pytest.mark.case(65)
+async def test_no_answer_is_sent_before_its_transaction_has_committed(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    answered: list[int] = []
+    answered_at_commits: list[list[int]] = []
+    opened = rig.state._opened
+    commit = opened._commit
+
+    def watched(transaction: Any, dirtied_bytes: Any) -> None:
+        answered_at_commits.append(list(answered))
+        commit(transaction, dirtied_bytes)
+
+    monkeypatch.setattr(opened, "_commit", watched)
+    for number in range(2):
+        entry = rig.entry(rig.puts(["k"], b"%d" % number))
+        rig.applier.apply(
+            [entry], {}, lambda results: answered.extend(each.index for each in results), lazily=False
+        )
+    assert (answered_at_commits, answered) == ([[], [1]], [1, 2])
+
+
+@pytest.mark.case(52)
+@pytest.mark.case(65)
+async def test_entries_that_meet_a_full_disk_are_applied_and_answered_once_when_there_is_room(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await rig.apply(rig.entry(rig.puts(["before"], b"v")))
+    disk = FullDisk(rig, monkeypatch)
+    first = asyncio.ensure_future(rig.apply(rig.entry(rig.puts(["a"], b"1"))))
+    await disk.until_refused(3)
+    second = asyncio.ensure_future(rig.apply(rig.entry(rig.puts(["a"], b"2")), lazily=True))
+    await disk.until_refused(6)
+    assert rig.applier.full == "the disk is full"
+    assert not first.done()
+    with rig.state.read() as tables:
+        reader = Reader(tables)
+        assert (reader.applied_index, reader.get(b"a")) == (1, None)
+        assert reader.get(b"before") is not None
+    disk.full = False
+    results = [*await first, *await second]
+    assert [(result.index, result.revision) for result in results] == [(2, 3), (3, 4)]
+    assert rig.applier.full is None
+    with rig.state.read() as tables:
+        pair = Reader(tables).get(b"a")
+        assert pair is not None
+        assert (pair.value, pair.version) == (b"2", 2)
+    await until_durable(rig, 3)
+
+
+@pytest.mark.case(52)
+async def test_a_transaction_on_a_thread_is_also_tried_again_after_a_full_disk(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for start in range(0, KEYS_ON_LOOP_MAX + 200, 400):
+        await rig.apply(rig.entry(rig.puts([f"k{number:05d}" for number in range(start, start + 400)], b"v")))
+    disk = FullDisk(rig, monkeypatch)
+    batch = CommandBatch()
+    delete = batch.commands.add(serial=1).delete
+    delete.key, delete.range_end = b"k", b"l"
+    deleting = asyncio.ensure_future(rig.apply(rig.entry(batch)))
+    while not rig.applier.is_busy:  # noqa: ASYNC110 - there is no event for it
+        await asyncio.sleep(0)
+    # This later entry must be applied after the delete.
+    later: asyncio.Future[list[EntryResult]] = asyncio.get_running_loop().create_future()
+    rig.applier.apply([rig.entry(rig.puts(["k"], b"after"))], {}, later.set_result, lazily=False)
+    await disk.until_refused(3)
+    assert not deleting.done()
+    disk.full = False
+    [result], [after] = await deleting, await later
+    assert (after.index, after.revision) == (result.index + 1, result.revision + 1)
+    [item] = result.items
+    assert isinstance(item, BatchResult)
+    assert item.answers[0].deleted >= KEYS_ON_LOOP_MAX
+    await until_durable(rig, rig.index)
+
+
+@pytest.mark.case(52)
+async def test_a_checkpoint_that_meets_a_full_disk_is_published_later(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await rig.apply(rig.entry(rig.puts(["a"], b"1")))
+    disk = FullDisk(rig, monkeypatch)
+    rig.applier.checkpoints.take()
+    await disk.until_refused(3)
+    assert rig.state.durable_applied_index == 0
+    disk.full = False
+    await until_durable(rig, 1)
+    await rig.apply(rig.entry(rig.puts(["b"], b"1")))
+
+
+@pytest.mark.case(52)
+async def test_a_node_may_stop_while_the_disk_is_full(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rig = Rig(tmp_path)
+    rig.state.checkpoint(0)
+    await rig.apply(rig.entry(rig.puts(["a"], b"1")))
+    disk = FullDisk(rig, monkeypatch)
+    lost = asyncio.ensure_future(rig.apply(rig.entry(rig.puts(["a"], b"2"))))
+    await disk.until_refused(2)
+    assert not await rig.close()
+    assert rig.halts == []
+    lost.cancel()
+    disk.full = False
+    again = Rig(tmp_path, create=False)
+    assert again.machine.applied_index == 0  # the entries after the last checkpoint are only in the log
+    assert again.log.last_index() == 2
+    await again.close()
+
+
+def all_slots(state: StateStore) -> Iterator[ReadTransaction]:
+    """Take all reader slots that are free."""
+    while True:
+        try:
+            yield state.read()
+        except ResourceExhaustedError:
+            return
+
+
+@pytest.mark.case(58)
+async def test_without_a_reader_slot_checkpoints_wait_and_writes_go_on(rig: Rig) -> None:
+    # The list holds the transactions. A slot becomes free when its transaction is no longer referenced.
+    readers = list(all_slots(rig.state))
+    await rig.apply(rig.entry(rig.puts(["a"], b"1")))
+    rig.applier.checkpoints.take()
+    await rig.apply(rig.entry(rig.puts(["b"], b"1")))
+    assert rig.state.durable_applied_index == 0
+    readers.clear()
+    rig.applier.checkpoints.take()
+    await until_durable(rig, 1)
+
+
+async def test_while_disk_space_is_short_the_log_is_cut_almost_up_to_the_checkpoint(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(log_compaction, "SCARCE_MARGIN_ENTRIES", 3)
+    for number in range(12):
+        await rig.apply(rig.entry(rig.puts(["k"], b"%d" % number)))
+    rig.applier.checkpoints.take()
+    await until_durable(rig, 12)
+    await until_cut(rig, 2)
+    rig.applier.log.mind_space(short=True)
+    await until_cut(rig, 10)
+    rig.applier.log.mind_space(short=False)
+
+
+@pytest.mark.case(64)
+async def test_the_log_is_not_cut_beyond_a_checkpoint_that_is_not_durable_yet(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(log_compaction, "SCARCE_MARGIN_ENTRIES", 1)
+    for number in range(4):
+        await rig.apply(rig.entry(rig.puts(["k"], b"%d" % number)))
+    rig.applier.checkpoints.take()
+    await until_durable(rig, 4)
+    synced = threading.Event()
+    sync_data = checkpoint_module.sync_data
+
+    def slowly(environment: lmdb.Environment) -> None:
+        assert synced.wait(30)
+        sync_data(environment)
+
+    monkeypatch.setattr(checkpoint_module, "sync_data", slowly)
+    try:
+        for number in range(8):
+            await rig.apply(rig.entry(rig.puts(["k"], b"%d" % number)))
+        rig.applier.checkpoints.take()
+        await rig.apply(rig.entry(rig.puts(["k"], b"last")))
+        rig.applier.log.mind_space(short=True)
+        behind_the_cut: asyncio.Future[BaseException | None] = asyncio.get_running_loop().create_future()
+        rig.writer.compact(0, behind_the_cut.set_result)
+        assert await behind_the_cut is None
+        assert rig.log.first_index() <= rig.state.durable_applied_index + 1 == 5
+    finally:
+        synced.set()
+    await until_durable(rig, 12)
+    await until_cut(rig, 12)
+    rig.applier.log.mind_space(short=False)
+
+
+async def test_the_log_is_cut_again_if_space_becomes_short_during_a_cut(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(log_compaction, "SCARCE_MARGIN_ENTRIES", 3)
+    compact = rig.writer.compact
+    held: list[Callable[[], None]] = []
+    monkeypatch.setattr(rig.writer, "compact", lambda index, done: held.append(lambda: compact(index, done)))
+    for number in range(12):
+        await rig.apply(rig.entry(rig.puts(["k"], b"%d" % number)))
+    rig.applier.checkpoints.take()
+    await until_durable(rig, 12)
+    async with asyncio.timeout(20):
+        while not held:  # noqa: ASYNC110
+            await asyncio.sleep(0.001)
+    rig.applier.log.mind_space(short=True)
+    assert len(held) == 1
+    monkeypatch.setattr(rig.writer, "compact", compact)
+    held[0]()
+    await until_cut(rig, 10)
+    rig.applier.log.mind_space(short=False)
+
+
+async def test_a_stop_during_a_checkpoint_is_clean_although_another_one_is_due(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stopping, sync_data = threading.Event(), checkpoint_module.sync_data
+
+    def slowly(environment: lmdb.Environment) -> None:
+        stopping.wait(10)
+        sync_data(environment)
+
+    monkeypatch.setattr(checkpoints, "CHECKPOINT_COMMANDS", 1)
+    monkeypatch.setattr(checkpoint_module, "sync_data", slowly)
+    await rig.apply(rig.entry(rig.puts(["a"], b"1")))
+    await rig.apply(rig.entry(rig.puts(["a"], b"2")))
+    asyncio.get_running_loop().call_soon(stopping.set)
+    assert await rig.applier.close()
+    assert rig.halts == []
+
+
+async def test_a_checkpoint_that_ends_while_the_node_stops_does_not_cut_the_log(rig: Rig) -> None:
+    errors: list[dict[str, Any]] = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context))
+    await rig.apply(rig.entry(rig.puts(["k"], b"1")))
+    rig.writer.close()
+    rig.applier.checkpoints.take()
+    await until_durable(rig, 1)
+    await rig.applier.close()
+    assert errors == []
+
+
+async def prepared_of(rig: Rig, path: Path, batches: int) -> PreparedState:
+    """Return a verified copy of another node's state that is `batches` entries ahead of this one."""
+    other = Rig(path)
+    try:
+        for number in range(rig.index + batches):
+            await other.apply(other.entry(other.puts([f"k{n:02d}" for n in range(50)], b"%d" % number)))
+        made: asyncio.Future[SnapshotFile | BaseException] = asyncio.get_running_loop().create_future()
+        other.snapshot_disk.make(made.set_result)
+        file = await made
+        assert isinstance(file, SnapshotFile)
+        content = (path / file.name).read_bytes()
+    finally:
+        await other.close()
+    build = rig.snapshot_disk.build()
+    for at in range(0, len(content), 5_000):
+        build.feed(content[at : at + 5_000], lambda error: None)
+    done: asyncio.Future[PreparedState | BaseException] = asyncio.get_running_loop().create_future()
+    build.finish(done.set_result)
+    prepared = await done
+    assert not isinstance(prepared, BaseException), prepared
+    return prepared
+
+
+async def make_current(rig: Rig, prepared: PreparedState) -> None:
+    """Make the prepared state current and begin a new log, as the driver does."""
+    loop = asyncio.get_running_loop()
+    metadata = prepared.metadata
+    written: asyncio.Future[BaseException | None] = loop.create_future()
+    rig.writer.install(
+        lambda: rig.snapshot_disk.make_current(prepared),
+        HardState(1, 1, metadata.index),
+        metadata.index,
+        metadata.term,
+        written.set_result,
+    )
+    assert await written is None
+
+
+async def adopt(rig: Rig, prepared: PreparedState, on_adopted: Callable[[], None] = lambda: None) -> None:
+    """Make the prepared state current, and let the applier continue with it."""
+    await make_current(rig, prepared)
+    adopted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+
+    def done(error: BaseException | None) -> None:
+        assert error is None
+        on_adopted()
+        adopted.set_result(None)
+
+    rig.applier.replace(lambda: rig.snapshot_disk.adopt(prepared), done)
+    await adopted
+    rig.index = prepared.metadata.index
+
+
+def state_of(rig: Rig) -> tuple[int, int, int]:
+    with rig.state.read() as tables:
+        return rig.machine.applied_index, Reader(tables).applied_index, tables.count(Table.INDEX)
+
+
+async def test_an_adopted_state_replaces_the_old_one_and_later_entries_are_applied_to_it(
+    rig: Rig, tmp_path: Path
+) -> None:
+    await rig.overwrite(3)
+    told: list[str] = []
+    rig.events.changed = lambda: told.append("applied")
+    reader = rig.state.read()
+    before = reader.count(Table.INDEX)
+    old_path = rig.state.path
+    prepared = await prepared_of(rig, tmp_path / "other", 4)
+    await adopt(rig, prepared, lambda: told.append("adopted"))
+    assert told == ["adopted", "applied"]
+    assert state_of(rig) == (7, 7, 50)
+    assert rig.log.first_index() == 8
+    # An open read transaction still sees the old state.
+    assert reader.count(Table.INDEX) == before == 500
+    assert old_path.exists()
+    reader.__exit__(None, None, None)
+    await rig.apply(rig.entry(rig.puts(["new"], b"v")))
+    assert state_of(rig) == (8, 8, 51)
+
+
+async def test_waiting_entries_that_an_adopted_state_already_holds_are_not_applied_again(
+    rig: Rig, tmp_path: Path
+) -> None:
+    await rig.apply(rig.entry(rig.puts(["a"], b"v")))
+    prepared = await prepared_of(rig, tmp_path / "other", 5)
+    await make_current(rig, prepared)
+    called: list[object] = []
+    rig.applier.apply([rig.entry(rig.puts(["b"], b"v"))], {}, called.append, lazily=True)
+    rig.applier.replace(
+        lambda: rig.snapshot_disk.adopt(prepared), lambda error: called.append(error or "adopted")
+    )
+    rig.applier.apply_now()
+    rig.index = prepared.metadata.index
+    assert called == ["adopted"]
+    assert rig.machine.applied_index == prepared.metadata.index
+    async with asyncio.timeout(20):
+        while rig.applier._lazy_timer is not None:  # noqa: ASYNC110 - there is no event for it
+            await asyncio.sleep(0.001)
+        await rig.apply(rig.entry(rig.puts(["c"], b"v")), lazily=True)
+
+
+async def test_a_state_is_adopted_after_a_running_transaction_and_a_running_checkpoint(
+    rig: Rig, tmp_path: Path
+) -> None:
+    keys = [f"k/{number:05d}" for number in range(KEYS_ON_LOOP_MAX + 500)]
+    for at in range(0, len(keys), 500):
+        await rig.apply(rig.entry(rig.puts(keys[at : at + 500], b"v")))
+    prepared = await prepared_of(rig, tmp_path / "other", 5)
+    delete = CommandBatch()
+    operation = delete.commands.add(serial=1).delete
+    operation.key, operation.range_end = b"k/", b"k0"
+    results: list[object] = []
+    entry = rig.entry(delete)
+    rig.applier.checkpoints.take()
+    rig.applier.apply([entry], {}, results.append, lazily=False)
+    assert rig.applier.is_busy
+    await adopt(rig, prepared)
+    assert len(results) == 1
+    assert state_of(rig) == (prepared.metadata.index, prepared.metadata.index, 50)
+
+
+async def test_a_sweep_of_the_old_state_does_not_continue_in_the_new_one(rig: Rig, tmp_path: Path) -> None:
+    await rig.overwrite(8)
+    rig.events.needs_before = lambda _: True
+    await rig.apply(rig.entry_of(CompactTo(rig.machine.revision - 1)))
+    with rig.state.write() as tables:
+        rig.machine.sweep(tables, 300)
+    assert rig.machine.sweep_pending
+    await rig.apply(rig.entry(rig.puts(["a"], b"v")))
+    await adopt(rig, await prepared_of(rig, tmp_path / "other", 5))
+    assert not rig.machine.sweep_pending
+    rig.events.needs_before = lambda _: False
+    await rig.apply(rig.entry_of(CompactTo(rig.machine.revision - 1)))
+    await rig.until_swept()
+    with rig.state.read() as tables:
+        check_state(tables)
+
+
+async def test_a_stop_between_making_a_state_current_and_adopting_it_keeps_the_state_and_the_log(
+    tmp_path: Path,
+) -> None:
+    rig = Rig(tmp_path / "own")
+    await rig.overwrite(2)
+    prepared = await prepared_of(rig, tmp_path / "other", 5)
+    await make_current(rig, prepared)
+    index = prepared.metadata.index
+    rig.writer.close()
+    await rig.applier.close()
+    rig.snapshot_disk.close()
+    rig.state.close(clean=False)
+    rig.log.close()
+    again = Rig(tmp_path / "own", create=False)
+    assert again.machine.applied_index == index
+    assert again.log.first_index() == index + 1
+    assert await again.close()
+
+
+async def test_the_log_drops_its_first_entry_at_once_but_no_entry_that_is_still_needed(rig: Rig) -> None:
+    needed: list[int | None] = [1]
+    rig.events.log_needed_from = lambda: needed[0]
+    await rig.apply(rig.entry(rig.puts(["a"], b"v")))
+    async with asyncio.timeout(20):
+        while rig.log.first_index() != 2:  # noqa: ASYNC110 - there is no event for it
+            await asyncio.sleep(0.001)
+    rig.applier.log.margin_entries = 1
+    for _ in range(8):
+        await rig.apply(rig.entry(rig.puts(["a"], b"v")))
+    await checkpointed(rig)
+    assert rig.log.first_index() == 2
+    needed[0] = 4
+    await log_begins(rig, lambda: 5)
+    needed[0] = None
+    await log_begins(rig, lambda: rig.index)
+
+
+async def log_begins(rig: Rig, index: Callable[[], int]) -> None:
+    """Write until the log begins at `index`. A checkpoint that ends during a cut starts no cut, but the next
+    one does."""
+    async with asyncio.timeout(20):
+        while True:
+            await rig.apply(rig.entry(rig.puts(["a"], b"v")))
+            await checkpointed(rig)
+            if rig.log.first_index() == index():
+                return
+
+
+async def checkpointed(rig: Rig) -> None:
+    """Wait until the whole state is durable and no cut of the log is under way."""
+    async with asyncio.timeout(20):
+        while rig.state.durable_applied_index < rig.index or rig.applier.log.is_under_way:
+            rig.applier.checkpoints.take()
+            await asyncio.sleep(0.001)

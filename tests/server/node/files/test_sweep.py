@@ -1,0 +1,170 @@
+"""The sweep after a compaction, with a real state."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from raftstate.pb.v1.pipeline_pb2 import CommandBatch
+from raftstate.server.machine.reader import Reader
+from raftstate.server.machine.rows.tables import WriteTables
+from raftstate.server.machine.types import BatchResult, CompactTo
+from raftstate.server.node.files.sweep import CHANGES, PAUSE_S, PAUSE_S_MIN, SLICE_NS
+from tests.server.node.files.rig import Rig
+
+
+async def test_old_changes_are_swept_in_slices_and_entries_are_applied_in_between(
+    rig: Rig,
+) -> None:
+    await rig.overwrite(4)
+    compacted = rig.machine.revision
+    sizes: list[int] = []
+    sweep = rig.machine.sweep
+
+    def watched(tables: WriteTables, changes_max: int) -> int:
+        walked = sweep(tables, changes_max)
+        sizes.append(walked)
+        return walked
+
+    rig.machine.sweep = watched  # type: ignore[method-assign]
+    await rig.apply(rig.entry_of(CompactTo(compacted)))
+    assert rig.changes() == 2_000  # the compaction itself deletes no rows
+    between: list[int] = []
+    while rig.machine.sweep_pending:
+        await rig.apply(rig.entry(rig.puts(["new"], b"v")))
+        between.append(len(sizes))
+        await asyncio.sleep(0.001)
+    assert len(set(between)) > 1
+    # The sweep visits 2,000 changes and deletes 1,500 of them. The newest change of each key stays.
+    assert sum(sizes) == 2_000 + 1_500
+    assert sizes[0] <= CHANGES
+    assert rig.changes() == 500 + len(between)
+    with rig.state.read() as tables:
+        assert Reader(tables).range(b"k", b"l").count == 500
+
+
+async def test_a_sweep_that_a_stop_interrupted_goes_on_after_the_next_start_and_is_checkpointed(
+    tmp_path: Path,
+) -> None:
+    first = Rig(tmp_path)
+    await first.overwrite(6)
+    await first.apply(first.entry_of(CompactTo(first.machine.revision)))
+    async with asyncio.timeout(20):
+        while first.changes() == 3_000:  # noqa: ASYNC110 - there is no event for it
+            await asyncio.sleep(0.001)
+    assert await first.close()
+    second = Rig(tmp_path, create=False)
+    assert second.machine.sweep_pending
+    assert 500 < second.changes() < 3_000
+    second.applier.start()
+    await second.until_swept()
+    assert second.changes() == 500
+    async with asyncio.timeout(20):  # a checkpoint follows although no entry is applied
+        while second.state.dirtied_bytes:  # noqa: ASYNC110 - the next checkpoint comes within a second
+            await asyncio.sleep(0.01)
+    assert await second.close()
+    assert second.halts == []
+
+
+async def test_the_end_of_a_sweep_is_logged_once(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO, "raftstate.node.files.sweep")
+    await rig.overwrite(4)
+    compacted = rig.machine.revision
+    await rig.apply(rig.entry_of(CompactTo(compacted)))
+    await rig.until_swept()
+    await rig.apply(rig.entry(rig.puts(["new"], b"v")))
+    said = [record.getMessage() for record in caplog.records]
+    assert said == [f"history deleted compacted_revision={compacted}"]
+
+
+async def test_slices_grow_while_they_are_quick_and_shrink_when_they_are_not(rig: Rig) -> None:
+    sweep = rig.applier._sweep
+    sizes = []
+    for took_ns in [SLICE_NS // 4, SLICE_NS // 4, SLICE_NS * 2, SLICE_NS - 1, *[SLICE_NS * 2] * 12]:
+        sweep._set_pace(sweep._changes, took_ns)
+        sizes.append(sweep._changes)
+    start = CHANGES
+    assert sizes[:4] == [2 * start, 4 * start, 2 * start, 2 * start]
+    assert sizes[-1] == 1
+    sweep._set_pace(0, 1)
+    assert sweep._changes == 1  # a slice with few changes does not show how long a full one takes
+
+
+async def test_sweeps_pause_for_less_time_while_compactions_come_faster_than_sweeps_end(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock, sweep = rig.applier._clock, rig.applier._sweep
+    pauses: list[float] = []
+    call_later = clock.call_later
+
+    def watched(delay_s: float, callback: Callable[[], None]) -> object:
+        if callback == sweep._put_slice:
+            pauses.append(delay_s)
+        return call_later(delay_s, callback)
+
+    monkeypatch.setattr(clock, "call_later", watched)
+    rig.events.needs_before = lambda _: len(pauses) < 40  # no sweep ends during the first 40 pauses
+    await rig.overwrite(4)
+    for revision in range(500, 1_500, 100):
+        await rig.apply(rig.entry_of(CompactTo(revision)))
+    await rig.until_swept()
+    assert pauses[0] >= PAUSE_S
+    assert min(pauses) == PAUSE_S_MIN
+    pauses.clear()
+    await rig.apply(rig.entry_of(CompactTo(rig.machine.revision)))
+    assert pauses[0] >= PAUSE_S
+    pauses += [0.0] * 40  # end the last sweep
+
+
+async def test_no_history_is_swept_while_a_reader_needs_it(rig: Rig) -> None:
+    await rig.overwrite(2)
+    needed: list[int] = []
+    is_needed = True
+
+    def needs_before(revision: int) -> bool:
+        needed.append(revision)
+        return is_needed
+
+    rig.events.needs_before = needs_before
+    compacted = rig.machine.revision
+    await rig.apply(rig.entry_of(CompactTo(compacted)))
+    async with asyncio.timeout(20):
+        while len(needed) < 3:  # noqa: ASYNC110 - there is no event for it
+            await asyncio.sleep(0.001)
+    assert (rig.changes(), set(needed)) == (1_000, {compacted})
+    is_needed = False
+    await rig.until_swept()
+    assert rig.changes() == 500
+
+
+async def test_a_sweep_waits_for_a_transaction_on_a_thread(rig: Rig) -> None:
+    await rig.overwrite(6)
+    await rig.apply(*(rig.entry(rig.puts([f"d/{at}/{n}" for n in range(500)], b"v")) for at in range(5)))
+    deletes = CommandBatch()
+    operation = deletes.commands.add(serial=1).delete
+    operation.key, operation.range_end = b"d/", b"d0"
+    await rig.apply(rig.entry_of(CompactTo(rig.machine.revision)))
+    swept: list[bool] = []
+    sweep = rig.machine.sweep
+
+    def watched(tables: WriteTables, changes_max: int) -> int:
+        swept.append(rig.applier.is_busy)
+        return sweep(tables, changes_max)
+
+    rig.machine.sweep = watched  # type: ignore[method-assign]
+    deleting = asyncio.ensure_future(rig.apply(rig.entry(deletes)))
+    async with asyncio.timeout(20):
+        while not rig.applier.is_busy:  # noqa: ASYNC110 - there is no event for it
+            await asyncio.sleep(0)
+    rig.applier._sweep._put_slice()  # its timer may do this at any time
+    result = (await deleting)[0].items[0]
+    assert isinstance(result, BatchResult)
+    assert result.answers[0].deleted == 2_500
+    await rig.until_swept()
+    assert swept.count(True) == 0 < len(swept)
+    with rig.state.read() as tables:
+        assert Reader(tables).range(b"k", b"l").count == 500

@@ -1,0 +1,471 @@
+"""A node's service interface with real stores: what its reads wait for, and what they return."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import threading
+import time
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AbstractAsyncContextManager
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import Mock
+
+import msgspec
+import pytest
+
+from raftstate.errors import (
+    ClosedError,
+    DataLossError,
+    DeadlineError,
+    FailedPreconditionError,
+    OutOfRangeError,
+    StorageError,
+)
+from raftstate.pb.v1 import cluster_pb2
+from raftstate.pb.v1.pipeline_pb2 import CommandBatch
+from raftstate.server.machine.machine import Machine
+from raftstate.server.machine.reader import LeaseStatus, Sort, SortTarget
+from raftstate.server.machine.rows.tables import Table
+from raftstate.server.machine.types import Batch, BatchResult, EntryResult, Envelope, Member
+from raftstate.server.node.clock import LoopClock
+from raftstate.server.node.consensus.driver import Driver
+from raftstate.server.node.environment import Timing, World
+from raftstate.server.node.files.applier import KEYS_ON_LOOP_MAX, ApplierEvents, StateApplier
+from raftstate.server.node.local_service import LocalService
+from raftstate.server.node.members.membership import Membership
+from raftstate.server.node.members.peer_access import OwnMember
+from raftstate.server.node.peers.messages import PeerBody
+from raftstate.server.node.reader import LocalReader
+from raftstate.server.node.service import ReadConsistency, WatchSpec
+from raftstate.server.node.snapshots.disk import StateSnapshots
+from raftstate.server.node.startup import StartStorage
+from raftstate.server.raft.config import Config
+from raftstate.server.raft.rawnode import RawNode
+from raftstate.server.raft.types import ConfState, Entry, HardState
+from raftstate.server.storage.log.log import LogStore
+from raftstate.server.storage.log.writer import LogWriter
+from raftstate.server.storage.state.state import StateStore
+
+MODES = list(ReadConsistency)
+
+
+class NoNetwork:
+    """The network of a node that is alone."""
+
+    def send(self, to: int, body: PeerBody) -> bool:
+        return False
+
+
+class Rig:
+    """A cluster of one node. `backlog` has the entries that its log holds at the start, committed but not
+    applied."""
+
+    def __init__(self, path: Path, backlog: Sequence[Entry] = ()) -> None:
+        loop = asyncio.get_running_loop()
+        clock = LoopClock(loop)
+        self.halts: list[BaseException] = []
+        self.damage: list[DataLossError] = []
+        self.log = LogStore.open(path / "log", map_bytes=1 << 28, create=True)
+        if backlog:
+            self.log.publish(self.log.write(HardState(1, 1, backlog[-1].index), backlog))
+        self.state = StateStore.create(path, map_bytes=1 << 28)
+        with self.state.write() as tables:
+            Machine.bootstrap(tables, 7, [Member(1, 1, "n1", "peer", "client")])
+        with self.state.read() as tables:
+            self.machine = machine = Machine(tables)
+        self.writer = LogWriter(self.log, loop.call_soon_threadsafe, clock_ns=clock.monotonic_ns)
+        self.snapshot_disk = StateSnapshots(self.state, path, 7)
+        self.applier = StateApplier(
+            machine,
+            self.state,
+            self.writer,
+            clock,
+            self.halts.append,
+            log_margin_bytes=1 << 20,
+            log_margin_entries=10_000,
+            events=ApplierEvents(changed=lambda: self.node.watch_hub.applied()),
+        )
+        config = Config(
+            id=1,
+            storage=StartStorage(self.log, machine.conf_state(), 0, self.log.snapshot),
+            random=random.Random(1),
+            election_ticks=27,
+            heartbeat_ticks=1,
+            async_storage_writes=True,
+            check_quorum=True,
+            pre_vote=True,
+            disable_proposal_forwarding=True,
+        )
+        world = World(
+            clock,
+            NoNetwork(),
+            self.writer,
+            self.applier,
+            random.Random(1),
+            self.halts.append,
+            self.snapshot_disk,
+        )
+        self.driver = Driver(RawNode(config), machine, world, Timing(15, 405))
+        own = OwnMember(7, 1, 1, "n1", "peer", "client")
+        membership = Membership(self.driver, own, lambda: None)
+        self.node = LocalService(
+            self.driver,
+            membership,
+            self.log,
+            self.state,
+            on_damage=self.damage.append,
+            applier=self.applier,
+            scrubber=Mock(times_ms=lambda: (0, 0)),
+            defragmenter=Mock(free_bytes=lambda: 0, why="", done_bytes=0, total_bytes=0),
+            eraser=Mock(erased_index=0),
+            name="n1",
+            version="0",
+        )
+        self.driver.start()
+
+    async def write(self, batch: CommandBatch) -> tuple[int, BatchResult]:
+        item = Batch(batch.SerializeToString())
+        index, _, result = await self.node.write(item, commands=len(batch.commands), timeout_s=5)
+        assert isinstance(result, BatchResult)
+        return index, result
+
+    async def put(self, key: bytes, value: bytes = b"", lease: int = 0) -> int:
+        batch = CommandBatch()
+        put = batch.commands.add(serial=1).put
+        put.key, put.value, put.lease = key, value, lease
+        return (await self.write(batch))[0]
+
+    async def close(self) -> None:
+        self.driver.stop()
+        self.writer.close()
+        self.node.close()
+        clean = await self.applier.close()
+        self.snapshot_disk.close()
+        self.state.close(clean=clean)
+        self.log.close()
+
+
+async def test_a_read_just_after_a_start_sees_all_entries_that_were_committed_before(
+    tmp_path: Path,
+) -> None:
+    entries = []
+    for index in range(1, 21):
+        batch = CommandBatch()
+        put = batch.commands.add(serial=1).put
+        put.key, put.value = b"k", b"%d" % index + bytes(100_000)
+        item = Batch(batch.SerializeToString())
+        entries.append(Entry(index, 1, data=msgspec.msgpack.encode(Envelope(0, 0, [item]))))
+    rig = Rig(tmp_path, entries)
+    try:
+        assert rig.driver.applied_index == 0
+        async with reader(rig, ReadConsistency.LOCAL) as found:
+            pair = found.get(b"k")
+            assert pair is not None
+            assert pair.version == 20
+    finally:
+        await rig.close()
+
+
+async def test_a_read_of_a_node_that_can_t_replay_its_log_is_refused_at_once_and_says_why(
+    tmp_path: Path,
+) -> None:
+    entries = [Entry(index, 1, data=msgspec.msgpack.encode(Envelope(0, 0, []))) for index in range(1, 6)]
+    rig = Rig(tmp_path, entries)
+    try:
+        rig.log.note_damage(3)
+        with pytest.raises(
+            DataLossError, match=r"applied 0 of the 5 entries .* entry 3 of its log is damaged"
+        ):
+            async with reader(rig, ReadConsistency.LOCAL, timeout_s=3600):
+                pass
+    finally:
+        await rig.close()
+
+
+@pytest.fixture
+async def rig(tmp_path: Path) -> AsyncIterator[Rig]:
+    rig = Rig(tmp_path)
+    async with asyncio.timeout(10):
+        while rig.driver.applied.birth is None:  # noqa: ASYNC110 - no other entry comes by itself
+            await asyncio.sleep(0.001)
+    yield rig
+    await rig.close()
+    assert rig.halts == []
+
+
+def reader(
+    rig: Rig, mode: ReadConsistency, min_applied_index: int = 0, timeout_s: float = 5
+) -> AbstractAsyncContextManager[LocalReader]:
+    return rig.node.reader(
+        mode, max_staleness_ms=60_000, timeout_s=timeout_s, min_applied_index=min_applied_index
+    )
+
+
+@pytest.mark.case(35)
+@pytest.mark.parametrize("mode", MODES)
+async def test_a_read_waits_until_the_index_that_it_names_is_applied(rig: Rig, mode: ReadConsistency) -> None:
+    index = await rig.put(b"a", b"1")
+
+    async def read() -> bytes | None:
+        async with reader(rig, mode, index + 1) as state:
+            assert state.applied_index > index
+            pair = state.get(b"a")
+            return None if pair is None else pair.value
+
+    reading = asyncio.ensure_future(read())
+    await asyncio.sleep(0)
+    assert not reading.done()
+    await rig.put(b"a", b"2")
+    assert await reading == b"2"
+
+
+@pytest.mark.parametrize("mode", MODES)
+async def test_a_read_of_an_index_that_is_not_applied_in_time_says_how_far_this_node_is(
+    rig: Rig, mode: ReadConsistency
+) -> None:
+    index = await rig.put(b"a")
+    with pytest.raises(DeadlineError, match=f"waited for log index {index + 9}.*has applied {index}"):
+        async with reader(rig, mode, index + 9, timeout_s=0.03):
+            pass
+
+
+async def test_a_read_that_waits_when_the_node_stops_gets_an_error(rig: Rig) -> None:
+    index = await rig.put(b"a")
+
+    async def read() -> None:
+        async with reader(rig, ReadConsistency.LOCAL, index + 9):
+            pass
+
+    reading = asyncio.ensure_future(read())
+    await asyncio.sleep(0)
+    rig.driver.stop()
+    with pytest.raises(ClosedError):
+        await reading
+
+
+async def test_reads_use_a_recent_confirmation_and_report_the_age_of_the_state(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await rig.put(b"a", b"1")
+
+    async def age_us(mode: ReadConsistency) -> int | None:
+        async with rig.node.reader(mode, max_staleness_ms=1_000_000, timeout_s=5) as state:
+            return state.staleness_bound_us
+
+    assert await age_us(ReadConsistency.LOCAL) is None
+    for mode in (ReadConsistency.BOUNDED, ReadConsistency.LOCAL, ReadConsistency.LINEARIZABLE):
+        age = await age_us(mode)
+        assert age is not None
+        assert 0 < age < 1e9
+    real = rig.node._clock.boot_ns
+    monkeypatch.setattr(rig.node._clock, "boot_ns", lambda: real() + 600 * 10**9)
+    monkeypatch.setattr(rig.node._clock, "wall_ns", lambda: time.time_ns() + 600 * 10**9)
+    for mode in (ReadConsistency.BOUNDED, ReadConsistency.LOCAL):
+        age = await age_us(mode)
+        assert age is not None
+        assert 600e6 < age < 1e9
+
+
+async def test_reads_of_the_past_reach_from_the_compacted_revision_to_the_latest(rig: Rig) -> None:
+    for value in (b"1", b"2", b"3"):
+        await rig.put(b"a", value)  # revisions 2, 3, 4
+    batch = CommandBatch()
+    batch.commands.add(serial=1).compact.revision = 3
+    await rig.write(batch)
+    by_value = Sort(SortTarget.VALUE, descending=True)
+    async with reader(rig, ReadConsistency.LINEARIZABLE) as state:
+        past = state.get(b"a", revision=3)
+        assert past is not None
+        assert past.value == b"2"
+        page = await state.range(
+            b"a",
+            None,
+            limit=0,
+            keys_only=False,
+            count_only=False,
+            bytes_max=1 << 20,
+            revision=3,
+            sort=by_value,
+        )
+        assert page.kvs == [past]
+        for revision in (2, 5):
+            with pytest.raises(OutOfRangeError, match="valid are 3 to 4"):
+                state.get(b"a", revision=revision)
+    assert rig.node.status().compacted_revision == 3
+
+
+async def test_a_lease_is_returned_with_its_remaining_time_and_its_keys(rig: Rig) -> None:
+    batch = CommandBatch()
+    for serial, lease in enumerate((5, 6, 7)):
+        grant = batch.commands.add(serial=serial).lease_grant
+        grant.id, grant.ttl_ms = lease, 60_000
+    await rig.write(batch)
+    await rig.put(b"b", lease=6)
+    await rig.put(b"a", lease=6)
+    async with reader(rig, ReadConsistency.LINEARIZABLE) as state:
+        found = await state.lease(6, keys_bytes_max=100)
+        assert found is not None
+        status, keys = found
+        assert (status.id, status.ttl_ms, status.key_count, keys) == (6, 60_000, 2, [b"a", b"b"])
+        assert 0 < status.remaining_ms <= 60_000
+        without_keys = await state.lease(6, keys_bytes_max=0)
+        assert without_keys is not None
+        assert without_keys[1] == []
+        assert await state.lease(8, keys_bytes_max=100) is None
+        page, more = await state.leases(above=5, limit=1)
+        assert ([lease.id for lease in page], more) == ([6], True)
+        assert isinstance(page[0], LeaseStatus)
+    assert rig.node.status().leases == 3
+
+
+async def test_the_node_measures_each_field_of_its_status(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+    """`raftstate.server.rpc.cluster` sets the header, and the fields about the caller."""
+    fields = cluster_pb2.StatusResponse.DESCRIPTOR.fields_by_name
+    monkeypatch.setattr(cluster_pb2, "StatusResponse", SimpleNamespace)
+    assert vars(rig.node.status()).keys() | {"header", "restricted", "user", "rights"} == {*fields}
+
+
+async def test_watches_are_counted_and_receive_applied_changes(rig: Rig) -> None:
+    watches = rig.node.watches()
+    await watches.create(WatchSpec(1, b"a", None, 0), timeout_s=5)
+    assert (await watches.next()).created
+    assert rig.node.status().watches == 1
+    await rig.put(b"a", b"1")
+    news = await watches.next()
+    assert [event.kv.value for _, events in news.events for event in events] == [b"1"]
+    watches.close()
+    assert rig.node.status().watches == 0
+
+
+async def test_a_node_that_halts_sends_its_watches_nothing_more(rig: Rig) -> None:
+    watches = rig.node.watches()
+    await watches.create(WatchSpec(1, b"a", None, 0), timeout_s=5)
+    assert (await watches.next()).created
+    rig.driver.halt(StorageError("the disk failed"))
+    assert [str(error) for error in rig.halts] == ["the disk failed"]
+    rig.halts.clear()
+    # The state may be replaced by one that lacks a part of the history, and the halted driver would not learn
+    # of it.
+    rig.node.watch_hub.applied()
+    with pytest.raises(ClosedError):
+        await asyncio.wait_for(watches.next(), 5)
+
+
+def puts(*keys: str) -> CommandBatch:
+    batch = CommandBatch()
+    for serial, key in enumerate(keys, 1):
+        batch.commands.add(serial=serial).put.key = key.encode()
+    return batch
+
+
+async def test_while_a_thread_applies_entries_the_node_reports_the_state_before_them(rig: Rig) -> None:
+    keys = [f"k/{number:05d}" for number in range(KEYS_ON_LOOP_MAX + 100)]
+    for at in range(0, len(keys), 500):
+        await rig.write(puts(*keys[at : at + 500]))
+    digest, revision, applied_index = rig.node.status().digest, rig.node.revision, rig.node.applied_index
+    looked: list[bool] = []
+    rig.driver.upkeep.look = lambda _now_ns, _index: looked.append(  # type: ignore[method-assign]
+        rig.applier.is_busy
+    )
+    apply = rig.machine.apply
+    applied, commit = threading.Event(), threading.Event()
+
+    def held(*args: Any, **kwargs: Any) -> list[EntryResult]:
+        results = apply(*args, **kwargs)
+        applied.set()
+        commit.wait(20)
+        return results
+
+    rig.machine.apply = held  # type: ignore[method-assign]
+    long = puts("first")
+    delete = long.commands.add(serial=2).delete
+    delete.key, delete.range_end = b"k/", b"k0"
+    writing = asyncio.ensure_future(rig.write(long))
+    async with asyncio.timeout(20):
+        while not applied.is_set():  # noqa: ASYNC110 - a thread sets it
+            await asyncio.sleep(0.001)
+    rig.driver._tick()
+    meanwhile = rig.node.status().digest, rig.node.revision, rig.node.applied_index
+    ahead = rig.machine.revision
+    commit.set()
+    assert ahead == revision + 2
+    assert meanwhile == (digest, revision, applied_index)
+    index, _ = await writing
+    assert (rig.node.revision, rig.node.applied_index) == (revision + 2, index)
+    assert rig.node.status().digest != digest
+    rig.driver._tick()
+    assert looked.count(True) == 0 < len(looked)
+
+
+async def test_a_leader_refuses_at_once_to_hand_over_to_a_voter_that_it_does_not_reach(rig: Rig) -> None:
+    await rig.put(b"k")
+    with pytest.raises(FailedPreconditionError, match="n1 is the only voter"):
+        await rig.node.transfer_leader(0, timeout_s=60)
+    alone = rig.driver.applied
+    rig.driver.applied = alone._replace(
+        members=(*alone.members, Member(2, 1, "n2", "peer", "client")), conf_state=ConfState((1, 2))
+    )
+    for target in (0, 2):
+        with pytest.raises(FailedPreconditionError, match="n1 leads, and can't reach n2: start what is down"):
+            await rig.node.transfer_leader(target, timeout_s=60)
+
+
+async def test_the_driver_knows_whether_its_node_has_watches(rig: Rig) -> None:
+    assert not rig.driver.is_followed()
+    watches = rig.node.watches()
+    await watches.create(WatchSpec(1, b"k", b"k\0", 2), timeout_s=1)
+    assert rig.driver.is_followed()
+    watches.close()
+    assert not rig.driver.is_followed()
+
+
+async def test_a_node_asks_for_new_commits_as_soon_as_it_has_a_watch(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    asks = Mock()
+    monkeypatch.setattr(rig.driver, "ask_for_commits", asks)
+    watches = rig.node.watches()
+    await watches.create(WatchSpec(1, b"k", b"k\0", 2), timeout_s=1)
+    asks.assert_called_once_with()
+    await watches.create(WatchSpec(2, b"k", b"k\0", 2), timeout_s=1)
+    asks.assert_called_once_with()  # each tick asks again while there are watches
+    watches.close()
+
+
+@pytest.mark.case(73)
+@pytest.mark.parametrize("mode", MODES)
+async def test_a_read_under_way_returns_nothing_once_the_state_is_known_to_be_wrong(
+    rig: Rig, mode: ReadConsistency
+) -> None:
+    await rig.put(b"a", b"1")
+    async with reader(rig, mode) as state:
+        rig.driver.fitness.limit("state", "it is odd", may_lead=False, may_read=False)
+        with pytest.raises(DataLossError, match="it is odd"):
+            state.get(b"a")
+        with pytest.raises(DataLossError, match="it is odd"):
+            await state.range(b"a", None, limit=0, keys_only=False, count_only=False, bytes_max=1 << 20)
+    with pytest.raises(DataLossError, match="it is odd"):
+        async with reader(rig, mode):
+            pass
+    rig.driver.fitness.lift("state")
+    async with reader(rig, mode) as state:
+        assert state.get(b"a") is not None
+
+
+@pytest.mark.case(56)
+async def test_a_read_that_meets_damage_reports_it_to_the_client_and_to_the_node(rig: Rig) -> None:
+    await rig.put(b"a", b"1")
+    found = rig.damage
+    with rig.state.write() as tables:
+        row = tables.get(Table.INDEX, b"a")
+        assert row is not None
+        tables.put(Table.INDEX, b"a", row[:-1] + bytes([row[-1] ^ 1]))
+    async with reader(rig, ReadConsistency.LOCAL) as state:
+        with pytest.raises(DataLossError, match="is damaged"):
+            state.get(b"a")
+        with pytest.raises(DataLossError, match="is damaged"):
+            await state.range(b"a", b"b", limit=0, keys_only=False, count_only=False, bytes_max=1 << 20)
+    assert len(found) == 2

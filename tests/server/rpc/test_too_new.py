@@ -1,0 +1,41 @@
+"""A node keeps commands out of the log until the cluster has the rules for them."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import pytest
+
+from raftstate.pb.v1 import common_pb2, kv_pb2, pipeline_pb2
+from raftstate.server.machine.types import KEYS_SINCE, plain
+from raftstate.server.rpc import writing
+from tests.server.rpc.guarded import KEY, SECRET, Guarded
+
+BATCH = pipeline_pb2.CommandBatch(commands=[{"serial": 1, "put": {"key": KEY, "needs": b"needed"}}])
+REQUESTS = [
+    ("KV/Put", kv_pb2.PutRequest(key=KEY, needs=b"needed")),
+    ("KV/Erase", kv_pb2.EraseRequest(key=b"needed", keep_other_history=True)),
+    ("Pipeline/Write", BATCH),
+]
+
+
+@pytest.mark.parametrize(("name", "request_"), REQUESTS)
+@pytest.mark.parametrize("is_behind", [False, True])
+async def test_new_commands_are_refused_by_an_old_cluster_but_not_by_a_node_that_is_behind(
+    guarded: Guarded, monkeypatch: pytest.MonkeyPatch, name: str, request_, is_behind: bool
+) -> None:
+    async def confirm(timeout_s: float) -> None:
+        node.machine_version += is_behind
+
+    monkeypatch.setattr(writing, "MOVE_WAIT_S", 0.05)
+    node = guarded.node
+    assert await guarded.ask("KV/Put", kv_pb2.PutRequest(key=b"needed"), SECRET) is None
+    node.machine_version, node.freshness = KEYS_SINCE - 1, SimpleNamespace(confirm=confirm)
+    node.items.clear()
+    refused = await guarded.ask(name, request_, SECRET)
+    assert [b"needed" in plain(item).raw for item in node.items] == [True] * is_behind
+    if is_behind:
+        assert refused is None
+    else:
+        assert refused.code == common_pb2.ERROR_CODE_UNIMPLEMENTED
+        assert "once all nodes run newer software" in refused.message

@@ -1,0 +1,178 @@
+"""Starts real etcds for tests: one member, or several that can be killed."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import time
+from collections.abc import Mapping
+from pathlib import Path
+from types import TracebackType
+from typing import Self
+
+import grpc
+import pytest
+
+from raftstate.engines.etcd.calls import STATUS
+from raftstate.pb.etcd import rpc_pb2
+from raftstate.supervisor import free_ports
+
+HOW_TO_INSTALL = "there is no etcd on PATH; on Debian: apt-get install etcd-server"
+START_TIMEOUT_S = 20.0
+STOP_TIMEOUT_S = 10.0
+_STARTS_MAX = 3
+"""A start fails if another process takes a port between the search for free ports and its use by etcd."""
+
+needs_etcd = pytest.mark.skipif(shutil.which("etcd") is None, reason=HOW_TO_INSTALL)
+
+
+class EtcdMissingError(Exception):
+    """etcd is not installed. The message says what to install."""
+
+
+class EtcdFailedError(Exception):
+    """etcd did not start. The message has the end of its log."""
+
+
+class EtcdServer:
+    """An etcd on free loopback ports. It ends with the `with` block.
+
+    Args:
+        folder: an empty folder for its data and logs.
+        members: the number of members, each with a process of its own.
+        options: further options of etcd, such as {"quota-backend-bytes": "2000000"}.
+
+    Raises:
+        EtcdMissingError: etcd is not installed.
+        EtcdFailedError: etcd did not start.
+    """
+
+    def __init__(self, folder: Path, members: int = 1, options: Mapping[str, str] | None = None) -> None:
+        binary = shutil.which("etcd")
+        if binary is None:
+            raise EtcdMissingError(HOW_TO_INSTALL)
+        self._binary = binary
+        self._folder = folder
+        self._count = members
+        self._options = options or {}
+        self._processes: dict[str, subprocess.Popen[bytes]] = {}
+        """The keys are the addresses for clients."""
+
+    @property
+    def addresses(self) -> list[str]:
+        """The client addresses of all members, as host:port, including those that were killed."""
+        return list(self._processes)
+
+    @property
+    def url(self) -> str:
+        """The URL for `raftstate.connect`."""
+        return f"etcd://{','.join(self.addresses)}"
+
+    @property
+    def version(self) -> str:
+        """The first line of `etcd --version`, such as "etcd Version: 3.4.23"."""
+        said = subprocess.run([self._binary, "--version"], capture_output=True, text=True, check=True)
+        return said.stdout.splitlines()[0]
+
+    def leader(self) -> str:
+        """Return the address of the leading member. Raises `grpc.RpcError` if a member does not answer."""
+        for address, process in self._processes.items():
+            if process.poll() is None:
+                status = _status(address)
+                if status.leader == status.header.member_id:
+                    return address
+        raise AssertionError("no member leads")
+
+    def kill(self, address: str) -> None:
+        """Kill a member, and wait until it is dead."""
+        self._processes[address].kill()
+        self._processes[address].wait()
+
+    def __enter__(self) -> Self:
+        try:
+            for number in range(1, _STARTS_MAX + 1):
+                if self._start(self._folder / f"start-{number}"):
+                    return self
+                self._stop()
+        except BaseException:
+            self._stop()
+            raise
+        raise EtcdFailedError(f"etcd did not start in {_STARTS_MAX} attempts; it logged:\n{self._log_tail()}")
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self._stop()
+
+    def _start(self, folder: Path) -> bool:
+        ports = free_ports(2 * self._count)
+        peers = {f"m{number}": f"http://127.0.0.1:{port}" for number, port in enumerate(ports[: self._count])}
+        # A single member's start takes little more than its election timeout, so that is kept short.
+        heartbeat_ms = 20 if self._count == 1 else 50
+        self._log = folder / "m0.log"
+        folder.mkdir()
+        for port, (name, peer_url) in zip(ports[self._count :], peers.items(), strict=True):
+            client_url = f"http://127.0.0.1:{port}"
+            options = {
+                "name": name,
+                "data-dir": str(folder / name),
+                "listen-client-urls": client_url,
+                "advertise-client-urls": client_url,
+                "listen-peer-urls": peer_url,
+                "initial-advertise-peer-urls": peer_url,
+                "initial-cluster": ",".join(f"{other}={url}" for other, url in peers.items()),
+                "heartbeat-interval": str(heartbeat_ms),
+                "election-timeout": str(10 * heartbeat_ms),
+                **self._options,
+            }
+            with (folder / f"{name}.log").open("wb") as log:
+                self._processes[f"127.0.0.1:{port}"] = subprocess.Popen(
+                    [self._binary, *(f"--{option}={value}" for option, value in options.items())],
+                    stdin=subprocess.DEVNULL,
+                    stdout=log,
+                    stderr=log,
+                    start_new_session=True,
+                    # ETCD_* variables that are meant for another etcd would configure this one, too.
+                    env={key: value for key, value in os.environ.items() if not key.startswith("ETCD_")},
+                )
+        deadline_s = time.monotonic() + START_TIMEOUT_S
+        return all(self._serves(address, deadline_s) for address in self._processes)
+
+    def _serves(self, address: str, deadline_s: float) -> bool:
+        """Wait until a member accepts clients, which takes a leader; return False if it never does."""
+        with grpc.insecure_channel(address) as channel:
+            ready = grpc.channel_ready_future(channel)
+            while self._processes[address].poll() is None and time.monotonic() < deadline_s:
+                try:
+                    ready.result(timeout=0.1)
+                except grpc.FutureTimeoutError:
+                    continue
+                return True
+            ready.cancel()
+        return False
+
+    def _stop(self) -> None:
+        for process in self._processes.values():
+            process.terminate()
+        for process in self._processes.values():
+            try:
+                process.wait(STOP_TIMEOUT_S)
+            except subprocess.TimeoutExpired:
+                process.kill()
+                process.wait()
+        self._processes.clear()
+
+    def _log_tail(self) -> str:
+        return "\n".join(self._log.read_text("utf-8", errors="replace").splitlines()[-15:])
+
+
+def _status(address: str) -> rpc_pb2.StatusResponse:
+    with grpc.insecure_channel(address) as channel:
+        ask = channel.unary_unary(
+            STATUS.path,
+            request_serializer=rpc_pb2.StatusRequest.SerializeToString,
+            response_deserializer=rpc_pb2.StatusResponse.FromString,
+        )
+        status: rpc_pb2.StatusResponse = ask(rpc_pb2.StatusRequest(), timeout=5)
+        return status

@@ -1,0 +1,90 @@
+"""Reads the documentation pages: code blocks, headings and links."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from pathlib import Path
+from typing import NamedTuple
+
+ROOT = Path(__file__).resolve().parents[3]
+README = ROOT / "README.md"
+PAGES = [README, *sorted((ROOT / "docs").glob("*.md")), ROOT / "chaos/README.md", ROOT / "tests/README.md"]
+LINKED_PAGES = [
+    *PAGES,
+    ROOT / "ARCHITECTURE.md",
+    ROOT / "CHANGELOG.md",
+    ROOT / "proto/raftstate/v1/README.md",
+]
+
+_FENCE = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+
+
+class Block(NamedTuple):
+    """A code block: its page, first line, language and text."""
+
+    page: str
+    line: int
+    language: str
+    text: str
+
+    @property
+    def id(self) -> str:
+        """The name of the block's test."""
+        return f"{self.page}:{self.line}"
+
+
+def blocks(language: str) -> list[Block]:
+    """Return all blocks in a language, in the order of the pages."""
+    return [block for page in PAGES for block in blocks_of(page) if block.language == language]
+
+
+def blocks_of(page: Path) -> list[Block]:
+    """Return all blocks of a page."""
+    text = page.read_text()
+    return [
+        Block(str(page.relative_to(ROOT)), text.count("\n", 0, match.start()) + 1, match[1], match[2])
+        for match in _FENCE.finditer(text)
+    ]
+
+
+def without_code(text: str) -> str:
+    """Return a page without code, which may have texts that look like links or headings."""
+    return re.sub(r"`[^`\n]*`", "", _FENCE.sub("", text))
+
+
+def anchors(page: Path) -> set[str]:
+    """Return the anchors that GitHub gives to a page's headings. The headings must differ."""
+    headings = re.findall(r"^#+ (.*)$", _FENCE.sub("", page.read_text()), re.MULTILINE)
+    slugs = [re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings]
+    assert len(set(slugs)) == len(slugs), f"{page.name} has two equal headings"
+    return set(slugs)
+
+
+def typed(text: str) -> list[tuple[int, str, str, str]]:
+    """Return (line, machine, command, shown output) for each command in a console block. The machine is the
+    name before the `$`, if there is one."""
+    found = re.finditer(r"^(\w*)\$ (.*)\n((?:(?!\w*\$ ).*\n)*)", text, re.MULTILINE)
+    return [(text.count("\n", 0, match.start()), match[1], match[2], match[3]) for match in found]
+
+
+def commands() -> list[tuple[str, str, str]]:
+    """Return (page:line, command, shown output) of all commands in console blocks and systemd units."""
+    found = []
+    for block in blocks("console"):
+        for line, _, command, shown in typed(block.text):
+            found.append((f"{block.page}:{block.line + 1 + line}", command, shown))
+    for block in blocks("ini"):
+        found += [
+            (block.id, command, "") for command in re.findall(r"^ExecStart=(.*)$", block.text, re.MULTILINE)
+        ]
+    return found
+
+
+def words_of(command: str) -> list[str]:
+    """Return the words of a command without redirections. The first is the program without its directory."""
+    words = shlex.split(command.removesuffix("&"), comments=True)
+    for sign in (">", ">>"):
+        if sign in words:
+            del words[words.index(sign) :]
+    return [Path(words[0]).name, *words[1:]]

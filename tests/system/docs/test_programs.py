@@ -1,0 +1,184 @@
+"""Runs the Python code in README.md and docs/ unchanged, and the guide's commands.
+
+If a comment after an expression is a Python value, the expression must have that value. A comment after
+`print(...)` must be the printed line. Each program has at least one such comment.
+"""
+
+from __future__ import annotations
+
+import ast
+import re
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import raftstate
+from raftstate import Client, connect, testing
+from raftstate.cli import main
+from raftstate.client.connection.url import URL_DEFAULT
+from raftstate.config.sources import load_settings
+from raftstate.supervisor import LocalCluster
+from tests.system.docs.pages import Block, blocks, commands, words_of
+
+
+def file_of(block: Block) -> str | None:
+    """Return the file name in the first line of a block, if there is one."""
+    match = re.match(r"# (\w+\.py)\n", block.text)
+    return match and match[1]
+
+
+GOES_ON = {"dev", "serve"}
+"""These commands run until they are interrupted. tests/cli and tests/system/processes run them."""
+TIMEOUT_S = 60.0
+PROGRAMS = [block for block in blocks("python") if not file_of(block)]
+
+raftstate_url = testing.raftstate_url
+raftstate_store = testing.raftstate_store
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+    with LocalCluster(tmp_path_factory.mktemp("docs"), nodes=3, port=0) as cluster:
+        cluster.wait_for_leader()
+        yield cluster
+
+
+@pytest.fixture
+def url(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> str:
+    """Return the URL of the cluster after deleting all keys. Programs without a URL use it, too."""
+    with connect(cluster.url, timeout=TIMEOUT_S) as store:
+        store.delete("", prefix=True)
+    monkeypatch.setenv("RAFTSTATE_URL", cluster.url)
+    return cluster.url
+
+
+def checked(code: str) -> tuple[str, list[str], int]:
+    """Return the code with its comments turned into assertions, the lines that it must print, and the number
+    of comments that were understood."""
+    printed: list[str] = []
+    values = 0
+    lines = code.splitlines()
+    for number, line in enumerate(lines):
+        match = re.fullmatch(r"(\s*)(\S.*?)  # (.+)", line)
+        if match is None:
+            continue
+        indent, expression, comment = match.groups()
+        if expression.startswith("print("):
+            printed.append(comment)
+            continue
+        try:
+            ast.parse(expression, mode="eval")
+            ast.literal_eval(comment)
+        except (SyntaxError, ValueError):
+            continue  # not an expression, or an ordinary comment
+        lines[number] = f"{indent}assert ({expression}) == ({comment}), ({expression})"
+        values += 1
+    return "\n".join(lines), printed, values + len(printed)
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("program", PROGRAMS, ids=lambda program: program.id)
+def test_a_program_gives_the_values_in_its_comments(
+    program: Block,
+    url: str,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    if "raftstate.integrations" in program.text:
+        for module in re.findall(r"^from ([\w.]+) import", program.text, re.MULTILINE):
+            pytest.importorskip(module, reason="its framework is not installed")
+    monkeypatch.chdir(tmp_path)
+    for name in ("connect", "connect_async"):  # a busy machine may need longer than the default timeout
+        monkeypatch.setattr(raftstate, name, partial(getattr(raftstate, name), timeout=TIMEOUT_S))
+    code, printed, comments = checked(program.text.replace(URL_DEFAULT, url))
+    exec(compile(code, program.id, "exec", dont_inherit=True), {"__name__": "__main__"})
+    output = capsys.readouterr()
+    assert (output.out.splitlines(), output.err) == (printed, "")
+    assert comments or "assert " in program.text, (
+        "the program needs a comment or an assertion with its result"
+    )
+
+
+def test_the_programs_on_conversations_can_share_a_store_and_run_twice(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("RAFTSTATE_URL", f"embedded:{tmp_path / 'store'}")
+    programs = [program for program in PROGRAMS if "store.conversation(" in program.text]
+    assert len(programs) > 1
+    for program in programs * 2:
+        exec(
+            compile(checked(program.text)[0], program.id, "exec", dont_inherit=True), {"__name__": "__main__"}
+        )
+
+
+def test_the_shown_fixtures_and_test_work(raftstate_store: Client) -> None:
+    files = {name: block.text for block in blocks("python") if (name := file_of(block))}
+    assert sorted(files) == [
+        "conftest.py",
+        "settings.py",
+        "task_settings.py",
+        "test_jobs.py",
+    ]  # test_web_django.py uses the settings
+    conftest: dict[str, Any] = {}
+    exec(files["conftest.py"], conftest)
+    assert conftest["pytest_plugins"] == [testing.__name__]
+    test_jobs: dict[str, Any] = {}
+    exec(files["test_jobs.py"], test_jobs)
+    test_jobs["test_a_job_is_queued"](raftstate_store)
+
+
+LEAST_SETTINGS = """
+name = "n1"
+data_dir = "data"
+[cluster]
+cluster_id = 5
+members = [{ id = 1, name = "n1", peer_address = "127.0.0.1:7101", client_address = "127.0.0.1:7001" }]
+"""
+
+
+@pytest.mark.parametrize("block", blocks("toml"), ids=lambda block: block.id)
+def test_the_shown_settings_are_valid(block: Block, tmp_path: Path) -> None:
+    file = tmp_path / "node.toml"
+    # Some blocks show only a few settings, so the required ones are added.
+    file.write_text(block.text if "[cluster]" in block.text else block.text + LEAST_SETTINGS)
+    assert load_settings(file).name == "n1"
+
+
+@pytest.mark.processes
+@pytest.mark.usefixtures("url")
+def test_the_commands_of_the_guide_give_the_shown_output(
+    cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    """Run the commands in order, and kill the leader where the guide does."""
+    ran = []
+    for place, line, shown in commands():
+        program, *words = words_of(line)
+        if not place.startswith("docs/guide.md") or words[0] in GOES_ON:
+            continue
+        if program == "kill":
+            cluster.kill(cluster.wait_for_leader())
+        elif line.endswith("&"):
+            command = [sys.executable, "-m", "raftstate", *words]
+            watch = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
+            assert watch.stderr is not None
+            assert watch.stderr.readline() == "raftstate: watching; interrupt to stop\n"
+        else:
+            monkeypatch.setattr(sys, "argv", [program, *words])
+            with pytest.raises(SystemExit) as ended:
+                main()
+            output = capfd.readouterr()
+            assert (ended.value.code, output.err) == (0, ""), line
+            assert not shown or output.out.strip() == shown.strip(), line
+            ran.append(words[0])
+    with watch:
+        watch.send_signal(signal.SIGINT)
+        seen, _ = watch.communicate()
+    assert ran == ["put", "status", "get", "txn", "lock"]
+    assert [line.split("\t")[1:] for line in seen.splitlines()] == [["put", "jobs/42", "running"]]

@@ -1,0 +1,68 @@
+"""Tests that a run of real nodes is recorded, and shown in the docs."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import runpy
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from chaos.live import command
+from chaos.live.command import figures
+from chaos.live.verdict import judge
+from chaos.recorded import replace
+from raftstate.errors import NoLeaderError
+from tests.tools.chaos.test_verdict import good_run
+
+ROOT = Path(__file__).resolve().parents[3]
+with pytest.MonkeyPatch.context() as patch:
+    patch.syspath_prepend(ROOT / "docs")  # the script imports its neighbours
+    chaos_page = runpy.run_path(str(ROOT / "docs" / "generate.py"))["chaos_page"]
+
+
+def test_the_docs_show_the_newest_run_even_if_its_verdict_is_unknown(tmp_path: Path) -> None:
+    page, ledger = (ROOT / "docs" / "chaos.md").read_text("utf-8"), tmp_path / "live.jsonl"
+    without = chaos_page(page, ledger)
+    assert "No run is recorded yet." in without
+    run = good_run()
+    verdict = judge(run)
+    replace(ledger, figures(run, verdict), "abc1")
+    first = chaos_page(without, ledger)
+    assert "| verdict | valid |" in first
+    assert "| faults | 1: 1 partition |" in first
+    verdict.valid, verdict.unknown, verdict.reasons = None, 3, ["3 keys could not be judged"]
+    replace(ledger, figures(run, verdict), "abc2")
+    second = chaos_page(first, ledger)
+    assert "| verdict | **unknown**: 3 keys could not be judged |" in second
+    assert "`abc2`" in second
+    assert "abc1" not in second
+    assert second.partition("<!--")[0] == page.partition("<!--")[0]
+    assert second.rpartition("-->")[2] == page.rpartition("-->")[2]
+
+
+@pytest.mark.parametrize(
+    ("error", "code", "shown"),
+    [
+        (TimeoutError(), 1, "**not valid**: the nodes did not come back in time"),
+        (NoLeaderError("nobody answers"), 2, "**unknown**: the run broke off: nobody answers"),
+    ],
+)
+def test_an_aborted_run_is_recorded_too(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: Exception, code: int, shown: str
+) -> None:
+    async def play(*_: object, **__: object) -> None:
+        raise error
+
+    cluster = SimpleNamespace(start=lambda: None, close=lambda: None, endpoints={})
+    monkeypatch.setattr(command, "play", play)
+    monkeypatch.setattr(command, "_make_cluster", lambda *_: cluster)
+    parser = argparse.ArgumentParser()
+    command.add_arguments(parser)
+    ledger = tmp_path / "live.jsonl"
+    options = parser.parse_args(["everything", "--out", str(tmp_path), "--ledger", str(ledger)])
+    assert command.run(options) == code
+    assert json.loads(ledger.read_text())["scenario"] == "everything"
+    assert f"| verdict | {shown} |" in chaos_page((ROOT / "docs" / "chaos.md").read_text("utf-8"), ledger)

@@ -1,0 +1,95 @@
+"""Classes for threads offer the calls of their async classes."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import traceback
+import typing
+
+import pytest
+
+import raftstate
+from raftstate._util.sync_wrapper import SyncFace, blocking
+from raftstate.models import AsyncConversation, AsyncEvents, AsyncWorkflow, Conversation, Events, Workflow
+
+FACES = [
+    (raftstate.Client, raftstate.AsyncClient),
+    (raftstate.Lease, raftstate.AsyncLease),
+    (raftstate.Txn, raftstate.AsyncTxn),
+    (raftstate.Lock, raftstate.AsyncLock),
+    (raftstate.Leadership, raftstate.AsyncLeadership),
+    (raftstate.Election, raftstate.AsyncElection),
+    (raftstate.Mirror, raftstate.AsyncMirror),
+    (Workflow, AsyncWorkflow),
+    (Conversation, AsyncConversation),
+    (Events, AsyncEvents),
+]
+LATE = {(raftstate.Client, "workflow"), (raftstate.Client, "conversation"), (raftstate.Client, "together")}
+"""The modules of what these return are imported on first use."""
+GIVEN_A_FUNCTION = {(raftstate.Client, "together")}
+"""These take a plain function where the async call takes an async one."""
+
+
+@pytest.mark.parametrize(("face", "inner"), FACES, ids=lambda kind: kind.__name__)
+def test_calls_look_like_the_async_ones_but_are_plain_methods(face: type, inner: type) -> None:
+    calls = [name for name in vars(face) if callable(vars(face)[name]) and not name.startswith("_")]
+    assert calls
+    for name in calls:
+        call, there = getattr(face, name), inspect.signature(getattr(inner, name))
+        here = inspect.signature(call)
+        if (face, name) in GIVEN_A_FUNCTION:
+            assert [*here.parameters] == [*there.parameters], name
+        else:
+            assert here.parameters == there.parameters, name
+        # Where the async method returns a handle, the sync one returns the sync class for it.
+        assert here.return_annotation == str(there.return_annotation).removeprefix("Async"), name
+        assert call.__doc__, name
+        assert not inspect.iscoroutinefunction(inspect.unwrap(call)), name
+
+
+def test_a_client_has_all_calls_of_an_async_client() -> None:
+    calls = {name for name in dir(raftstate.AsyncClient) if not name.startswith("_")}
+    assert calls - set(dir(raftstate.Client)) == {"encryption", "read_from"}  # for models and backups
+
+
+def test_documentation_and_types_are_those_for_threads() -> None:
+    assert "with store.watch(" in raftstate.Client.watch.__doc__
+    assert "async" not in raftstate.Client.watch.__doc__
+    assert typing.get_type_hints(raftstate.Client.put)["return"] is raftstate.PutResult
+
+
+@pytest.mark.parametrize("face", [face for face, _ in FACES], ids=lambda kind: kind.__name__)
+def test_frameworks_can_look_up_the_types_of_a_call(face: type) -> None:
+    for name, call in vars(face).items():
+        if inspect.isfunction(call) and not name.startswith("_") and (face, name) not in LATE:
+            assert "return" in typing.get_type_hints(call), name
+
+
+class AsyncDoor:
+    async def open(self) -> str:
+        return "open"
+
+    async def fail(self) -> None:
+        raise KeyError("shut")
+
+
+class AsyncHeavyDoor(AsyncDoor):
+    async def open(self) -> str:
+        return "open at last"
+
+
+class Door(SyncFace[AsyncDoor]):
+    open = blocking(AsyncDoor.open)
+    fail = blocking(AsyncDoor.fail)
+
+
+def test_a_subclass_of_the_async_class_may_replace_a_method() -> None:
+    assert Door(AsyncDoor(), asyncio.run).open() == "open"
+    assert Door(AsyncHeavyDoor(), asyncio.run).open() == "open at last"
+
+
+def test_a_traceback_names_the_call() -> None:
+    with pytest.raises(KeyError) as raised:
+        Door(AsyncDoor(), asyncio.run).fail()
+    assert traceback.extract_tb(raised.value.__traceback__)[1].name == "fail"
