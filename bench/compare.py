@@ -28,7 +28,7 @@ from bench.systems import OURS, PEERS, UnavailableError, parse_peers, system
 
 HELP = "compare raftstate with other systems"
 SEED = 20_250_101
-PATIENCE_S = 60.0
+RETRY_S = 60.0
 """A system that takes this much longer than planned counts as stuck."""
 
 
@@ -106,17 +106,17 @@ async def _measure_system(
         async with system(name).start(Path(scratch)) as store:
             results = {}
             try:
-                async with asyncio.timeout(PATIENCE_S):
+                async with asyncio.timeout(RETRY_S):
                     await prefill(store, keys, SEED)
                 for case in cases:
-                    async with asyncio.timeout(seconds + PATIENCE_S):
+                    async with asyncio.timeout(seconds + RETRY_S):
                         results[case] = await run_closed(
                             store, case.workload, keys, case.concurrency, seconds, SEED
                         )
             except TimeoutError:
                 done = ", ".join(f"{case.workload} x {case.concurrency}" for case in results) or "nothing"
                 raise UnavailableError(
-                    f"{name} left requests without an answer for {PATIENCE_S:g} s; measured before: {done}"
+                    f"{name} left requests without an answer for {RETRY_S:g} s; measured before: {done}"
                 ) from None
             return store.settings, results
 

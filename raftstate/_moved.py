@@ -47,7 +47,6 @@ _TABLE = """
     models.conversation_details            models.conversation.details
     models.conversation_lists              models.conversation.lists
     models.conversation_notes              models.conversation.notes
-    models.counted                         models.codec.tracked_numbers
     models.differences                     models.codec.diff
     models.events                          models.workflow.events
     models.file_objects                    models.files.objects

@@ -48,7 +48,7 @@ LAYERS = {
         consensus
         snapshots
         startup reader service applied
-        clock fitness
+        clock health
         environment
         peers""",
     "models": """

@@ -91,7 +91,7 @@ def _wake(loop: asyncio.AbstractEventLoop, told: asyncio.Future[None]) -> None:
 
 
 class Call(Outcome[T]):
-    """A coroutine for another thread's event loop. `Entrance.begin` hands it over.
+    """A coroutine for another thread's event loop. `CallQueue.begin` hands it over.
 
     Its outcome is the coroutine's result or exception, or `asyncio.CancelledError` if it was cancelled.
     """
@@ -159,7 +159,7 @@ class Call(Outcome[T]):
             self.task.cancel()
 
 
-class Entrance:
+class CallQueue:
     """The entrance for other threads to an event loop.
 
     Args:

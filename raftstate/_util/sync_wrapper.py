@@ -1,6 +1,6 @@
 """Derives classes for threads from the classes for asyncio.
 
-    class Lease(SyncFace[AsyncLease]):
+    class Lease(SyncWrapper[AsyncLease]):
         renew = blocking(AsyncLease.renew)
 
 `Lease.renew` takes the arguments of `AsyncLease.renew`. It runs that method on the event loop of the async
@@ -36,7 +36,7 @@ class Run(Protocol):
         ...
 
 
-class SyncFace(Generic[A_co]):
+class SyncWrapper(Generic[A_co]):
     """An object for threads that stands for an async object.
 
     Args:
@@ -53,11 +53,11 @@ class SyncFace(Generic[A_co]):
 
 def blocking(
     method: Callable[Concatenate[A, P], Coroutine[Any, Any, T]],
-) -> Callable[Concatenate[SyncFace[A], P], T]:
+) -> Callable[Concatenate[SyncWrapper[A], P], T]:
     """Return a method that runs a coroutine method of the async object."""
     name = method.__name__
 
-    def call(self: SyncFace[A], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    def call(self: SyncWrapper[A], /, *args: P.args, **kwargs: P.kwargs) -> T:
         work: Coroutine[Any, Any, T] = getattr(self._async, name)(*args, **kwargs)
         return self._run(work)
 
@@ -66,11 +66,11 @@ def blocking(
 
 def converting(
     method: Callable[Concatenate[A, P], Coroutine[Any, Any, T]], face: Callable[[T], F]
-) -> Callable[Concatenate[SyncFace[A], P], F]:
+) -> Callable[Concatenate[SyncWrapper[A], P], F]:
     """Return a method like `blocking`, which returns the `face` of the result."""
     name = method.__name__
 
-    def call(self: SyncFace[A], /, *args: P.args, **kwargs: P.kwargs) -> F:
+    def call(self: SyncWrapper[A], /, *args: P.args, **kwargs: P.kwargs) -> F:
         return face(self._run(getattr(self._async, name)(*args, **kwargs)))
 
     named = _named_like(method, call)
@@ -78,11 +78,11 @@ def converting(
     return named
 
 
-def direct(method: Callable[Concatenate[A, P], T]) -> Callable[Concatenate[SyncFace[A], P], T]:
+def direct(method: Callable[Concatenate[A, P], T]) -> Callable[Concatenate[SyncWrapper[A], P], T]:
     """Return a method that calls a plain method of the async object, on the caller's thread."""
     name = method.__name__
 
-    def call(self: SyncFace[A], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    def call(self: SyncWrapper[A], /, *args: P.args, **kwargs: P.kwargs) -> T:
         result: T = getattr(self._async, name)(*args, **kwargs)
         return result
 
@@ -91,11 +91,11 @@ def direct(method: Callable[Concatenate[A, P], T]) -> Callable[Concatenate[SyncF
 
 def opening(
     method: Callable[Concatenate[A, P], T], face: Callable[[T, Run], F]
-) -> Callable[Concatenate[SyncFace[A], P], F]:
+) -> Callable[Concatenate[SyncWrapper[A], P], F]:
     """Return a method that calls a plain method of the async object, and returns the `face` of its result."""
     name = method.__name__
 
-    def call(self: SyncFace[A], /, *args: P.args, **kwargs: P.kwargs) -> F:
+    def call(self: SyncWrapper[A], /, *args: P.args, **kwargs: P.kwargs) -> F:
         return face(getattr(self._async, name)(*args, **kwargs), self._run)
 
     named = _named_like(method, call)
@@ -121,7 +121,7 @@ def _named_like(method: Callable[..., object], call: F) -> F:
     return cast(F, named)
 
 
-class SyncIterator(SyncFace[AsyncIterator[T]], Iterator[T]):
+class SyncIterator(SyncWrapper[AsyncIterator[T]], Iterator[T]):
     """An iterator for threads over an async iterator. If a step raises, the next one continues, if the async
     iterator allows that; a generator would have ended.
     """
@@ -148,7 +148,7 @@ class _Closable(Protocol):
 C_co = TypeVar("C_co", bound=_Closable, covariant=True)
 
 
-class UntilClosed(SyncFace[C_co]):
+class UntilClosed(SyncWrapper[C_co]):
     """An object for threads that follows the store until it or its client is closed."""
 
     def __enter__(self) -> Self:

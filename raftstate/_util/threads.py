@@ -171,6 +171,6 @@ class Workers(Executor):
 _common = Workers("raftstate-work", min(32, (os.cpu_count() or 1) + 4))  # like asyncio's own pool
 
 
-def aside(function: Callable[..., T], *args: Any) -> asyncio.Future[T]:
+def to_thread(function: Callable[..., T], *args: Any) -> asyncio.Future[T]:
     """Call a function on a shared thread, like `asyncio.to_thread`."""
     return _common.call(function, *args)

@@ -50,7 +50,7 @@ class Security(NamedTuple):
         return context
 
 
-class Door:
+class Acceptor:
     """Accepts connections on listening sockets, and passes each on after its first byte has arrived.
 
     `take`: called with the connection, which it then owns, and whether it is TLS.
@@ -147,7 +147,7 @@ async def serve(
     security: Security,
     *,
     refusal: bytes = b"",
-) -> Door:
+) -> Acceptor:
     """Serve a protocol on listening sockets.
 
     Args:
@@ -180,7 +180,7 @@ async def serve(
             log.debug("connection refused", reason=str(error) or type(error).__name__)
             connection.close()
 
-    return Door(sockets, take)
+    return Acceptor(sockets, take)
 
 
 async def bound(host: str, port: int) -> list[socket.socket]:

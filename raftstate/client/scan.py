@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Self
 
-from raftstate._util.sync_wrapper import Run, SyncFace, SyncIterator
+from raftstate._util.sync_wrapper import Run, SyncIterator, SyncWrapper
 from raftstate.pb.v1 import common_pb2, kv_pb2
 from raftstate.protocol.types import KeyValue
 
@@ -73,7 +73,7 @@ class Pages:
         return await self._scan._next_page()
 
 
-class Scan(SyncFace[AsyncScan]):
+class Scan(SyncWrapper[AsyncScan]):
     """An iterator over the pairs of a scan, for one thread at a time; see `AsyncScan`. `Client.scan` makes
     it.
     """

@@ -69,7 +69,7 @@ class Client(SyncModelCalls[AsyncClient]):
         self._closed = False
         self._why_closed = "the client is closed; connect again"
         self._finalizer: weakref.finalize[..., Client] | None = None
-        fork.begin_anew_in_child(self)
+        fork.reset_in_child(self)
         if open_store is not None:
             self._start_thread()  # at once, so that problems with the store show here
 
@@ -234,7 +234,7 @@ class Client(SyncModelCalls[AsyncClient]):
             )
             self.close()
 
-    def _forget_parent(self) -> None:
+    def _reset_after_fork(self) -> None:
         # A thread that does not exist in this process may hold the old lock for ever.
         self._starting = threading.RLock()
         if self._finalizer is not None:

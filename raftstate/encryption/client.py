@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 
 from raftstate.client.api.kv import PORTION, KvCalls
 from raftstate.client.async_client import AsyncClient
-from raftstate.client.connection.connections import Links, to_nodes
+from raftstate.client.connection.connections import Connections, to_nodes
 from raftstate.client.connection.transport import Transport
 from raftstate.client.connection.url import require_nodes
 from raftstate.client.txn import TxnCommand
@@ -39,7 +39,7 @@ class _Raw(KvCalls):
         super().__init__(client.endpoints, timeout=client.timeout_s)
         self._client = client
 
-    def _connected(self) -> Links:
+    def _connected(self) -> Connections:
         return self._client._connected()
 
     def _execute(self, operation: Operation[T], timeout: float | None, *, first: bool = False) -> Any:
@@ -66,8 +66,8 @@ class EncryptingClient(AsyncClient):
         super().__init__(endpoints, timeout=timeout, cluster_id=cluster_id, transport=transport)
         self.encryption = Keys(_Raw(self), keyring)
 
-    def _forget_parent(self) -> None:
-        super()._forget_parent()
+    def _reset_after_fork(self) -> None:
+        super()._reset_after_fork()
         self.encryption.forget_parent()
 
     # ---- on the way out

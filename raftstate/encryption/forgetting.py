@@ -53,7 +53,7 @@ async def forget(keys: Keys, owner: str, sweeps: bool, timeout: float | None) ->
 async def _destroy_key(keys: Keys, owner: str, timeout: float | None) -> bool:
     async with keys.turn(FORGOTTEN):
         while True:
-            known = await keys.look(timeout)
+            known = await keys.refresh(timeout)
             if known.root.phase != "encrypted":
                 raise FailedPreconditionError(
                     "this store still has values in clear, so nobody can be forgotten; run `raftstate keys"
@@ -72,7 +72,7 @@ async def _destroy_key(keys: Keys, owner: str, timeout: float | None) -> bool:
 
 async def sweep(keys: Keys, timeout: float | None) -> int:
     """Delete the rows of all forgotten owners, and return their number. This reads the whole store."""
-    known = await keys.look(timeout)
+    known = await keys.refresh(timeout)
     if known.is_swept:
         return 0
     tombstones = keys.raw.scan(prefix=FORGOTTEN, keys_only=True, timeout=timeout)
@@ -87,7 +87,7 @@ async def sweep(keys: Keys, timeout: float | None) -> int:
             break
         txn = keys.raw.txn().when(where(SWEPT).mod_revision == (row.mod_revision if row else 0))
         await txn.then(Put(SWEPT, msgspec.msgpack.encode(known.root.forgets))).commit(timeout=timeout)
-    await keys.look(timeout)
+    await keys.refresh(timeout)
     return count
 
 

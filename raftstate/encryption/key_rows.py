@@ -21,7 +21,7 @@ import msgspec
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from raftstate._util.threads import aside
+from raftstate._util.threads import to_thread
 from raftstate.encryption.keyring import Keyring
 from raftstate.encryption.sealing import NONCE_BYTES, derived
 from raftstate.errors import ConfigError, DataLossError
@@ -111,7 +111,7 @@ def decode(row: KeyValue, kind: type[T]) -> T:
 
 
 async def _master(keyring: Keyring, name: str) -> bytes:
-    return keyring.master(name) if keyring.has_fetched(name) else await aside(keyring.master, name)
+    return keyring.master(name) if keyring.has_fetched(name) else await to_thread(keyring.master, name)
 
 
 def _fingerprint(secret: bytes) -> bytes:

@@ -62,7 +62,7 @@ class _Turns(asyncio.Lock):
     """How many turns have ended."""
 
 
-class Known:
+class KeyCache:
     """What a client knows while the root row stays the same."""
 
     def __init__(self, root: Root, master: str, revision: int, store_key: OwnerKey) -> None:
@@ -80,9 +80,9 @@ class Known:
         self.compared: dict[bytes, KeyValue] = {}
         """Small rows whose values were compared; see `comparing`."""
 
-    def emptied(self) -> Known:
+    def emptied(self) -> KeyCache:
         """Return the same without the owners' keys."""
-        known = Known(self.root, self.master, self.revision, self.store_key)
+        known = KeyCache(self.root, self.master, self.revision, self.store_key)
         known.is_swept = self.is_swept
         return known
 
@@ -139,7 +139,7 @@ class Keys:
     def __init__(self, raw: KvCalls, keyring: Keyring) -> None:
         self.raw = raw
         self.keyring = keyring
-        self.known: Known | None = None
+        self.known: KeyCache | None = None
         """It may be outdated; see `trusted` and `fresh`."""
         self._renew_ns = self._trusted_ns = 0
         self._turns: WeakValueDictionary[Hashable, _Turns] = WeakValueDictionary()
@@ -169,24 +169,24 @@ class Keys:
 
     # ---- the root row
 
-    def trusted(self) -> Known | None:
+    def trusted(self) -> KeyCache | None:
         """Return what is known, unless it is time to ask again. Any thread may call this."""
         return self.known if now_ns() < self._renew_ns else None
 
-    async def fresh(self, timeout: float | None) -> Known:
+    async def fresh(self, timeout: float | None) -> KeyCache:
         """Return what may be used for a call that has begun by now."""
         began_ns = now_ns()
         if began_ns >= self._trusted_ns:
             async with self.turn(ROOT):
                 if began_ns >= self._trusted_ns:
-                    await self.look(timeout)
+                    await self.refresh(timeout)
         elif began_ns >= self._renew_ns:
             self._renew_ns = self._trusted_ns
-            await self.look(timeout)
+            await self.refresh(timeout)
         assert self.known is not None
         return self.known
 
-    async def look(self, timeout: float | None) -> Known:
+    async def refresh(self, timeout: float | None) -> KeyCache:
         """Read the root row. An empty store gets one."""
         asked_ns = now_ns()
         while (row := await self.raw.get(ROOT, timeout=timeout)) is None:
@@ -209,14 +209,14 @@ class Keys:
         """Wait until all clients ask for the root row again."""
         await asyncio.sleep(TRUST_S * DRIFT)
 
-    async def _read_root(self, row: KeyValue, timeout: float | None) -> Known:
+    async def _read_root(self, row: KeyValue, timeout: float | None) -> KeyCache:
         root, master = await key_rows.unwrap(self.keyring, row, Root)
         if root.phase == "announced" and self.known is not None and self.known.root.phase != "announced":
             raise DataLossError("an old root row of the keys was put back, which asks for values in clear")
         own = await self.raw.get(KEYS + root.store_key_id, timeout=timeout)
         if own is None:
             raise _missing(root.store_key_id, "the store's own key")
-        return Known(root, master, row.mod_revision, await self._unwrapped(own))
+        return KeyCache(root, master, row.mod_revision, await self._unwrapped(own))
 
     async def _begin_empty_store(self, timeout: float | None) -> None:
         is_empty = False
@@ -246,7 +246,12 @@ class Keys:
         await self.raw.txn().when(rows.missing()).then(*puts).commit(timeout=timeout)
 
     async def replace_root(
-        self, known: Known, root: Root, *beside: Put | Delete, master: str = "", timeout: float | None = None
+        self,
+        known: KeyCache,
+        root: Root,
+        *beside: Put | Delete,
+        master: str = "",
+        timeout: float | None = None,
     ) -> bool:
         """Write the root row, unless it has changed since it was `known`. Return whether it was written."""
         # A cluster with nodes that are too old refuses `needs`. So no move begins that would stop all writes.
@@ -256,7 +261,7 @@ class Keys:
 
     # ---- the keys of owners
 
-    async def key_of(self, known: Known, owner: str | None, timeout: float | None) -> OwnerKey:
+    async def key_of(self, known: KeyCache, owner: str | None, timeout: float | None) -> OwnerKey:
         """Return the key that seals an owner's values. A name that has none gets one.
 
         Raises `NeededKeyMissingError` for an `Owner` who was forgotten.
@@ -275,7 +280,7 @@ class Keys:
         assert self.known is not None
         return derived(self.known.root.hash_secret, b"key of " + owner.encode())[: key_rows.HASH_BYTES]
 
-    async def _found_or_made(self, known: Known, owner: str, timeout: float | None) -> OwnerKey:
+    async def _found_or_made(self, known: KeyCache, owner: str, timeout: float | None) -> OwnerKey:
         async with self.turn(owner):
             while (key := known.by_name.get(owner) or await self._find(known, owner, timeout)) is None:
                 start = self.id_start(owner)
@@ -283,10 +288,10 @@ class Keys:
                 # A rotation changes the root row first. So it misses no key under the old master key.
                 compares = where(prefix=KEYS + start).missing(), where(ROOT).mod_revision == known.revision
                 if not (await self.raw.txn().when(*compares).then(put).commit(timeout=timeout)).succeeded:
-                    known = await self.look(timeout)
+                    known = await self.refresh(timeout)
             return key
 
-    async def _find(self, known: Known, owner: str, timeout: float | None) -> OwnerKey | None:
+    async def _find(self, known: KeyCache, owner: str, timeout: float | None) -> OwnerKey | None:
         for row in await self.raw.range(prefix=KEYS + self.id_start(owner), timeout=timeout):
             key = await self._unwrapped(row)
             known.by_name[owner] = known.by_id[key.owner.key_id] = key
@@ -297,12 +302,12 @@ class Keys:
         stored = StoredKey(owner, (token_bytes(KEY_BYTES),), time.time_ns() // 1_000_000)
         return Put(KEYS + id, await key_rows.wrap(self.keyring, master, KEYS + id, stored))
 
-    async def _by_id(self, known: Known, id: bytes, timeout: float | None) -> OwnerKey | None:
+    async def _by_id(self, known: KeyCache, id: bytes, timeout: float | None) -> OwnerKey | None:
         if id == known.root.store_key_id:
             return known.store_key
         return known.by_id[id] if id in known.by_id else await self._fetch(known, id, timeout)
 
-    async def _fetch(self, known: Known, id: bytes, timeout: float | None) -> OwnerKey | None:
+    async def _fetch(self, known: KeyCache, id: bytes, timeout: float | None) -> OwnerKey | None:
         row = await self.raw.get(KEYS + id, timeout=timeout)
         if row is None:
             if await self.raw.get(FORGOTTEN + id, timeout=timeout) is None:
@@ -322,7 +327,7 @@ class Keys:
         known = await self.for_rows(rows, timeout)
         return [row for row in map(known.open, rows) if row is not None]
 
-    def trusted_for(self, rows: Sequence[KeyValue]) -> Known | None:
+    def trusted_for(self, rows: Sequence[KeyValue]) -> KeyCache | None:
         """Return what is known, if it may be used for these rows. Any thread may call this.
 
         The store's own key is never forgotten. So local reads of its values need no leader.
@@ -332,7 +337,7 @@ class Keys:
             return known if all(row.value[ID] == known.root.store_key_id for row in rows) else None
         return known
 
-    async def for_rows(self, rows: Sequence[KeyValue], timeout: float | None) -> Known:
+    async def for_rows(self, rows: Sequence[KeyValue], timeout: float | None) -> KeyCache:
         """Return what opens these rows."""
         known = self.trusted_for(rows) or await self.fresh(timeout)
         unknown = {row.value[:HEADER_BYTES]: row.key for row in rows if not known.can_open(row)}
@@ -340,7 +345,7 @@ class Keys:
             await asyncio.gather(*(self._learn(known, *each, timeout) for each in unknown.items()))
         return known
 
-    async def _learn(self, known: Known, header: bytes, row_key: bytes, timeout: float | None) -> None:
+    async def _learn(self, known: KeyCache, header: bytes, row_key: bytes, timeout: float | None) -> None:
         try:
             key = await self._by_id(known, header[ID], timeout)
             if key is not None and key.cipher(header) is None:  # a rotation has added a generation
@@ -392,7 +397,7 @@ class Keys:
         return known is not None and (known.root.forgets > 0 or None in known.by_id.values())
 
 
-def check_phase(known: Known, owner: str) -> None:
+def check_phase(known: KeyCache, owner: str) -> None:
     """Raise `FailedPreconditionError` if values are still written in clear."""
     if known.root.phase == "announced":
         raise FailedPreconditionError(

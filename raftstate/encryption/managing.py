@@ -13,7 +13,7 @@ from raftstate.encryption import key_rows
 from raftstate.encryption.forgetting import pages
 from raftstate.encryption.key_rows import FORGOTTEN, KEYS, ROOT, Phase, StoredKey, Tombstone
 from raftstate.encryption.keyring import KEY_BYTES, checked_name
-from raftstate.encryption.keys import Keys, Known
+from raftstate.encryption.keys import KeyCache, Keys
 from raftstate.errors import ConflictError
 from raftstate.protocol.compare import where
 from raftstate.protocol.limits import prefix_interval
@@ -39,12 +39,12 @@ async def init(keys: Keys) -> Phase:
         if await keys.is_empty(None):
             await keys.begin("encrypted", None)
         await keys.begin("announced", None)  # it has values, which may have come just now
-    return (await keys.look(None)).root.phase
+    return (await keys.refresh(None)).root.phase
 
 
 async def listed(keys: Keys, owner: str | None = None) -> AsyncIterator[Listed]:
     """Yield all keys, or those of an owner; the forgotten ones come last."""
-    await keys.look(None)
+    await keys.refresh(None)
     start = b"" if owner is None else keys.id_start(owner)
     async for row in keys.raw.scan(prefix=KEYS + start):
         stored, master = await key_rows.unwrap(keys.keyring, row, StoredKey)
@@ -63,20 +63,20 @@ async def rotate(keys: Keys, master: str, tell: Callable[[int], None]) -> int:
     backups that need them.
     """
     checked_name(master)
-    while not await keys.replace_root(known := await keys.look(None), known.root, master=master):
+    while not await keys.replace_root(known := await keys.refresh(None), known.root, master=master):
         pass  # once this is done, new keys are wrapped by it
-    await keys.look(None)
+    await keys.refresh(None)
     count = 0
     async for rows in pages(keys.raw, *prefix_interval(KEYS), None):
         count += sum(await asyncio.gather(*(_renew(keys, row, master) for row in rows)))
         tell(count)
-    while not await keys.replace_root(known := _still(master, await keys.look(None)), known.root):
+    while not await keys.replace_root(known := _still(master, await keys.refresh(None)), known.root):
         pass  # once this is done, all clients drop the keys that they hold
     await keys.outlast_trust()
     return count
 
 
-def _still(master: str, known: Known | None) -> Known:
+def _still(master: str, known: KeyCache | None) -> KeyCache:
     """Raise `ConflictError` if a later rotation has begun. Otherwise both would report success, and leave
     keys under either master key.
     """
@@ -99,6 +99,6 @@ async def _renew(keys: Keys, row: KeyValue | None, master: str) -> bool:
         txn = keys.raw.txn().when(where(row.key).mod_revision == row.mod_revision, same_root).then(put)
         if (await txn.commit()).succeeded:
             return True
-        await keys.look(None)
+        await keys.refresh(None)
         row = await keys.raw.get(row.key)
     return False

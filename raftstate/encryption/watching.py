@@ -12,7 +12,7 @@ from raftstate.client.watch.inbox import WatchEvent
 from raftstate.client.watch.stream import Watcher
 from raftstate.client.watch.watch import AsyncWatch
 from raftstate.encryption.key_rows import END, START
-from raftstate.encryption.keys import Keys, Known
+from raftstate.encryption.keys import KeyCache, Keys
 from raftstate.errors import DataLossError, DeadlineError, NoLeaderError
 from raftstate.pb.v1 import watch_pb2
 from raftstate.protocol.types import KeyValue
@@ -26,7 +26,7 @@ class OpeningWatch(AsyncWatch):
     ) -> None:
         super().__init__(connect, request, timeout_s, is_raw=True)
         self._keys = keys
-        self._prepared: Known | None = None
+        self._prepared: KeyCache | None = None
         """For the next `take`. So a watch goes on even if reading keys takes longer than they are trusted."""
 
     def take(self) -> WatchEvent | None:
@@ -81,7 +81,7 @@ def _sealed_rows(event: WatchEvent) -> list[KeyValue]:
     return [event.kv] * (event.kind == "put") + ([] if event.prev_kv is None else [event.prev_kv])
 
 
-def _opened(known: Known, event: WatchEvent) -> WatchEvent | None:
+def _opened(known: KeyCache, event: WatchEvent) -> WatchEvent | None:
     row = known.open(event.kv) if event.kind == "put" else event.kv
     if row is None or START <= row.key < END:
         return None

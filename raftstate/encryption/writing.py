@@ -12,7 +12,7 @@ from raftstate.client.txn import TxnCommand, TxnOperation
 from raftstate.encryption import reading
 from raftstate.encryption.forgetting import delete_forgotten
 from raftstate.encryption.key_rows import END, START
-from raftstate.encryption.keys import Keys, Known, check_phase
+from raftstate.encryption.keys import KeyCache, Keys, check_phase
 from raftstate.encryption.sealing import OVERHEAD_BYTES, OwnerKey
 from raftstate.errors import IndefiniteError, InvalidArgumentError, NeededKeyMissingError, RaftstateError
 from raftstate.pb.v1 import kv_pb2
@@ -57,7 +57,7 @@ def seal(put: Put, key: OwnerKey) -> Put:
     return put
 
 
-async def sealed(keys: Keys, known: Known, put: Put, timeout: float | None) -> Put:
+async def sealed(keys: Keys, known: KeyCache, put: Put, timeout: float | None) -> Put:
     """Return a put as it is sent. The caller may use its own again."""
     if put.owner:
         check_phase(known, put.owner)
@@ -120,7 +120,7 @@ def _flat(parts: list[tuple[TxnOperation, ...]]) -> tuple[TxnOperation, ...]:
 
 
 async def _parts(
-    keys: Keys, known: Known, operation: TxnOperation, timeout: float | None
+    keys: Keys, known: KeyCache, operation: TxnOperation, timeout: float | None
 ) -> tuple[TxnOperation, ...]:
     """Return what is sent for an operation."""
     if isinstance(operation, Put):
@@ -189,7 +189,7 @@ def _after_write(revision: int) -> Iterator[None]:
 
 async def _explain(keys: Keys, operations: Sequence[TxnOperation], timeout: float | None) -> None:
     """Raise an error that names the owner whose key a node has missed, if that can be found out."""
-    await keys.look(timeout)
+    await keys.refresh(timeout)
     for each in operations:
         if isinstance(each, Put) and each.owner:
             await keys.owner(each.owner, timeout, returns=False)

@@ -26,7 +26,7 @@ from raftstate.integrations._shared.batches import PART_BYTES, parts
 from raftstate.integrations._shared.clients import for_asyncio
 from raftstate.models.base.arguments import name_component
 from raftstate.models.base.change import Change, commit, unmoved
-from raftstate.models.base.log.log import Append, Entry, Log
+from raftstate.models.base.log.log import Append, Log, LogEntry
 from raftstate.models.base.ownership import OwnedThings
 from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Store
@@ -109,7 +109,7 @@ class RaftSessionStore:
             compares.append(raftstate.where(put.key).exists())
         return Change(tuple(compares))
 
-    async def _text(self, key: Mapping[str, Any], entry: Entry) -> bytes:
+    async def _text(self, key: Mapping[str, Any], entry: LogEntry) -> bytes:
         """Return the text of an entry.
 
         Raises:

@@ -17,9 +17,9 @@ from raftstate.integrations.django_client import client
 from raftstate.models.base import records
 from raftstate.models.base.store import Store
 from raftstate.models.codec import codec
-from raftstate.models.maintenance.cache_rows import CacheRows, Entry
+from raftstate.models.maintenance.cache_rows import CacheEntry, CacheRows
 
-_Make = Callable[[Entry | None], Entry | None]
+_Make = Callable[[CacheEntry | None], CacheEntry | None]
 
 
 class _Plain:
@@ -119,9 +119,9 @@ class RaftCache(BaseCache):
         """Delete the entries of all caches in the store, whatever their KEY_PREFIX."""
         self._for_each(lambda rows: rows.clear(*rows.span("record")), [()])
 
-    def _entry(self, key: Any, value: Any, timeout: Any, version: int | None) -> Entry:
+    def _entry(self, key: Any, value: Any, timeout: Any, version: int | None) -> CacheEntry:
         id = self.make_and_validate_key(key, version)
-        return Entry(id, self._until_ms(timeout), value=self._dumps(value))
+        return CacheEntry(id, self._until_ms(timeout), value=self._dumps(value))
 
     def _until_ms(self, timeout: Any) -> int:
         seconds = self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
@@ -129,7 +129,7 @@ class RaftCache(BaseCache):
             return 0
         return records.now_ms() + round(seconds * 1_000) if seconds > 0 else 1  # past by every clock
 
-    def _update(self, id: str, make: _Make) -> tuple[Entry | None, Entry | None]:
+    def _update(self, id: str, make: _Make) -> tuple[CacheEntry | None, CacheEntry | None]:
         [(old, new)] = self._for_each(CacheRows.update, [(id, make)])
         return old, new
 

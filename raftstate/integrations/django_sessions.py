@@ -15,14 +15,14 @@ from django.contrib.sessions.exceptions import SessionInterrupted
 from raftstate.integrations.django_client import client
 from raftstate.models.base.store import Store
 from raftstate.models.web_session.contents import Contents
-from raftstate.models.web_session.request import Visit
+from raftstate.models.web_session.request import SessionRequest
 from raftstate.models.web_session.rows import SessionRows
 
 _USER = "_auth_user_id"
 """Where `django.contrib.auth` notes the user. Importing it from there would require that app."""
 
 
-class _Visit(Visit):
+class _Visit(SessionRequest):
     has_fixed_end = False
 
     def deadline(self, now_ms: int, keep_ms: int) -> int:

@@ -29,7 +29,7 @@ from raftstate.integrations._shared.clients import for_asyncio
 from raftstate.integrations._shared.expiry import sweep
 from raftstate.models.base.arguments import name_component
 from raftstate.models.base.change import unmoved
-from raftstate.models.base.scan import delete_in_portions
+from raftstate.models.base.scan import delete_in_batches
 from raftstate.models.base.store import Row, Store
 from raftstate.models.base.tuples import Element, pack, prefix_range
 
@@ -104,7 +104,7 @@ class RaftKeyValue(BaseCullStore, BaseDestroyCollectionStore):
 
     async def _delete_collection(self, *, collection: str) -> bool:
         prefix = ("key-value", _component(collection, "collection"))
-        return await delete_in_portions(self._store, *prefix_range(prefix))
+        return await delete_in_batches(self._store, *prefix_range(prefix))
 
     async def _cull(self) -> None:
         await sweep(self._store, "key-value", lambda row: self._entry(row).is_expired)

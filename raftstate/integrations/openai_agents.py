@@ -29,7 +29,7 @@ import raftstate
 from raftstate.errors import DataLossError, InvalidArgumentError
 from raftstate.integrations._shared.batches import parts
 from raftstate.integrations._shared.clients import for_threads
-from raftstate.integrations._shared.retry import patience_s, patient
+from raftstate.integrations._shared.retry import patient, retry_s
 from raftstate.models.base.arguments import name_component
 from raftstate.models.base.ownership import owned
 from raftstate.models.base.scan import scan
@@ -165,7 +165,7 @@ class RaftSession:
 
     def _clear(self) -> None:
         start, end = prefix_range(self._prefix)
-        wait_s = patience_s(self._client._async.timeout_s)
+        wait_s = retry_s(self._client._async.timeout_s)
         self._client.delete(start, range_end=end, in_portions=True, timeout=wait_s)
 
     def _newest(self, *, keys_only: bool = False) -> Row | None:

@@ -34,10 +34,10 @@ from raftstate.ui.events import EventStream, Sent, as_json, only_failure
 from raftstate.ui.failures import Failure, failure_of
 from raftstate.ui.formats import link
 from raftstate.ui.guard import APP_PATH, TOKEN_HEADER, Guard
+from raftstate.ui.logins import Visitor
 from raftstate.ui.routes import FOLLOWS, STEPS, VIEWS, WRITES, Function, arguments_of
 from raftstate.ui.views import agents
-from raftstate.ui.views.stepping import StepIn
-from raftstate.ui.visitors import Visitor
+from raftstate.ui.views.actions import Action
 
 _OWN_PATH = re.compile(r"/(?![/\\])[!-~]*")
 """A login leads on only to a page of this server."""
@@ -132,12 +132,12 @@ class Site:
         # A watch waits in silence while no node answers. Home says that itself.
         return self._stream(request, visitor, changed(), needs_nodes=name != "home")
 
-    async def _ask(self, kind: type[StepIn], request: Request) -> Response:
+    async def _ask(self, kind: type[Action], request: Request) -> Response:
         visitor, step = await self._guard.visitor(request), checked(in_query(request), kind)
         frame = self._frame(request, visitor, VIEWS[step.subject.view].tab)
         return HTMLResponse(pages.question(step, await step.plan(visitor), _here(request), frame))
 
-    async def _do(self, kind: type[StepIn], request: Request) -> Response:
+    async def _do(self, kind: type[Action], request: Request) -> Response:
         visitor, typed = await self._guard.visitor(request), await in_form(request)
         self._guard.check_change(request, typed.pop("page_token", ""))
         for each in kind.inputs:
@@ -193,11 +193,11 @@ class Site:
         visitor = await self._guard.visitor(request)
         return _json(await _call(read, visitor, in_query(request)))
 
-    async def _plan(self, kind: type[StepIn], request: Request) -> Response:
+    async def _plan(self, kind: type[Action], request: Request) -> Response:
         visitor = await self._guard.visitor(request)
         return _json(await checked(in_query(request), kind).plan(visitor))
 
-    async def _run(self, kind: type[StepIn], request: Request) -> Response:
+    async def _run(self, kind: type[Action], request: Request) -> Response:
         visitor = await self._writer(request)
         return _json(await checked(await in_json(request), kind).run(visitor))
 

@@ -14,7 +14,7 @@ from urllib.parse import urlencode
 import msgspec
 
 from raftstate.ui.events import as_json
-from raftstate.ui.pulse import KEPT_S, Sample
+from raftstate.ui.status_poller import KEPT_S, Sample
 
 _LETTERS_MAX = 100_000
 _COMPARED_LINES_MAX = 1_500

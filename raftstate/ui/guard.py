@@ -18,7 +18,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from raftstate._util.address import is_loopback
 from raftstate.errors import PermissionDeniedError, UnauthenticatedError
-from raftstate.ui.visitors import LOGIN_S, Visitor, Visitors
+from raftstate.ui.logins import LOGIN_S, Visitor, Visitors
 
 TOKEN_HEADER = "X-Page-Token"
 APP_PATH = "/app"

@@ -15,8 +15,8 @@ from typing import Any, TypeVar
 
 from raftstate.client import WatchEvent
 from raftstate.models.base.store import load_keys
+from raftstate.ui.logins import Visitor
 from raftstate.ui.spans import Span
-from raftstate.ui.visitors import Visitor
 
 T = TypeVar("T")
 Read = Callable[[], Awaitable[T]]

@@ -9,11 +9,11 @@ from jinja2 import Environment, PackageLoader, StrictUndefined
 
 from raftstate.ui import formats
 from raftstate.ui.failures import Failure
+from raftstate.ui.logins import Visitor
 from raftstate.ui.routes import VIEWS, WORK
+from raftstate.ui.views.actions import Action, Plan
 from raftstate.ui.views.agents import is_drawn
-from raftstate.ui.views.stepping import Plan, StepIn
 from raftstate.ui.views.workflows import title_of
-from raftstate.ui.visitors import Visitor
 
 _templates = Environment(
     loader=PackageLoader("raftstate.ui"),
@@ -75,7 +75,7 @@ def _of_view(name: str, shown: object, arguments: msgspec.Struct) -> dict[str, A
     }
 
 
-def question(step: StepIn, plan: Plan, action: str, frame: Frame) -> str:
+def question(step: Action, plan: Plan, action: str, frame: Frame) -> str:
     """Return the page that says what will happen, with the form that does it."""
     return _render("question", frame, step=step, plan=plan, action=action)
 

@@ -18,8 +18,8 @@ from typing import Any, NamedTuple, get_type_hints
 import msgspec
 
 from raftstate.ui.live import Live, polled, watched
-from raftstate.ui.pulse import EVERY_S
 from raftstate.ui.spans import Span
+from raftstate.ui.status_poller import EVERY_S
 from raftstate.ui.views import (
     agents,
     conversations,
@@ -32,7 +32,7 @@ from raftstate.ui.views import (
     sessions,
     workflows,
 )
-from raftstate.ui.views.stepping import StepIn
+from raftstate.ui.views.actions import Action
 
 Function = Callable[..., Awaitable[Any]]
 
@@ -73,7 +73,7 @@ VIEWS = {
     "keys": View(keys.tree, "keys", keys.with_changes),
     "key": View(keys.key, "keys", watched(keys.key_itself)),
 }
-STEPS: dict[str, type[StepIn]] = {
+STEPS: dict[str, type[Action]] = {
     "workflow/restore": workflows.RestoreWorkflow,
     "workflow/fork": workflows.ForkWorkflow,
     "job/retry": jobs.RetryJob,

@@ -19,7 +19,7 @@ from raftstate.errors import ConfigError, FailedPreconditionError
 from raftstate.ui import pages
 from raftstate.ui.app import Site
 from raftstate.ui.guard import Fence, Guard
-from raftstate.ui.visitors import Visitors
+from raftstate.ui.logins import Visitors
 
 _GRACE_S = 3
 

@@ -30,7 +30,7 @@ from raftstate.pb.v1 import (
     session_pb2_grpc,
 )
 from raftstate.server.machine.reader import Reader
-from raftstate.server.machine.rows.layout import Change, ChangeKind, read_change
+from raftstate.server.machine.rows.layout import ChangeKind, KeyChange, read_change
 from raftstate.server.machine.rows.tables import Table
 from raftstate.server.machine.types import (
     Batch,
@@ -191,7 +191,7 @@ class FakeCluster:
         )
 
 
-def _value(change: Change) -> bytes | None:
+def _value(change: KeyChange) -> bytes | None:
     return None if change.kind is ChangeKind.DELETE else change.value
 
 

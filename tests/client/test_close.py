@@ -10,7 +10,7 @@ import pytest
 import raftstate
 from raftstate import _connect
 from raftstate.client.connection.channels import Channels
-from raftstate.client.connection.connections import Links
+from raftstate.client.connection.connections import Connections
 from raftstate.client.connection.transport import Method
 from raftstate.errors import ClosedError, FailedPreconditionError, IndefiniteError, RaftstateError
 from tests.client.fake_cluster import FakeCluster, hold
@@ -70,9 +70,9 @@ def transport(monkeypatch: pytest.MonkeyPatch) -> FailingTransport:
     return transport
 
 
-def links_of(store: raftstate.AsyncClient) -> Links:
-    assert store._links is not None
-    return store._links
+def links_of(store: raftstate.AsyncClient) -> Connections:
+    assert store._connections is not None
+    return store._connections
 
 
 def running() -> list[str]:

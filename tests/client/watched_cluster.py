@@ -18,7 +18,7 @@ from raftstate.errors import (
 )
 from raftstate.pb.v1 import watch_pb2
 from raftstate.server.machine.history import changes_from
-from raftstate.server.machine.rows.layout import Change, ChangeKind
+from raftstate.server.machine.rows.layout import ChangeKind, KeyChange
 from raftstate.server.machine.types import ItemResult
 from tests.client.fake_cluster import FakeCluster
 from tests.client.fake_watch import FakeWatches, deletion, put
@@ -70,7 +70,7 @@ class WatchedCluster(FakeCluster):
             watches.apply()
 
 
-def _event(revision: int, change: Change) -> watch_pb2.Event:
+def _event(revision: int, change: KeyChange) -> watch_pb2.Event:
     if change.kind is ChangeKind.DELETE:
         return deletion(change.key, revision)
     event = put(change.key, revision, change.value)

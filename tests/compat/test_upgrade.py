@@ -14,7 +14,7 @@ import pytest
 import raftstate
 from chaos.live.released import released_command
 from raftstate.client import Client
-from raftstate.encryption import managing, moving
+from raftstate.encryption import managing, migration
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError, UnimplementedError
 from raftstate.server.machine.types import MACHINE_VERSION
 from raftstate.supervisor import SERVE_COMMAND, LocalCluster
@@ -59,7 +59,7 @@ def test_new_features_work_only_after_the_last_node_is_upgraded(
         with raftstate.connect(cluster.url, timeout=30, keys=keyring()) as with_keys:
             with_keys._run(managing.init(with_keys._async.encryption))
             with pytest.raises(errors, match=says):
-                with_keys._run(moving.move(with_keys._async, lambda _: None))
+                with_keys._run(migration.move(with_keys._async, lambda _: None))
             with_keys._run(with_keys._async.encryption.outlast_trust())
             with_keys.put("k", b"still in clear")
 

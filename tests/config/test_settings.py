@@ -11,11 +11,11 @@ from raftstate.config.settings import NodeSettings
 from raftstate.config.sources import load_settings, mistyped_variables
 from raftstate.errors import ConfigError
 from raftstate.server.app import peer_addresses
-from raftstate.server.app.configured import with_told_addresses
+from raftstate.server.app.parameters import with_told_addresses
+from raftstate.server.app.process import reachable
 from raftstate.server.app.security import port_security
-from raftstate.server.app.serving import reachable
 from raftstate.server.machine.types import Member
-from raftstate.server.node.members.known import note_members
+from raftstate.server.node.members.member_cache import note_members
 from raftstate.server.node.peers.messages import Announce
 
 TOML = """

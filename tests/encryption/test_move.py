@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 import raftstate
-from raftstate.encryption import managing, moving
+from raftstate.encryption import managing, migration
 from raftstate.models.queue.rows import JobRows
 from raftstate.protocol.operations import Erase, Get
 from tests.encryption.conftest import data_keys, stored
@@ -25,7 +25,7 @@ def _init(store):
 
 
 def _move(store):
-    return store._run(moving.move(store._async, lambda _: None))
+    return store._run(migration.move(store._async, lambda _: None))
 
 
 def test_all_models_are_as_before_and_their_owners_can_be_forgotten(plain, store, other, raw):
@@ -76,7 +76,7 @@ def test_all_models_are_as_before_and_their_owners_can_be_forgotten(plain, store
 def test_lists_are_whole_while_a_store_moves(plain, store, other, raw):
     session_id = fill(plain, "hers", ANN, only_old=True)
     _init(store)
-    store._run(moving._enter(store._async.encryption, "moving"))
+    store._run(migration._enter(store._async.encryption, "moving"))
     add_without_owner(other, "hers", session_id, only_old=True)
     fill(other, "newer", ANN, only_old=True)
     during = seen(other, "hers", ANN)
@@ -113,7 +113,7 @@ def test_a_move_loses_no_write_and_waits_for_a_running_job(plain, store, other, 
     worker.start()
     try:
         assert has_begun.wait(30)
-        store._run(moving.move(store._async, tell))
+        store._run(migration.move(store._async, tell))
     finally:
         has_waited.set()
         worker.join()
@@ -161,7 +161,7 @@ def test_a_move_does_not_wait_for_the_job_of_a_dead_worker(plain, store):
     job = plain._run(rows.stored("j"))
     assert plain._run(rows.move(job, replace(job, status="running", worker=77, tries=1)))
     _init(store)
-    store._run(moving.move(store._async, tell))
+    store._run(migration.move(store._async, tell))
     store.queue("q").work(lambda job: job.data, until_empty=True)
     assert store.queue("q").job("j").result() == "secret"
 

@@ -9,7 +9,7 @@ import pytest
 import raftstate
 from raftstate.errors import DeadlineError, NoLeaderError
 from raftstate.integrations._shared import retry
-from raftstate.integrations._shared.retry import Patient, patience_s
+from raftstate.integrations._shared.retry import Patient, retry_s
 
 
 class Silent:
@@ -71,4 +71,4 @@ async def test_a_write_is_sent_once_with_more_time_unless_it_has_a_timeout() -> 
 
 
 def test_a_client_with_a_short_timeout_wants_to_know_soon() -> None:
-    assert [patience_s(each) for each in (0.5, 5, 30, 90)] == [0.5, 60, 60, 90]
+    assert [retry_s(each) for each in (0.5, 5, 30, 90)] == [0.5, 60, 60, 90]

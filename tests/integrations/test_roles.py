@@ -13,11 +13,11 @@ import pytest
 import raftstate
 from raftstate.config.owner_token import read_owner_token
 from raftstate.errors import PermissionDeniedError
-from raftstate.models.maintenance.cache_rows import CacheRows, Entry
+from raftstate.models.maintenance.cache_rows import CacheEntry, CacheRows
 from raftstate.supervisor import free_ports
+from raftstate.ui.logins import Visitor
 from raftstate.ui.views.jobs import CancelJob
 from raftstate.ui.views.notes import notes
-from raftstate.ui.visitors import Visitor
 from tests.models.older import Clock
 from tests.system.docs.pages import ROOT
 
@@ -120,7 +120,7 @@ async def web_sessions(store: raftstate.Client, _: raftstate.AsyncClient) -> Non
 
 async def django_cache(_: raftstate.Client, store: raftstate.AsyncClient) -> None:
     rows = CacheRows(store)
-    await rows.update("k", lambda _: Entry("k", until_ms=1))
+    await rows.update("k", lambda _: CacheEntry("k", until_ms=1))
     assert await rows.clear_expired() == 1
 
 

@@ -16,7 +16,7 @@ from raftstate.models.base.tuples import pack
 from raftstate.models.codec import codec
 from raftstate.models.conversation.index import Label
 from raftstate.models.conversation.messages import Version
-from raftstate.models.workflow.expiry import WorkflowLife
+from raftstate.models.workflow.expiry import WorkflowExpiry
 from raftstate.protocol.operations import Delete, Put
 
 
@@ -31,7 +31,7 @@ class Clock:
         self.now_ms += int(seconds * 1000)
 
 
-class _Unaware(WorkflowLife):
+class _Unaware(WorkflowExpiry):
     async def look(self, timeout: float | None) -> None:
         return None
 

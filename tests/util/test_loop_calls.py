@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftstate._util.loop_calls import Call, Entrance, Outcome
+from raftstate._util.loop_calls import Call, CallQueue, Outcome
 from raftstate.errors import ClosedError
 
 
@@ -19,7 +19,7 @@ class Loop:
 
     def __init__(self) -> None:
         self.loop = asyncio.new_event_loop()
-        self.entrance = Entrance(self.loop, lambda: ClosedError("over"))
+        self.entrance = CallQueue(self.loop, lambda: ClosedError("over"))
         self.thread = threading.Thread(target=self._run)
         self.thread.start()
 

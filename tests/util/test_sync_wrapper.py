@@ -10,7 +10,7 @@ import typing
 import pytest
 
 import raftstate
-from raftstate._util.sync_wrapper import SyncFace, blocking
+from raftstate._util.sync_wrapper import SyncWrapper, blocking
 from raftstate.models import AsyncConversation, AsyncEvents, AsyncWorkflow, Conversation, Events, Workflow
 
 FACES = [
@@ -79,7 +79,7 @@ class AsyncHeavyDoor(AsyncDoor):
         return "open at last"
 
 
-class Door(SyncFace[AsyncDoor]):
+class Door(SyncWrapper[AsyncDoor]):
     open = blocking(AsyncDoor.open)
     fail = blocking(AsyncDoor.fail)
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 import raftstate
-from raftstate._util.threads import GivenUpError, OwnThread, Workers, aside, on_own_thread
+from raftstate._util.threads import GivenUpError, OwnThread, Workers, on_own_thread, to_thread
 
 SOURCE = Path(raftstate.__file__).parent
 
@@ -86,12 +86,12 @@ async def test_results_arrive_on_the_loop_in_order_and_before_the_end() -> None:
 
 async def test_aside_runs_work_on_another_thread() -> None:
     here = threading.get_ident()
-    there = await asyncio.gather(*(aside(threading.get_ident) for _ in range(3)))
+    there = await asyncio.gather(*(to_thread(threading.get_ident) for _ in range(3)))
     assert here not in there
 
 
 def test_the_store_uses_no_thread_pools_that_python_closes_with_the_main_thread() -> None:
-    others = re.compile(r"ThreadPoolExecutor\(|\bto_thread\((?!\))|run_in_executor\(None")
+    others = re.compile(r"ThreadPoolExecutor\(|asyncio\.to_thread\((?!\))|run_in_executor\(None")
     # Adapters may use such pools: there, the threads of the framework's event loop wait for the store.
     paths = [path for path in SOURCE.rglob("*.py") if "integrations" not in path.parts]
     assert [path.name for path in paths if others.search(path.read_text())] == []

@@ -246,10 +246,10 @@ class LibraryClient:
         sim, invoke_ns = self._sim, self._sim.now_ns
         for key, value in changes.items():
             sim.tell(f"p{process} {f} {short(key)} {value!r} by the library")
-        patience_s = None if self._random.random() < 0.9 else self._random.uniform(*CANCELLED_AFTER_S)
+        retry_s = None if self._random.random() < 0.9 else self._random.uniform(*CANCELLED_AFTER_S)
         outcome = "ok"
         try:
-            async with asyncio.timeout(patience_s):
+            async with asyncio.timeout(retry_s):
                 revision = await work
             if revision is None:
                 outcome = "fail"

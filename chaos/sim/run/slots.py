@@ -155,9 +155,9 @@ class Slot:
         session = client.session
         assert session is not None
         if self._sleepy:
-            patience_s = 3 * SLEEPY_ATTEMPT_S[1]
+            retry_s = 3 * SLEEPY_ATTEMPT_S[1]
         else:
-            patience_s = self._random.uniform(*IMPATIENCE_S) if client.impatient else DEADLINE_S
+            retry_s = self._random.uniform(*IMPATIENCE_S) if client.impatient else DEADLINE_S
 
         def end(outcome: str, revision: int = 0) -> None:
             operation.answered = True
@@ -172,7 +172,7 @@ class Slot:
         def attempt() -> None:
             if operation.answered:
                 return
-            if self._sim.now_ns > operation.invoke_ns + patience_s * 1e9:
+            if self._sim.now_ns > operation.invoke_ns + retry_s * 1e9:
                 give_up()
                 return
             item = Batch(client.batch(command, session).SerializeToString())

@@ -147,7 +147,7 @@ def _without_secrets(url: str) -> str:
 
 
 class Bucket:
-    """A folder in a bucket. Implements `places.Files`."""
+    """A folder in a bucket. Implements `locations.Files`."""
 
     def __init__(self, name: str, store: ObjectStore) -> None:
         import obstore  # `open_bucket` has found that it is installed

@@ -22,7 +22,7 @@ from raftstate.admin.backup.layout import (
     unpack,
     unseal,
 )
-from raftstate.admin.backup.places import Files
+from raftstate.admin.backup.locations import Files
 from raftstate.errors import DataLossError, FailedPreconditionError, StorageError, WrongClusterError
 
 PLACE_LOST = "The backups there can be restored, but new backups need another place"

@@ -21,8 +21,8 @@ from operator import attrgetter
 
 import msgspec
 
-from raftstate.admin.backup.layout import Chain, Record
-from raftstate.admin.backup.places import Files
+from raftstate.admin.backup.layout import BackupRecord, Chain
+from raftstate.admin.backup.locations import Files
 from raftstate.errors import DataLossError
 
 FOLDER = "keys"
@@ -38,7 +38,7 @@ class KeyFile(msgspec.Struct, frozen=True):
     cluster_id: int
     place_id: str
     revision: int
-    records: list[Record]
+    records: list[BackupRecord]
 
 
 def write_key_file(files: Files, writer: int, content: KeyFile) -> None:

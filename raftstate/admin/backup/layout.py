@@ -58,7 +58,7 @@ class PlaceNote(msgspec.Struct, frozen=True, kw_only=True):
     cluster_id: int
 
 
-class Record(msgspec.Struct, array_like=True, frozen=True):
+class BackupRecord(msgspec.Struct, array_like=True, frozen=True):
     """A key-value pair, or a change to one. `version` 0: the key was deleted at `mod_revision`."""
 
     key: bytes
@@ -83,7 +83,7 @@ class Part(msgspec.Struct, array_like=True, frozen=True):
     revisions existed.
     """
 
-    records: list[Record]
+    records: list[BackupRecord]
     leases: dict[int, int] = {}
     times: list[Moment] = []
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
-from raftstate.admin.backup.layout import Record
+from raftstate.admin.backup.layout import BackupRecord
 from raftstate.client import AsyncWatch, KeyValue, WatchEvent
 from raftstate.protocol.wrapped_keys import PREFIX
 
@@ -23,7 +23,7 @@ class PendingChanges:
 
     def __init__(self, revision: int) -> None:
         self.revision = revision
-        self._records: list[Record] = []
+        self._records: list[BackupRecord] = []
         self.bytes = 0
         """How much memory the changes take."""
         self.keys_revision = 0
@@ -56,7 +56,7 @@ class PendingChanges:
                 self.bytes += memory_bytes(len(event.key) + len(event.value), 1)
         self.revision = revision
 
-    def take(self) -> list[Record]:
+    def take(self) -> list[BackupRecord]:
         """Remove and return the changes of complete revisions."""
         records = self._records
         end = len(records)
@@ -72,12 +72,14 @@ def memory_bytes(content_bytes: int, records: int) -> int:
     return content_bytes + records * _RECORD_BYTES
 
 
-def to_record(pair: KeyValue) -> Record:
+def to_record(pair: KeyValue) -> BackupRecord:
     """Return a pair as backups store it."""
-    return Record(pair.key, pair.value, pair.create_revision, pair.mod_revision, pair.version, pair.lease)
+    return BackupRecord(
+        pair.key, pair.value, pair.create_revision, pair.mod_revision, pair.version, pair.lease
+    )
 
 
-def _change(event: WatchEvent) -> Record:
+def _change(event: WatchEvent) -> BackupRecord:
     if event.kind == "put":
         return to_record(event.kv)
-    return Record(event.key, b"", 0, event.revision, 0)
+    return BackupRecord(event.key, b"", 0, event.revision, 0)

@@ -24,7 +24,7 @@ _HTTP2 = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes((0, 0, 0, 4, 0, 0, 0, 0, 0)
 _SETTINGS = 4
 
 
-def look(
+def diagnose(
     url: str | None, timeout_s: float, nodes: Sequence[NodeStatus], tls: Path | None
 ) -> Iterator[Finding]:
     """Yield findings about a running cluster. `nodes`: their answers. `url`, `tls`: see `connect`."""

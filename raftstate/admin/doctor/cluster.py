@@ -36,7 +36,9 @@ class Look(NamedTuple):
     answered_ms: int
 
 
-def look(url: str | None, timeout_s: float, *, must_run: bool, tls: Path | None = None) -> Iterator[Finding]:
+def diagnose(
+    url: str | None, timeout_s: float, *, must_run: bool, tls: Path | None = None
+) -> Iterator[Finding]:
     """Yield findings about a cluster.
 
     `must_run`: it was named explicitly, so not answering is a failure. `tls`: see `connect`.
@@ -53,7 +55,7 @@ def look(url: str | None, timeout_s: float, *, must_run: bool, tls: Path | None 
         backup = _backup(client)
     yield from judge(looked)
     yield backup
-    yield from all_of("access", access.look(url, timeout_s, looked.nodes, tls))
+    yield from all_of("access", access.diagnose(url, timeout_s, looked.nodes, tls))
 
 
 def _backup(client: Client) -> Finding:

@@ -46,7 +46,7 @@ class Mount(NamedTuple):
     options: frozenset[str]
 
 
-def look(data: Path) -> Iterator[Finding]:
+def diagnose(data: Path) -> Iterator[Finding]:
     """Yield findings about the place of the data directory, whether it exists or not."""
     folder = nearest(data)
     try:

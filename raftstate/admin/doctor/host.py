@@ -33,7 +33,7 @@ CERTIFICATE_S_MIN = 30 * 86_400
 PACKAGES = ("grpcio", "lmdb", "msgspec", "protobuf", "uvloop")
 
 
-def look(settings: NodeSettings | None) -> Iterator[Finding]:
+def diagnose(settings: NodeSettings | None) -> Iterator[Finding]:
     """Yield findings about this machine, and with `settings` also about the node's ports."""
     yield versions()
     yield judge_files(*resource.getrlimit(resource.RLIMIT_NOFILE))

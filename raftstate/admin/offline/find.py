@@ -8,7 +8,7 @@ from raftstate._util.permissions import require_access
 from raftstate.config.settings import NodeSettings
 from raftstate.config.sources import load_settings
 from raftstate.errors import FailedPreconditionError
-from raftstate.server.node.members.known import noted_members
+from raftstate.server.node.members.member_cache import noted_members
 from raftstate.server.storage.directory import decode_identity
 
 NO_LISTENER = {"insecure": True}

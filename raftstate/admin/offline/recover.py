@@ -40,7 +40,7 @@ from raftstate.server.machine.machine import Machine
 from raftstate.server.machine.new_cluster import REVISION_STEP, begin_new_cluster, end_history
 from raftstate.server.machine.rows.hot_rows import Meta, read_meta
 from raftstate.server.machine.types import Member
-from raftstate.server.node.members.known import note_members
+from raftstate.server.node.members.member_cache import note_members
 from raftstate.server.raft.conf_change import decode_conf_change
 from raftstate.server.raft.membership import ConfChangeError, next_conf_state
 from raftstate.server.raft.types import NONE, ConfState, Entry, EntryType, HardState

@@ -23,7 +23,7 @@ import msgspec
 
 from raftstate._util.permissions import make_folder, require_access
 from raftstate.admin.backup.catalog import Catalog
-from raftstate.admin.backup.reading import Selection, read_parts
+from raftstate.admin.backup.reader import Selection, read_parts
 from raftstate.admin.offline.recover import LOG_MAP_BYTES, make_log
 from raftstate.config.folder import (
     HOST,

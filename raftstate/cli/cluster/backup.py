@@ -16,10 +16,10 @@ import typer
 from raftstate._connect import connect_async
 from raftstate.admin.backup.catalog import PLACE_LOST, Catalog
 from raftstate.admin.backup.layout import Chain
-from raftstate.admin.backup.noting import note_failure
-from raftstate.admin.backup.places import Files, NoRoomError, open_place
-from raftstate.admin.backup.reading import time_text, verify
-from raftstate.admin.backup.taking import STORE_S, PlaceInUseError, Progress, begin_backup
+from raftstate.admin.backup.locations import Files, NoRoomError, open_place
+from raftstate.admin.backup.reader import time_text, verify
+from raftstate.admin.backup.status_notes import note_failure
+from raftstate.admin.backup.writer import STORE_S, PlaceInUseError, Progress, begin_backup
 from raftstate.cli import EXIT_INTERRUPTED
 from raftstate.cli._shared.common import (
     interrupted_once,

@@ -44,7 +44,7 @@ def doctor(
         config: The node's settings, a TOML file.
         url: Address of a running cluster.
     """
-    findings = list(_look(data, config, url, timeout))
+    findings = list(_diagnose(data, config, url, timeout))
     failures = sum(finding.verdict is Verdict.FAILED for finding in findings)
     if json:
         print_json({"ok": not failures, "checks": [finding._asdict() for finding in findings]})
@@ -54,7 +54,7 @@ def doctor(
         raise typer.Exit(1)
 
 
-def _look(data: Path | None, config: Path | None, url: str | None, timeout_s: float) -> Iterator[Finding]:
+def _diagnose(data: Path | None, config: Path | None, url: str | None, timeout_s: float) -> Iterator[Finding]:
     folder = data
     settings: NodeSettings | None = None
     try:
@@ -67,13 +67,13 @@ def _look(data: Path | None, config: Path | None, url: str | None, timeout_s: fl
         yield host.settings_finding(error)
     except FailedPreconditionError as error:
         yield failed("data directory", error.message, "run this as the user who runs the node")
-    yield from all_of("this machine", host.look(settings))
+    yield from all_of("this machine", host.diagnose(settings))
     if folder is not None:
-        yield from all_of("disk", disk.look(folder))
+        yield from all_of("disk", disk.diagnose(folder))
     members = "" if settings is None else ",".join(each.client_address for each in settings.cluster.members)
     if url or members:
         tls = settings.tls_path if settings is not None and not url else None
-        looks = cluster.look(url or members, timeout_s, must_run=url is not None, tls=tls)
+        looks = cluster.diagnose(url or members, timeout_s, must_run=url is not None, tls=tls)
         yield from all_of("cluster", looks)
 
 

@@ -27,7 +27,7 @@ from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.cli.cluster.erase import members_after_erase
 from raftstate.client import Client
 from raftstate.client.connection.url import ETCD
-from raftstate.encryption import managing, moving
+from raftstate.encryption import managing, migration
 from raftstate.encryption.client import EncryptingClient
 from raftstate.encryption.keyring import Keyring, new_master_key
 from raftstate.models.base.arguments import owner_component
@@ -61,7 +61,7 @@ def _with_keys(options: ClusterOptions) -> Iterator[tuple[Client, EncryptingClie
         yield client, client._async
 
 
-class _Teller:
+class _ProgressPrinter:
     """Prints to stderr every few seconds."""
 
     def __init__(self) -> None:
@@ -102,13 +102,13 @@ def init(options: ClusterOptions, move: bool = False, wait: bool = False) -> Non
         if not move:
             options.tell({"phase": phase}, _NEXT[phase])
             return
-        tell = _Teller()
+        tell = _ProgressPrinter()
 
-        def progress(done: moving.Progress) -> None:
+        def progress(done: migration.Progress) -> None:
             waiting = f", {done.waiting:,} wait for the next pass" if done.waiting else ""
             tell(f"pass {done.passes}: {done.read:,} rows read, {done.written:,} written in all{waiting}")
 
-        written, index = client._run(moving.move(inner, progress))
+        written, index = client._run(migration.move(inner, progress))
         fields: dict[str, object] = {"phase": "encrypted", "written": written, "index": index}
         text = f"wrote {written:,} rows; {_NEXT['encrypted']}. Earlier backups still hold values in clear"
         if client.endpoints[0].startswith(ETCD):
@@ -146,7 +146,7 @@ def rotate(
         to: The new master key. Name the present one to renew only the secrets.
     """
     with _with_keys(options) as (client, inner):
-        tell = _Teller()
+        tell = _ProgressPrinter()
         count = client._run(managing.rotate(inner.encryption, to, lambda done: tell(f"{done:,} keys")))
     options.tell(
         {"master": to, "keys": count},

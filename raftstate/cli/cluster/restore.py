@@ -16,9 +16,9 @@ from raftstate._connect import connect_async
 from raftstate._util.address import check_new_address, is_loopback, join_address, split_address
 from raftstate._util.tomlfile import dump_toml
 from raftstate.admin.backup.catalog import Catalog
-from raftstate.admin.backup.giving_back import GivenBack, give_back
-from raftstate.admin.backup.places import open_place
-from raftstate.admin.backup.reading import Selection, select, time_text
+from raftstate.admin.backup.locations import open_place
+from raftstate.admin.backup.reader import Selection, select, time_text
+from raftstate.admin.backup.restore_into import RestoredKeys, restore_into
 from raftstate.cli._shared.common import JsonOption, interrupted_once, print_json, program, raw_argument
 from raftstate.cli._shared.remote import TimeoutOption
 from raftstate.cli.cluster.backup import MachineIdentityOption
@@ -105,7 +105,7 @@ def restore(
                 restore_folder(catalog, selection, folder, config, is_beside=is_beside)
                 _report(folder, selection, config, json=json)
             elif into is not None and prefix is not None:
-                _give_back(
+                _restore_into(
                     into, timeout, catalog, selection, raw_argument(prefix), overwrite=overwrite, json=json
                 )
         except DataLossError as error:
@@ -115,7 +115,7 @@ def restore(
             ) from error
 
 
-def _give_back(
+def _restore_into(
     url: str,
     timeout: float,
     catalog: Catalog,
@@ -125,9 +125,9 @@ def _give_back(
     overwrite: bool,
     json: bool,
 ) -> None:
-    async def run() -> GivenBack:
+    async def run() -> RestoredKeys:
         async with connect_async(url, timeout=timeout, keys=False) as client:
-            return await give_back(client, catalog, selection, prefix, overwrite=overwrite)
+            return await restore_into(client, catalog, selection, prefix, overwrite=overwrite)
 
     done = asyncio.run(run())
     if json:

@@ -9,7 +9,7 @@ from typing import Any, Self, TypeVar
 
 from raftstate._util.loop_calls import Call
 from raftstate.client.batching.reads import ReadReply, ReadRequest
-from raftstate.client.connection.connections import Links, to_nodes
+from raftstate.client.connection.connections import Connections, to_nodes
 from raftstate.client.connection.errors import RpcFailure
 from raftstate.client.connection.transport import Method, Request, Transport
 from raftstate.client.runtime import fork
@@ -47,12 +47,12 @@ class BaseClient:
         self._cluster_id = cluster_id
         self._transport = transport
         self.timeout_s = limits.check_timeout(timeout)
-        self._links: Links | None = None
+        self._connections: Connections | None = None
         self._closed = False
-        self._left: Links | None = None
+        self._left: Connections | None = None
         """The connections that `close` is closing, in the task `_closing`."""
         self._closing: asyncio.Task[None] | None = None
-        fork.begin_anew_in_child(self)
+        fork.reset_in_child(self)
 
     async def __aenter__(self) -> Self:
         if self._closed:
@@ -74,8 +74,8 @@ class BaseClient:
         itself.
         """
         self._closed = True
-        if self._links is not None:
-            self._left, self._links = self._links, None
+        if self._connections is not None:
+            self._left, self._connections = self._connections, None
         if self._left is None:
             return
         if self._left.loop is asyncio.get_running_loop():
@@ -83,10 +83,10 @@ class BaseClient:
         elif not await self._close_there(self._left.loop):
             await self._left.transport.close()
 
-    async def _close_here(self, links: Links) -> None:
+    async def _close_here(self, connections: Connections) -> None:
         closing = self._closing
         if closing is None or closing.cancelled():  # perhaps before it began
-            closing = self._closing = asyncio.create_task(links.close(), name="raftstate-close")
+            closing = self._closing = asyncio.create_task(connections.close(), name="raftstate-close")
         if not closing.done():
             await asyncio.wait([closing])
         if not closing.cancelled():
@@ -115,7 +115,7 @@ class BaseClient:
         """Run a write and return its result. `first`: put it before the writes that already wait."""
         timeout_s = self._timeout_s(timeout)
         pipeline = self._connected().pipeline
-        write = pipeline.submit(operation, timeout_s, patient=timeout is None, first=first)
+        write = pipeline.submit(operation, timeout_s, extends=timeout is None, first=first)
         try:
             result: T = await write.future
         except asyncio.CancelledError:
@@ -133,7 +133,7 @@ class BaseClient:
         """Return the reply to a read."""
         timeout_s = self._timeout_s(timeout)
         reads = self._connected().reads
-        return reads.read(method, request, timeout_s, patient=timeout is None, if_stale=if_stale)
+        return reads.read(method, request, timeout_s, extends=timeout is None, if_stale=if_stale)
 
     async def _ask_once(
         self,
@@ -147,13 +147,13 @@ class BaseClient:
         """Send a request to one node, and don't repeat it. `deadline`: of the loop's clock. `write`: if the
         answer is lost, the outcome is unknown.
         """
-        links = self._connected()
-        left_s = max(0.001, deadline - links.loop.time())
+        connections = self._connected()
+        left_s = max(0.001, deadline - connections.loop.time())
         try:
-            reply = await links.transport.unary(address, method, request, left_s)
-            links.tracker.observe(address, reply.header)
+            reply = await connections.transport.unary(address, method, request, left_s)
+            connections.tracker.observe(address, reply.header)
         except RpcFailure as failure:
-            links.tracker.forget(address)
+            connections.tracker.forget(address)
             raise failure.as_error(write=write) from failure
         return reply
 
@@ -165,14 +165,14 @@ class BaseClient:
         Writes name their cluster, but requests about members don't, and a node of another cluster may have
         been started at the leader's address since it was found. Raises the errors of `LeaderTracker.find`.
         """
-        links = self._connected()
+        connections = self._connected()
         while True:
-            address = await links.tracker.find(deadline, timeout_s)
-            left_s = deadline - links.loop.time()
+            address = await connections.tracker.find(deadline, timeout_s)
+            left_s = deadline - connections.loop.time()
             try:
-                return address, await links.tracker.ask(address, min(STATUS_S_MAX, left_s))
+                return address, await connections.tracker.ask(address, min(STATUS_S_MAX, left_s))
             except RpcFailure:
-                links.tracker.forget(address)
+                connections.tracker.forget(address)
 
     def _in_session(self, request: SessionRequest, consistency: Consistency) -> SessionRequest:
         """For a session read, make sure that it sees at least what this client has seen."""
@@ -183,7 +183,7 @@ class BaseClient:
     def _spawn(
         self, work: Coroutine[Any, Any, None], name: str, *, finishes: bool = False
     ) -> asyncio.Task[None]:
-        """Run a coroutine in the background until it ends or the client is closed; see `Links.spawn`."""
+        """Run a coroutine in the background until it ends or the client is closed."""
         try:
             return self._connected().spawn(work, name, finishes=finishes)
         except BaseException:
@@ -193,26 +193,26 @@ class BaseClient:
     def _timeout_s(self, timeout: float | None) -> float:
         return self.timeout_s if timeout is None else limits.check_timeout(timeout)
 
-    def _connected(self) -> Links:
+    def _connected(self) -> Connections:
         """Return this client's connections on the running loop.
 
         Raises `ClosedError`, `FailedPreconditionError`.
         """
-        links = self._links
+        connections = self._connections
         loop = asyncio.get_running_loop()
-        if links is not None and links.loop is loop:
-            return links
+        if connections is not None and connections.loop is loop:
+            return connections
         if self._closed:
             raise ClosedError("the client is closed; connect again")
-        if links is not None:
+        if connections is not None:
             raise FailedPreconditionError(
                 "this client belongs to another event loop, that of its first call; connect in each loop,"
                 " or use raftstate.connect"
             )
         require_threads()  # somebody may have replaced them since
-        self._links = Links(self.endpoints, loop, self._transport(), self._cluster_id)
-        return self._links
+        self._connections = Connections(self.endpoints, loop, self._transport(), self._cluster_id)
+        return self._connections
 
-    def _forget_parent(self) -> None:
-        fork.kept += [self._links, self._left, self._closing]
-        self._links = self._left = self._closing = None
+    def _reset_after_fork(self) -> None:
+        fork.kept += [self._connections, self._left, self._closing]
+        self._connections = self._left = self._closing = None

@@ -120,7 +120,7 @@ class KvCalls(ValueCalls):
         writes: list[Write] = []
         try:
             for put in puts:
-                writes.append(pipeline.submit(put, timeout_s, patient=True))
+                writes.append(pipeline.submit(put, timeout_s, extends=True))
                 if not len(writes) % PORTION:
                     await asyncio.sleep(0)
             outcomes = await asyncio.gather(*(write.future for write in writes), return_exceptions=True)

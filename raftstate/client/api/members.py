@@ -176,9 +176,9 @@ class MemberCalls(BaseClient):
         """Request a change. It is sent only once. If the answer is lost, the caller should look at the
         members first.
         """
-        links, timeout_s = self._connected(), self._timeout_s(timeout)
-        deadline = links.loop.time() + timeout_s
+        connections, timeout_s = self._connected(), self._timeout_s(timeout)
+        deadline = connections.loop.time() + timeout_s
         address, _ = await self._confirmed_leader(deadline, timeout_s)
         reply = await self._ask_once(address, method, request, deadline)
-        links.tracker.learn_members(reply.members, reply.header)
+        connections.tracker.learn_members(reply.members, reply.header)
         return reply

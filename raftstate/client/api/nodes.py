@@ -134,8 +134,8 @@ class NodeCalls(BaseClient):
             NoLeaderError: the member, or every node, did not answer.
             RaftstateError: otherwise as `status`.
         """
-        links = self._connected()
-        deadline = links.loop.time() + self._timeout_s(timeout)
+        connections = self._connected()
+        deadline = connections.loop.time() + self._timeout_s(timeout)
         nodes = await self.status(timeout=timeout)
         found = next((node for node in nodes if not node.error and target in (node.node_id, node.name)), None)
         if found is None:
@@ -145,9 +145,11 @@ class NodeCalls(BaseClient):
             known = ", ".join(f"{name} ({id})" for id, name in members.items())
             raise InvalidArgumentError(f"no member is {target!r}; members are {known}", field="target")
         # This client may not have chosen its cluster yet. The status says that the node belongs to it.
-        request, left_s = cluster_pb2.DefragmentRequest(), max(0.001, deadline - links.loop.time())
+        request, left_s = cluster_pb2.DefragmentRequest(), max(0.001, deadline - connections.loop.time())
         try:
-            return (await links.transport.unary(found.endpoint, DEFRAGMENT, request, left_s)).state_bytes
+            return (
+                await connections.transport.unary(found.endpoint, DEFRAGMENT, request, left_s)
+            ).state_bytes
         except RpcFailure as failure:
             raise failure.as_error(write=True) from failure
 

@@ -137,9 +137,9 @@ class UserCalls(BaseClient):
         """Return the address of the node to ask, and the deadline. It is the client's home node, not the
         leader: the client's token may be that node's own secret, which no other node accepts.
         """
-        links, timeout_s = self._connected(), self._timeout_s(timeout)
-        deadline = links.loop.time() + timeout_s
-        return await links.tracker.find_home(deadline, timeout_s), deadline
+        connections, timeout_s = self._connected(), self._timeout_s(timeout)
+        deadline = connections.loop.time() + timeout_s
+        return await connections.tracker.find_home(deadline, timeout_s), deadline
 
 
 def new_token() -> str:

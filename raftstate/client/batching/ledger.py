@@ -83,7 +83,7 @@ class Batch:
 class Write:
     """A write in progress.
 
-    `deadline`: on the loop's clock. `timeout_s`: the caller's timeout. `is_patient`: that begins anew
+    `deadline`: on the loop's clock. `timeout_s`: the caller's timeout. `extends`: that begins anew
     whenever the cluster finishes another write. `future`: receives the operation's result.
     """
 
@@ -91,7 +91,7 @@ class Write:
         "batch",
         "deadline",
         "future",
-        "is_patient",
+        "extends",
         "lost",
         "operation",
         "refusal",
@@ -106,13 +106,13 @@ class Write:
         deadline: float,
         timeout_s: float,
         *,
-        is_patient: bool = False,
+        extends: bool = False,
     ) -> None:
         self.future = future
         self.operation = operation
         self.deadline = deadline
         self.timeout_s = timeout_s
-        self.is_patient = is_patient
+        self.extends = extends
         self.serial = 0
         self.batch: Batch | None = None
         self.lost = False
@@ -403,7 +403,7 @@ class Ledger:
 
     def _due(self, write: Write) -> float:
         """Return when a write times out, unless the cluster finishes others before."""
-        if not write.is_patient:
+        if not write.extends:
             return write.deadline
         others_s = BATCH_S * max(0, self.batches_in_flight - 1)
         return max(write.deadline, self._settled_at + write.timeout_s) + others_s

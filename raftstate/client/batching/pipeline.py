@@ -95,7 +95,7 @@ class Pipeline:
         self._closed = False
 
     def submit(
-        self, operation: Operation[Any], timeout_s: float, *, patient: bool = False, first: bool = False
+        self, operation: Operation[Any], timeout_s: float, *, extends: bool = False, first: bool = False
     ) -> Write:
         """Accept a write. Its future receives the outcome.
 
@@ -111,7 +111,7 @@ class Pipeline:
             raise ClosedError("the client is closed")
         loop = self._loop
         deadline = loop.time() + timeout_s
-        write = Write(loop.create_future(), operation, deadline, timeout_s, is_patient=patient)
+        write = Write(loop.create_future(), operation, deadline, timeout_s, extends=extends)
         if first:
             self._ledger.add_first(write)
         else:

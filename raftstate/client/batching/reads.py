@@ -73,7 +73,7 @@ class Reads:
         request: ReadRequest,
         timeout_s: float,
         *,
-        patient: bool = False,
+        extends: bool = False,
         if_stale: IfStale = "forward",
     ) -> ReadReply:
         """Return the reply to a read.
@@ -90,19 +90,19 @@ class Reads:
         Raises `NoLeaderError` or `DeadlineError` after the timeout, and a node's definite errors at once.
         """
         loop = self._loop
-        deadline = loop.time() + timeout_s + (self._open / READS_PER_S if patient else 0)
-        patience_s = timeout_s if patient else 0.0
+        deadline = loop.time() + timeout_s + (self._open / READS_PER_S if extends else 0)
+        extension_s = timeout_s if extends else 0.0
         self._open += 1
         try:
             if self._turns.locked():
-                await self._turn(timeout_s, deadline, patience_s)
-                deadline = max(deadline, self._answered_at + patience_s)
+                await self._turn(timeout_s, deadline, extension_s)
+                deadline = max(deadline, self._answered_at + extension_s)
             else:
                 await self._turns.acquire()  # no waiting reads, so this takes no time
             try:
                 reply = await self._ask(method, request, timeout_s, deadline, if_stale)
             except (DeadlineError, NoLeaderError):
-                if not patient or loop.time() < deadline + LATE_S:
+                if not extends or loop.time() < deadline + LATE_S:
                     raise
                 # The loop was blocked when the answer came.
                 reply = await self._ask(method, request, timeout_s, loop.time() + timeout_s, if_stale)
@@ -113,8 +113,8 @@ class Reads:
             self._open -= 1
         return reply
 
-    async def _turn(self, timeout_s: float, deadline: float, patience_s: float) -> None:
-        """Wait for a turn, until the deadline and for `patience_s` after each answer to another read. Raises
+    async def _turn(self, timeout_s: float, deadline: float, extension_s: float) -> None:
+        """Wait for a turn, until the deadline and for `extension_s` after each answer to another read. Raises
         `DeadlineError`.
         """
         loop = self._loop
@@ -125,10 +125,10 @@ class Reads:
         def look() -> None:
             nonlocal timer, catches_up
             now = loop.time()
-            due = max(deadline, self._answered_at + patience_s)
+            due = max(deadline, self._answered_at + extension_s)
             catches_up = now > timer.when() + LATE_S and not catches_up
             if catches_up:
-                due = max(due, now + patience_s)
+                due = max(due, now + extension_s)
             if now < due:
                 timer = loop.call_at(due, look)
             else:

@@ -31,7 +31,7 @@ WAITING_WATCHES_MAX = 100
 """How many watches a client uses to wait for locks."""
 
 
-class Links:
+class Connections:
     """The transport, the leader tracker, the pipeline of writes, the watches and the background tasks."""
 
     def __init__(

@@ -62,7 +62,7 @@ class TcpStreams:
         firewall.
         """
         self._connections: weakref.WeakSet[Frames] = weakref.WeakSet()
-        fork.begin_anew_in_child(self)
+        fork.reset_in_child(self)
 
     async def unary(
         self,
@@ -135,7 +135,7 @@ class TcpStreams:
         """Record a connection on which a stream was opened."""
         self._connections.add(frames)
 
-    def _forget_parent(self) -> None:
+    def _reset_after_fork(self) -> None:
         for frames in self._connections:
             # Without a free descriptor, the connection lives as long as this child. Everything else must be
             # forgotten.

@@ -7,7 +7,7 @@ from collections.abc import Generator
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
-from raftstate._util.sync_wrapper import SyncFace, SyncIterator, UntilClosed, blocking, opening
+from raftstate._util.sync_wrapper import SyncIterator, SyncWrapper, UntilClosed, blocking, opening
 from raftstate.client.coordination.holder import Holder, SyncHolder
 from raftstate.client.coordination.lock_queue import LockQueue, position
 from raftstate.client.watch.inbox import WatchEvent
@@ -80,7 +80,7 @@ class AsyncLeadership(Holder):
             RaftstateError: otherwise as `AsyncClient.put`. Call it again, or let the leadership expire within
                 its ttl.
         """
-        await self._give_back(timeout)
+        await self._release(timeout)
 
 
 class AsyncElection:
@@ -231,7 +231,7 @@ class Observer(UntilClosed[AsyncObserver], SyncIterator[KeyValue]):
     """
 
 
-class Election(SyncFace[AsyncElection]):
+class Election(SyncWrapper[AsyncElection]):
     """An election for threads; see `AsyncElection`. `Client.election` makes it.
 
     with store.election("scheduler").campaign(b"host-7") as leadership:

@@ -6,7 +6,7 @@ import asyncio
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from raftstate._util.sync_wrapper import SyncFace, direct
+from raftstate._util.sync_wrapper import SyncWrapper, direct
 from raftstate.client.coordination.lock_queue import Deadline, LockQueue, Turn, wait_s
 from raftstate.errors import FailedPreconditionError, LockLostError, RaftstateError
 from raftstate.protocol import limits
@@ -107,12 +107,12 @@ class Holder:
         finally:
             self._waiting = False
 
-    async def _give_back(self, timeout: float | None) -> None:
+    async def _release(self, timeout: float | None) -> None:
         turn = self._turn
         if turn is None:
             raise self._not_held()
         try:
-            await turn.give_back(timeout)
+            await turn.release(timeout)
         except LockLostError:
             self._forget(turn)
             raise
@@ -128,7 +128,7 @@ class Holder:
         """Begin the body. Raises `LockLostError` if the turn was lost since it was won."""
         if self._held().is_lost:
             # Don't cancel here: before Python 3.13, cancelling the current task would reach beyond the body.
-            await self._give_back(None)
+            await self._release(None)
             raise self._not_held()
         self._body = asyncio.current_task()
         self._cancelling = self._body.cancelling() if self._body is not None else 0
@@ -157,7 +157,7 @@ class Holder:
         if self._turn is None:
             return
         try:
-            await self._give_back(None)
+            await self._release(None)
         except LockLostError as lost:
             if error is None:
                 raise lost from cause
@@ -168,7 +168,7 @@ class Holder:
 H_co = TypeVar("H_co", bound=Holder, covariant=True)
 
 
-class SyncHolder(SyncFace[H_co]):
+class SyncHolder(SyncWrapper[H_co]):
     """The common part of locks and leaderships for threads."""
 
     @property

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import TYPE_CHECKING, Self
 
-from raftstate._util.sync_wrapper import SyncFace, blocking, direct
+from raftstate._util.sync_wrapper import SyncWrapper, blocking, direct
 from raftstate.client.connection.leader import backoff_s
 from raftstate.client.connection.methods import TIME_TO_LIVE
 from raftstate.errors import (
@@ -334,7 +334,7 @@ class AsyncLease:
         return f"lease {self._id} may have ended: it was not renewed for its time to live of {self.ttl_s:g} s"
 
 
-class Lease(SyncFace[AsyncLease]):
+class Lease(SyncWrapper[AsyncLease]):
     """A lease for threads; see `AsyncLease`. `Client.lease` makes it. Threads may share it.
 
     with store.lease(10) as lease:

@@ -66,7 +66,7 @@ class AsyncLock(Holder):
             RaftstateError: otherwise as `AsyncClient.put`. Call it again, or let the lock expire within its
                 ttl.
         """
-        await self._give_back(timeout)
+        await self._release(timeout)
 
     async def __aenter__(self) -> Self:
         await self.acquire()

@@ -150,7 +150,7 @@ class Turn:
         self._stop_guard()
         await _withdraw(self._client, self._lease)
 
-    async def give_back(self, timeout: float | None) -> None:
+    async def release(self, timeout: float | None) -> None:
         """End the turn. If cancelled, this continues in the background. Another call waits for it, or retries
         if it failed.
 

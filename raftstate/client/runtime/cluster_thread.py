@@ -14,19 +14,19 @@ from typing import Any
 import grpc.aio
 
 from raftstate._util.exit_cleanup import at_end
-from raftstate._util.loop_calls import Call, Entrance, Outcome
+from raftstate._util.loop_calls import Call, CallQueue, Outcome
 from raftstate._util.threads import OwnThread
 from raftstate.client.runtime import fork
 from raftstate.errors import ClosedError
 
-WIND_UP_S = 1.0
+DRAIN_S = 1.0
 """How long calls have to learn that their client was closed."""
 
 
-async def wind_up(tasks: Collection[asyncio.Task[Any]]) -> None:
+async def drain(tasks: Collection[asyncio.Task[Any]]) -> None:
     """Wait until tasks have ended. Cancel those that take too long."""
     if tasks:
-        _, late = await asyncio.wait(tasks, timeout=WIND_UP_S)
+        _, late = await asyncio.wait(tasks, timeout=DRAIN_S)
         for task in late:
             task.cancel()
         if late:
@@ -39,7 +39,7 @@ class ClusterThread:
     def __init__(self) -> None:
         self.ended: Outcome[None] = Outcome()
         self._loop = _new_event_loop()
-        self._entrance = Entrance(self._loop, lambda: ClosedError("the client was closed"))
+        self._call_queue = CallQueue(self._loop, lambda: ClosedError("the client was closed"))
         self._users: list[None] = []
         """One item for each user."""
         self._unused = asyncio.Event()
@@ -48,19 +48,19 @@ class ClusterThread:
 
     def begin(self, call: Call[Any]) -> None:
         """See `SharedLoop.begin`."""
-        self._entrance.begin(call)
+        self._call_queue.begin(call)
 
     def share(self) -> bool:
         """Add a user, from any thread. False: the thread is ending, so new users need another one."""
         self._users.append(None)
-        # Register first, then check. `let_go` does it the other way round.
+        # Register first, then check. `remove_user` does it the other way round.
         if _threads.open.get(_OPEN) is self:
             return True
-        self.begin(Call(self.let_go()))
+        self.begin(Call(self.remove_user()))
         return False
 
-    async def let_go(self) -> bool:
-        """See `SharedLoop.let_go`."""
+    async def remove_user(self) -> bool:
+        """See `SharedLoop.remove_user`."""
         self._users.pop()
         if not self._users:
             self._take_no_more()
@@ -95,8 +95,8 @@ class ClusterThread:
 
     async def _run(self) -> None:
         await self._unused.wait()
-        await self._entrance.close()
-        await wind_up(asyncio.all_tasks() - {asyncio.current_task()})
+        await self._call_queue.close()
+        await drain(asyncio.all_tasks() - {asyncio.current_task()})
         if self._holds_grpc:
             grpc.aio.shutdown_grpc_aio()
 
@@ -122,13 +122,13 @@ class _Threads:
 
     def __init__(self) -> None:
         self._forget()
-        fork.begin_anew_in_child(self)
+        fork.reset_in_child(self)
 
     def _forget(self) -> None:
         self.open: dict[str, ClusterThread] = {}
         self.running: set[ClusterThread] = set()
 
-    def _forget_parent(self) -> None:
+    def _reset_after_fork(self) -> None:
         fork.kept.append((self.open, self.running))
         self._forget()
 
@@ -137,7 +137,7 @@ _threads = _Threads()
 
 
 def share_thread() -> ClusterThread:
-    """Return the thread for one more user. Each call needs a matching `let_go`."""
+    """Return the thread for one more user. Each call needs a matching `remove_user`."""
     while True:
         thread = _threads.open.get(_OPEN)
         if thread is None:

@@ -24,7 +24,7 @@ os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
 
 
 class _Forgets(Protocol):
-    def _forget_parent(self) -> None:
+    def _reset_after_fork(self) -> None:
         """Start over. Called in a forked child before any other code."""
 
 
@@ -47,8 +47,8 @@ sockets.
 """
 
 
-def begin_anew_in_child(owner: _Forgets) -> None:
-    """Call `owner._forget_parent()` in each process forked from now on, as long as `owner` exists."""
+def reset_in_child(owner: _Forgets) -> None:
+    """Call `owner._reset_after_fork()` in each process forked from now on, as long as `owner` exists."""
     _living.add(owner)
 
 
@@ -71,7 +71,7 @@ def uses_grpc() -> bool:
 def _in_child() -> None:
     _process.inherited = _process.has_channels
     for owner in list(_living):
-        owner._forget_parent()
+        owner._reset_after_fork()
 
 
 if sys.platform != "win32":

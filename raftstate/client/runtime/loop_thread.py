@@ -13,7 +13,7 @@ from raftstate._util.loop_calls import Call, Outcome
 from raftstate._util.threads import on_own_thread
 from raftstate.client.async_client import AsyncClient
 from raftstate.client.runtime import fork
-from raftstate.client.runtime.cluster_thread import WIND_UP_S, wind_up
+from raftstate.client.runtime.cluster_thread import DRAIN_S, drain
 from raftstate.errors import ClosedError
 
 
@@ -27,7 +27,7 @@ class SharedLoop(Protocol):
         """Run a call on the loop. If the loop has ended, the call fails with `ClosedError`."""
         ...
 
-    async def let_go(self) -> bool:
+    async def remove_user(self) -> bool:
         """Remove a user. Runs on the loop. Return whether the loop now ends because it has no users left."""
         ...
 
@@ -85,11 +85,11 @@ class LoopThread:
         try:
             interrupted = [task for task in self._tasks() if task.cancelling()]
             if interrupted:
-                await asyncio.wait(interrupted, timeout=WIND_UP_S)
+                await asyncio.wait(interrupted, timeout=DRAIN_S)
             await client.close()
         finally:
-            await wind_up(self._tasks())
-            ends = await self._loop.let_go()
+            await drain(self._tasks())
+            ends = await self._loop.remove_user()
         return ends
 
     def _tasks(self) -> list[asyncio.Task[Any]]:
@@ -110,9 +110,9 @@ class _Leaving:
 
     def __init__(self) -> None:
         self.calls: set[Call[Any]] = set()
-        fork.begin_anew_in_child(self)
+        fork.reset_in_child(self)
 
-    def _forget_parent(self) -> None:
+    def _reset_after_fork(self) -> None:
         fork.kept.append(self.calls)
         self.calls = set()
 

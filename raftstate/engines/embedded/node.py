@@ -12,7 +12,7 @@ import uvloop
 
 from raftstate._util.exit_cleanup import at_end
 from raftstate._util.logs import get_logger
-from raftstate._util.loop_calls import Call, Entrance, Outcome
+from raftstate._util.loop_calls import Call, CallQueue, Outcome
 from raftstate._util.threads import OwnThread
 from raftstate.client.connection.url import EMBEDDED, endpoints_of
 from raftstate.config.folder import settings_alone
@@ -98,7 +98,7 @@ def _share(folder: Path, listen: str | None) -> EmbeddedNode:
         except ClosedError:
             pass  # its loop has ended
         except BaseException:
-            node.begin(Call(node.take_back(sharing)))
+            node.begin(Call(node.undo_share(sharing)))
             raise
         # The old node must release the directory before it can be opened again.
         node.closed.result()
@@ -138,7 +138,7 @@ class EmbeddedNode:
         """Set once the loop has ended."""
         self.methods: dict[str, NodeMethod] = {}
         self.loop = uvloop.new_event_loop()
-        self._entrance = Entrance(self.loop, self._why_closed)
+        self._call_queue = CallQueue(self.loop, self._why_closed)
         # These belong to the loop.
         self._users = 0
         self._shared = asyncio.Event()
@@ -175,19 +175,19 @@ class EmbeddedNode:
         if self.ending:
             raise ClosedError(f"the node of {self.folder} was stopped")
 
-    async def take_back(self, sharing: Call[bool]) -> None:
+    async def undo_share(self, sharing: Call[bool]) -> None:
         """Undo a call of `share` whose caller was interrupted. Runs on the node's loop."""
         sharing.cancel()
         with suppress(RaftstateError, asyncio.CancelledError):
             if await sharing:
-                await self.let_go()
+                await self.remove_user()
 
     def _why_closed(self) -> RaftstateError:
         return ClosedError(f"the node of {self.folder} was stopped")
 
     def begin(self, call: Call[Any]) -> None:
         """Run a call on the node's loop. If the loop has ended, the call fails with `ClosedError`."""
-        self._entrance.begin(call)
+        self._call_queue.begin(call)
 
     async def serve_stream(self, method: StreamMethod, stream: Stream) -> None:
         """Serve a stream on the node's loop until the stream or the node ends."""
@@ -202,13 +202,13 @@ class EmbeddedNode:
 
     def release(self) -> None:
         """Release the node, from a thread that may wait. The last user waits until the node has stopped."""
-        releasing = Call(self.let_go())
+        releasing = Call(self.remove_user())
         self.begin(releasing)
         with suppress(ClosedError):  # it has stopped
             if releasing.result():
                 self.ended.result()
 
-    async def let_go(self) -> bool:
+    async def remove_user(self) -> bool:
         """Release the node. Runs on the node's loop. Return whether the node now stops because it has no
         users left.
         """
@@ -244,7 +244,7 @@ class EmbeddedNode:
             has_served = self.started.is_known
             if not has_served:
                 self.started.fail(self.failure or ClosedError("the node was stopped at its start"))
-            self.loop.run_until_complete(self._wind_up(has_served))
+            self.loop.run_until_complete(self._drain(has_served))
             self.loop.close()
             self.ended.succeed(None)
 
@@ -304,11 +304,11 @@ class EmbeddedNode:
         if isinstance(node.failure, StorageError) and not self.ending:
             raise node.failure
 
-    async def _wind_up(self, has_served: bool) -> None:
+    async def _drain(self, has_served: bool) -> None:
         """End everything left on the loop, once nobody uses it any more."""
         if has_served:
             await self._released.wait()
-        await self._entrance.close()
+        await self._call_queue.close()
         while calls := asyncio.all_tasks() - {asyncio.current_task()}:
             for each in calls:
                 each.cancel()

@@ -11,7 +11,7 @@ import grpc
 from google.protobuf.message import Message
 
 from raftstate._util.loop_calls import Call
-from raftstate._util.threads import aside
+from raftstate._util.threads import to_thread
 from raftstate.client.connection.errors import RpcFailure
 from raftstate.client.connection.transport import Method, Request, Response, Stream
 from raftstate.engines.embedded.node import EmbeddedNode, open_node, share_here
@@ -89,7 +89,7 @@ class EmbeddedTransport:
             if self._opening is None:
                 # Don't use a task: if all tasks were cancelled, an open node could be left that nobody knows
                 # of.
-                self._opening = aside(open_node, self._url)
+                self._opening = to_thread(open_node, self._url)
                 self._opening.add_done_callback(self._opened)
             await asyncio.shield(self._opening)
         if self._closed or self._node is None:
@@ -111,9 +111,9 @@ class EmbeddedTransport:
         if node is None:
             return
         if asyncio.get_running_loop() is node.loop:
-            await node.let_go()
+            await node.remove_user()
             return
-        leaving = Call(node.let_go())
+        leaving = Call(node.remove_user())
         node.begin(leaving)
         with suppress(ClosedError):  # it has stopped
             if await leaving:

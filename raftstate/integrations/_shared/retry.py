@@ -19,23 +19,23 @@ from raftstate.protocol.limits import TIMEOUT_S_DEFAULT
 P = ParamSpec("P")
 T = TypeVar("T")
 
-PATIENCE_S = 60.0
+RETRY_S = 60.0
 """How long to wait for a silent store."""
 _PAUSE_S = 0.1
 """Time between two attempts, for reads that fail at once."""
 
 
-def patience_s(client_timeout_s: float) -> float:
+def retry_s(client_timeout_s: float) -> float:
     """Return how long to wait for the store of a client with this timeout.
 
     If the timeout is shorter than the default, the program wants to know soon.
     """
-    return client_timeout_s if client_timeout_s < TIMEOUT_S_DEFAULT else max(client_timeout_s, PATIENCE_S)
+    return client_timeout_s if client_timeout_s < TIMEOUT_S_DEFAULT else max(client_timeout_s, RETRY_S)
 
 
 def patient(client: AsyncClient) -> Store:
     """Return a client as a `Store` that waits while it is silent."""
-    return Patient(cast(Store, client), patience_s(client.timeout_s))
+    return Patient(cast(Store, client), retry_s(client.timeout_s))
 
 
 @dataclass

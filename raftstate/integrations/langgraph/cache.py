@@ -18,7 +18,7 @@ from raftstate.integrations._shared.clients import WithClient
 from raftstate.integrations._shared.expiry import sweep
 from raftstate.integrations._shared.retry import patient
 from raftstate.integrations.langgraph.values import pack_leaf, unpack_tree
-from raftstate.models.base.scan import delete_in_portions
+from raftstate.models.base.scan import delete_in_batches
 from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import pack, prefix_range
 from raftstate.models.codec.codec import decode_row
@@ -111,7 +111,7 @@ class RaftCache(WithClient, BaseCache):
 
     async def _clear(self, namespaces: Sequence[tuple[str, ...]] | None) -> None:
         for namespace in [()] if namespaces is None else namespaces:
-            await delete_in_portions(self._store, *prefix_range((_KIND, *namespace)))
+            await delete_in_batches(self._store, *prefix_range((_KIND, *namespace)))
 
 
 def _row_key(key: Key) -> bytes:

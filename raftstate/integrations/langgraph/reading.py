@@ -13,7 +13,7 @@ from raftstate.errors import DataLossError
 from raftstate.integrations.langgraph.rows import (
     CHECKPOINT,
     PIECE,
-    Entry,
+    CheckpointEntry,
     Namespace,
     Pointer,
     Write,
@@ -32,7 +32,7 @@ from raftstate.models.base.chain import Link, Loaded, load
 from raftstate.models.base.names import asked, names
 from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Store
-from raftstate.models.maintenance.langgraph_expiry import KIND, ThreadLife
+from raftstate.models.maintenance.langgraph_expiry import KIND, ThreadExpiry
 
 _RECENT_MAX = 32
 """Number of places whose newest checkpoint is kept in memory. The next one is stored as the difference
@@ -48,8 +48,10 @@ _LINE_READ_AHEAD = 200
 """The same if those before it are wanted, too."""
 
 
-class Head(NamedTuple):
-    """The newest checkpoint of a place, and whose turn it is; see `Entry.head` and `Entry.turn`."""
+class ThreadHead(NamedTuple):
+    """The newest checkpoint of a place, and whose turn it is; see `CheckpointEntry.head` and
+    `CheckpointEntry.turn`.
+    """
 
     id: str | None
     turn: int
@@ -79,26 +81,28 @@ class Reader:
         self._recent: dict[Namespace, Loaded] = {}
         self._pieces: dict[Namespace, Pieces] = {}
 
-    async def head(self, place: Namespace, through: Store | None = None) -> Head:
+    async def head(self, place: Namespace, through: Store | None = None) -> ThreadHead:
         """Return the newest checkpoint of a place, and whose turn it is there. `through`: what reads it."""
         rows = {row.key: row for row in await (through or self.store).range(*place.head_span(), limit=2)}
         newest, last = rows.get(place.head_key()), rows.get(place.worker_key())
-        return Head(
+        return ThreadHead(
             None if newest is None else newest.value.decode(), 0 if last is None else last.mod_revision
         )
 
     async def get(
         self, place: Namespace, checkpoint_id: str | None, through: Store | None = None
-    ) -> Entry | None:
+    ) -> CheckpointEntry | None:
         """Return a checkpoint (None: the newest), or None if there is none, or the thread has expired."""
         head, has_expired = await asyncio.gather(self.head(place, through), self.has_expired(place.thread))
         return None if has_expired else await self._at(place, checkpoint_id, head)
 
     async def has_expired(self, thread: str) -> bool:
         """Return whether a thread has outlived its `keep`."""
-        return await ThreadLife(self.store, thread).has_expired(None)
+        return await ThreadExpiry(self.store, thread).has_expired(None)
 
-    async def _at(self, place: Namespace, checkpoint_id: str | None, head: Head) -> Entry | None:
+    async def _at(
+        self, place: Namespace, checkpoint_id: str | None, head: ThreadHead
+    ) -> CheckpointEntry | None:
         wanted = checkpoint_id or head.id
         return None if wanted is None else await self._entry(place, wanted, {}, head, None)
 
@@ -109,7 +113,7 @@ class Reader:
         before: str | None,
         limit: int | None,
         wanted: Callable[[bytes], bool] | None,
-    ) -> list[Entry]:
+    ) -> list[CheckpointEntry]:
         """Return checkpoints of a thread, the newest first.
 
         Args:
@@ -248,9 +252,9 @@ class Reader:
         place: Namespace,
         checkpoint_id: str,
         known: dict[str, Link],
-        head: Head,
+        head: ThreadHead,
         pieces: Pieces | None,
-    ) -> Entry | None:
+    ) -> CheckpointEntry | None:
         """Return a checkpoint with all that belongs to it; None: it does not exist.
 
         `known`, `pieces`: what was already read. Raises DataLossError.
@@ -276,7 +280,7 @@ class Reader:
             return None  # it was removed just now, and its pieces with it
         if checkpoint_id == head.id:
             self._remember(place, loaded, {})
-        return Entry(place, loaded.id, loaded.chain[-1].parent, content, filled, *head)
+        return CheckpointEntry(place, loaded.id, loaded.chain[-1].parent, content, filled, *head)
 
     async def _load(self, place: Namespace, checkpoint_id: str) -> Loaded | None:
         """Return a checkpoint's content, from memory if possible; None: there is no such checkpoint."""

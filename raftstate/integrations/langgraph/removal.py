@@ -38,7 +38,7 @@ from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Row, Store
 from raftstate.models.base.ttl import WRITTEN
 from raftstate.models.base.tuples import pack, unpack
-from raftstate.models.maintenance.langgraph_expiry import HEAD, KIND, RUN, ThreadLife, run_keys
+from raftstate.models.maintenance.langgraph_expiry import HEAD, KIND, RUN, ThreadExpiry, run_keys
 
 
 async def threads_of(threads: Threads, runs: Collection[str]) -> dict[str, list[Row]]:
@@ -60,7 +60,7 @@ async def forget_runs(threads: Threads, thread: str, rows: Sequence[Row]) -> Non
 async def remove(threads: Threads, place: Namespace, ids: Collection[str]) -> None:
     """Remove checkpoints of one place, and what tasks wrote after them."""
     # In a thread that has expired, the rows that are stored again would pass for new writes.
-    if ids and not await ThreadLife(threads.store, place.thread).clear(None):
+    if ids and not await ThreadExpiry(threads.store, place.thread).clear(None):
         store = owned(threads.store, span(place.thread), follows=True)
         while not await _try_remove(store, place, ids):
             pass  # another one was stored meanwhile
@@ -148,7 +148,7 @@ async def copy_thread(threads: Threads, source: str, target: str) -> None:
     """Copy a thread as it is now. Raises ConflictError if the target has any data."""
     store, source, target = threads.store, namespace_of(source, "").thread, namespace_of(target, "").thread
     for each in (source, target):
-        await ThreadLife(store, each).clear(None)
+        await ThreadExpiry(store, each).clear(None)
     start, end = span(target)
     if (await store.range(start, end, limit=1, keys_only=True, skip_count=True)).kvs:
         raise ConflictError(f"can't copy to thread {target!r}: there is one; delete it first")

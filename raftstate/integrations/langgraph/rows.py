@@ -227,7 +227,7 @@ class Content(msgspec.Struct, array_like=True, frozen=True, tag=1):
     transcripts: dict[str, Pointer] = {}
 
 
-class Entry(NamedTuple):
+class CheckpointEntry(NamedTuple):
     """A checkpoint with all that belongs to it.
 
     Attributes:

@@ -46,8 +46,8 @@ from raftstate.integrations.langgraph.deltas import has_deltas, history, needed
 from raftstate.integrations.langgraph.reading import ThreadSummary
 from raftstate.integrations.langgraph.removal import copy_thread, forget_runs, remove, threads_of
 from raftstate.integrations.langgraph.rows import (
+    CheckpointEntry,
     Content,
-    Entry,
     Namespace,
     TaskWrites,
     Write,
@@ -286,7 +286,7 @@ class AsyncRaftSaver(BaseCheckpointSaver):
             owner_of(names),
         )
 
-    def _check_same(self, draft: Draft, stored: Entry | None) -> None:
+    def _check_same(self, draft: Draft, stored: CheckpointEntry | None) -> None:
         """Raise ConflictError unless the checkpoint stored under the draft's id is the same one."""
         if stored is None:
             return
@@ -306,7 +306,7 @@ class AsyncRaftSaver(BaseCheckpointSaver):
         is_encrypted = isinstance(self.serde, EncryptedSerializer)
         return pack_leaf(value, self.serde) if is_encrypted else pack_tree(value, self.serde)
 
-    def _tuple(self, entry: Entry, *, begins: bool = False) -> Any:
+    def _tuple(self, entry: CheckpointEntry, *, begins: bool = False) -> Any:
         """Return a checkpoint. `begins`: a run starts from the result."""
         config = config_of(entry.place, entry.id)
         content = entry.content
@@ -333,7 +333,7 @@ class AsyncRaftSaver(BaseCheckpointSaver):
             ],
         )
 
-    def _get(self, config: Config) -> Coroutine[Any, Any, Entry | None]:
+    def _get(self, config: Config) -> Coroutine[Any, Any, CheckpointEntry | None]:
         place, checkpoint_id = place_of(config), config["configurable"].get("checkpoint_id") or None
         return self._threads.found(
             place, checkpoint_id, owner_of(config["configurable"]), begins=is_run(config)
@@ -364,7 +364,7 @@ class AsyncRaftSaver(BaseCheckpointSaver):
         filter: dict[str, Any] | None,
         before: Config | None,
         limit: int | None,
-    ) -> list[Entry]:
+    ) -> list[CheckpointEntry]:
         wanted = self._matches(filter) if filter else None
         older_than = before["configurable"].get("checkpoint_id") if before else None
         place, names = place_of(config), config["configurable"]

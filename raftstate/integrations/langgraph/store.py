@@ -29,7 +29,7 @@ from langgraph.store.base import (
 from langgraph.store.memory import InMemoryStore
 
 import raftstate
-from raftstate._util.threads import aside
+from raftstate._util.threads import to_thread
 from raftstate.client import Client
 from raftstate.errors import DataLossError, InvalidArgumentError
 from raftstate.integrations._shared.batches import parts
@@ -230,7 +230,7 @@ class RaftStore(WithClient, BaseStore):
             async for row in scan(self._store, *prefix_range((_KIND, *operation.namespace_prefix))):
                 rows.append(row)
                 if len(rows) == _RANKED_TOGETHER:
-                    ranking, rows = aside(best_of, await ranking if ranking else [], rows), []
+                    ranking, rows = to_thread(best_of, await ranking if ranking else [], rows), []
             found = best_of(await ranking if ranking else [], rows)[operation.offset :]
         finally:
             if ranking is not None:

@@ -27,8 +27,8 @@ from raftstate.integrations.langgraph.rows import (
     PIECE,
     TRANSCRIPT,
     WRITE,
+    CheckpointEntry,
     Content,
-    Entry,
     Namespace,
     TaskWrites,
     Write,
@@ -42,12 +42,12 @@ from raftstate.integrations.langgraph.rows import (
 from raftstate.integrations.langgraph.transcripts import Addition, check_again, check_free, plan
 from raftstate.integrations.langgraph.turns import Turn, Worker
 from raftstate.integrations.langgraph.unfinished import unfinished_of
-from raftstate.integrations.langgraph.values import PART_BYTES, Cutter, Pieces, names_in, shrink
+from raftstate.integrations.langgraph.values import PART_BYTES, Pieces, Splitter, names_in, shrink
 from raftstate.models.base.chain import Link, Loaded, checksum, pack
 from raftstate.models.base.delta import in_thread
 from raftstate.models.base.ownership import OwnedThings, Prefix, hash_key
 from raftstate.models.base.store import Store, encryption_of
-from raftstate.models.maintenance.langgraph_expiry import HEAD, KIND, ThreadLife, digest, run_keys
+from raftstate.models.maintenance.langgraph_expiry import HEAD, KIND, ThreadExpiry, digest, run_keys
 
 NO_TASK = "00000000-0000-0000-0000-000000000000"
 """LangGraph's task id for what comes from outside a graph. It stores such writes again, with the new ones."""
@@ -128,7 +128,7 @@ class EarlyCheckpoint(NamedTuple):
     run: str | None
 
 
-class Change(NamedTuple):
+class ThreadChange(NamedTuple):
     """What stores a checkpoint, if all compares hold.
 
     Attributes:
@@ -205,25 +205,27 @@ class Threads(Reader):
         self._early_inner: dict[str, list[EarlyCheckpoint]] = {}
         self._stored_count = 0
 
-    async def begin(self, place: Namespace, checkpoint_id: str | None, through: Store) -> Entry | None:
+    async def begin(
+        self, place: Namespace, checkpoint_id: str | None, through: Store
+    ) -> CheckpointEntry | None:
         """Return the checkpoint at which a run begins, as `get` does, but after this client has stored what
         earlier runs have left to it. A thread that has expired is deleted, and begins anew.
         """
 
-        async def get() -> Entry | None:
+        async def get() -> CheckpointEntry | None:
             if place.namespace:  # the graph around it has looked at the thread
                 return await self._at(place, checkpoint_id, await self.head(place))
-            life = ThreadLife(self.store, place.thread)
-            head, has_expired = await asyncio.gather(self.head(place, through), life.clear(None))
-            if self._keep_ms is not None and life.seen is None:
-                await life.clear_others()
+            expiry = ThreadExpiry(self.store, place.thread)
+            head, has_expired = await asyncio.gather(self.head(place, through), expiry.clear(None))
+            if self._keep_ms is not None and expiry.seen is None:
+                await expiry.clear_others()
             return None if has_expired else await self._at(place, checkpoint_id, head)
 
         return await self.unfinished.settled(place, get)
 
     async def found(
         self, place: Namespace, checkpoint_id: str | None, owner: str | None, *, begins: bool
-    ) -> Entry | None:
+    ) -> CheckpointEntry | None:
         """Call `begin` or `get`. The thread's next writes keep to the key that this finds. If a run finds
         nothing, they may begin the thread anew, also after a forget.
         """
@@ -240,9 +242,9 @@ class Threads(Reader):
 
     def stamp(self, thread: str) -> list[raftstate.Put]:
         """Return what lets the time to keep a thread begin anew, to go with a write."""
-        return [] if self._keep_ms is None else [ThreadLife(self.store, thread).stamp(self._keep_ms)]
+        return [] if self._keep_ms is None else [ThreadExpiry(self.store, thread).stamp(self._keep_ms)]
 
-    async def put(self, place: Namespace, draft: Draft) -> Entry | None:
+    async def put(self, place: Namespace, draft: Draft) -> CheckpointEntry | None:
         """Store a checkpoint as the newest, and return None. If one with this id exists, return that instead.
 
         Raises ConflictError, and stores nothing, if another worker has gone on, or the thread was deleted.
@@ -251,7 +253,7 @@ class Threads(Reader):
         named = self._named(place, draft.owner)
         with self.unfinished.storing(place):
             if not draft.heads and draft.parent is None:  # no run, so nobody has called `begin`
-                await ThreadLife(self.store, place.thread).clear(None)
+                await ThreadExpiry(self.store, place.thread).clear(None)
                 if not draft.within:
                     self._things.keep(*named)
             is_new = await self._put(self._things.of(*named), place, draft)
@@ -324,11 +326,13 @@ class Threads(Reader):
                 _keep(self._early_inner, outer, early)
         return False
 
-    async def _change(self, place: Namespace, draft: Draft, last: Loaded | None, secret: bytes) -> Change:
+    async def _change(
+        self, place: Namespace, draft: Draft, last: Loaded | None, secret: bytes
+    ) -> ThreadChange:
         """Return what stores a checkpoint. `last`: the one that it follows."""
         before = None if last is None else content_of(last)
         known = () if before is None else set(names_in(before.values))
-        cutter = Cutter(known, secret=secret)
+        cutter = Splitter(known, secret=secret)
         content = msgspec.structs.replace(draft.content, values=cutter.cut(draft.content.values))
         pointers = {} if before is None else before.transcripts
         added = await plan(self.store, place, draft.additions, pointers, cutter)
@@ -341,10 +345,10 @@ class Threads(Reader):
             *(raftstate.Put(key, b"") for key in _index(draft.run, place)),
             *added.puts,
         ]
-        return Change([*compares, *added.compares], puts, added.behind, made, cutter.made)
+        return ThreadChange([*compares, *added.compares], puts, added.behind, made, cutter.made)
 
     async def _put_pieces(
-        self, store: Store, place: Namespace, change: Change, stands: Sequence[raftstate.Compare]
+        self, store: Store, place: Namespace, change: ThreadChange, stands: Sequence[raftstate.Compare]
     ) -> tuple[list[raftstate.Compare], list[raftstate.Put]]:
         """Return the compares and puts that store the pieces of a checkpoint together with it.
 
@@ -412,7 +416,7 @@ class Threads(Reader):
                 for each in new.writes
                 if each.number < 0 or not (has_result or each.number in merged)
             }
-            cutter = Cutter(bytes_max=PART_BYTES, secret=await _secret(store, place))
+            cutter = Splitter(bytes_max=PART_BYTES, secret=await _secret(store, place))
             cut = tuple(Write(each.number, each.channel, cutter.cut(each.value)) for each in merged.values())
             pieces = [
                 raftstate.Put(place.piece_key(name), shrink(each)) for name, each in cutter.made.items()

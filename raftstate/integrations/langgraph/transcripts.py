@@ -27,7 +27,7 @@ from raftstate.integrations.langgraph.rows import (
     transcript_name,
     write_row,
 )
-from raftstate.integrations.langgraph.values import Cutter, Tree, grow, names_in, pack_leaf, unpack_tree
+from raftstate.integrations.langgraph.values import Splitter, Tree, grow, names_in, pack_leaf, unpack_tree
 from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Row, Store
 from raftstate.models.base.tuples import unpack
@@ -110,7 +110,7 @@ async def plan(
     place: Namespace,
     additions: Iterable[Addition],
     before: Mapping[str, Pointer],
-    cutter: Cutter,
+    cutter: Splitter,
 ) -> Plan:
     """Return what stores additions.
 

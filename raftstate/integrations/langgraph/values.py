@@ -84,7 +84,7 @@ def unpack_tree(tree: Tree, serde: Any) -> Any:
     return serde.loads_typed((kind.decode() or "msgpack", data))
 
 
-class Cutter:
+class Splitter:
     """Cuts trees into pieces.
 
     Args:

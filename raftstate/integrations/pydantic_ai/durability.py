@@ -36,7 +36,7 @@ from xxhash import xxh3_64, xxh3_64_hexdigest
 
 from raftstate.client import AsyncClient
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError
-from raftstate.integrations._shared.retry import Patient, patience_s
+from raftstate.integrations._shared.retry import Patient, retry_s
 from raftstate.integrations.pydantic_ai.events import Waiter
 from raftstate.models import AsyncWorkflowRun
 from raftstate.models.base.claim import Claim
@@ -56,7 +56,7 @@ class _Journal:
 
     def __init__(self, run: AsyncWorkflowRun, compare_prompts: bool) -> None:
         self.run = copy(run)
-        wait_s = patience_s(cast(AsyncClient, run._unfenced).timeout_s)
+        wait_s = retry_s(cast(AsyncClient, run._unfenced).timeout_s)
         self.run._store = Patient(run._store, wait_s)
         self.run._rows = CheckpointRows(Patient(run._rows.store, wait_s), run.name)
         self._compare_prompts = compare_prompts

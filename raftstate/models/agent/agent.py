@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from raftstate._util.sync_wrapper import SyncFace
+from raftstate._util.sync_wrapper import SyncWrapper
 from raftstate.errors import ConflictError, FailedPreconditionError, InvalidArgumentError, OutOfRangeError
 from raftstate.models.agent.data import instance_of, is_class
 from raftstate.models.agent.rows import (
@@ -156,9 +156,9 @@ class AsyncAgent:
 
     async def hand_over(
         self,
-        to: str | AsyncAgent | SyncFace[AsyncAgent],
+        to: str | AsyncAgent | SyncWrapper[AsyncAgent],
         *,
-        context: str | AsyncConversation | SyncFace[AsyncConversation] | None = None,
+        context: str | AsyncConversation | SyncWrapper[AsyncConversation] | None = None,
         data: object = None,
         event: str | None = None,
         id: str | None = None,
@@ -220,7 +220,7 @@ class AsyncAgent:
         return change
 
     def _other(self, to: Any) -> AsyncAgent:
-        given = to._async if isinstance(to, SyncFace) else to
+        given = to._async if isinstance(to, SyncWrapper) else to
         # Opened again, because a function of `together` may be given an agent of the client.
         other = AsyncAgent(self._store, given.name if isinstance(given, AsyncAgent) else given)
         if isinstance(given, AsyncAgent):
@@ -232,7 +232,7 @@ class AsyncAgent:
         return other
 
     def _conversation(self, context: object) -> AsyncConversation | None:
-        given = context._async if isinstance(context, SyncFace) else context
+        given = context._async if isinstance(context, SyncWrapper) else context
         if given is None:
             return None
         name = given.name if isinstance(given, AsyncConversation) else given

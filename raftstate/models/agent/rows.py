@@ -21,10 +21,10 @@ from typing import Any
 import msgspec
 
 from raftstate.models.base import records
-from raftstate.models.base.append_result import Shown
+from raftstate.models.base.append_result import AppendResult
 from raftstate.models.base.arguments import name_component, owner_component
 from raftstate.models.base.filters import moment_of
-from raftstate.models.base.log.log import Entry, Log
+from raftstate.models.base.log.log import Log, LogEntry
 from raftstate.models.base.middleware import send
 from raftstate.models.base.ownership import owned
 from raftstate.models.base.records import ListRow, Record, Records, id_component
@@ -89,7 +89,7 @@ class Noted(msgspec.Struct, frozen=True, omit_defaults=True):
     """The position to which `back` leads from here."""
 
 
-class Transition(Shown, frozen=True):
+class Transition(AppendResult, frozen=True):
     """An entry in an agent's history: an event that it accepted or refused.
 
     Attributes:
@@ -167,12 +167,12 @@ def status_of(record: AgentRecord) -> AgentStatus:
     )
 
 
-def noted_in(entry: Entry) -> Noted:
+def noted_in(entry: LogEntry) -> Noted:
     """Decode an entry of a history. Raises DataLossError."""
     return codec.decode_row(entry.data, Noted, f"entry {entry.position} of an agent's history")
 
 
-def transition_of(entry: Entry) -> Transition:
+def transition_of(entry: LogEntry) -> Transition:
     """Return what users see of an entry."""
     noted = noted_in(entry)
     same = ("event", "source", "target", "error", "id", "by", "why", "other", "context")

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from raftstate._util.sync_wrapper import Run, SyncFace, blocking, opening
+from raftstate._util.sync_wrapper import Run, SyncWrapper, blocking, opening
 from raftstate.models.agent.agent import AsyncAgent
 from raftstate.models.base.follow import Follower
 
 
-class Agent(SyncFace[AsyncAgent]):
+class Agent(SyncWrapper[AsyncAgent]):
     """An agent for threads; see `AsyncAgent`. `Client.agent` makes it. Threads may share it."""
 
     def __init__(self, inner: AsyncAgent, run: Run) -> None:

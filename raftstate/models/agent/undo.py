@@ -8,13 +8,13 @@ from raftstate.errors import OutOfRangeError
 from raftstate.models.agent.rows import AgentRecord, Noted, noted_in
 from raftstate.models.agent.rules import first_state
 from raftstate.models.base.log.log import Log
-from raftstate.models.base.log.rows import Head
+from raftstate.models.base.log.rows import LogHead
 
 _BEGINNING = Noted("", previous=-1)
 
 
 async def earlier(
-    record: AgentRecord, log: Log, head: Head | None, to: int | str | None, timeout: float | None
+    record: AgentRecord, log: Log, head: LogHead | None, to: int | str | None, timeout: float | None
 ) -> Noted:
     """Return the entry whose state and data the agent is to have again; see `AsyncAgent.back`.
 

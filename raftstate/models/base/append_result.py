@@ -7,7 +7,7 @@ from typing import Self
 import msgspec
 
 
-class Shown(msgspec.Struct, frozen=True, dict=True):
+class AppendResult(msgspec.Struct, frozen=True, dict=True):
     """The base of what users see of an entry."""
 
     @property

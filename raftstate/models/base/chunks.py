@@ -24,7 +24,7 @@ from typing import cast
 from raftstate.errors import ConflictError, RaftstateError
 from raftstate.models.base.change import Change, commit_all, unmoved
 from raftstate.models.base.ownership import fits
-from raftstate.models.base.scan import delete_in_portions, scan
+from raftstate.models.base.scan import delete_in_batches, scan
 from raftstate.models.base.store import Lease, Row, Store, is_together
 from raftstate.models.base.tuples import Element, pack, prefix_range, unpack
 from raftstate.protocol.compare import where
@@ -41,7 +41,7 @@ _PAGE_ROWS = 1_000
 _CLEARED_AT_ONCE = 16
 
 
-class Pieces:
+class Chunks:
     """The contents in one place of a store."""
 
     def __init__(self, store: Store, place: tuple[Element, ...]) -> None:
@@ -123,7 +123,7 @@ class Pieces:
             compares = no_writer, unmoved(note.key, note), unmoved(note.value, holder)
             if not await commit_all(self.store, [Change(compares, (Put(note.key, b""),))], timeout=timeout):
                 return
-        await delete_in_portions(self.store, *self._span("piece", id), timeout)
+        await delete_in_batches(self.store, *self._span("piece", id), timeout)
         await self.store.txn().then(Delete(note.key)).commit(timeout=timeout)
 
 
@@ -137,7 +137,7 @@ async def tidy_up(clearing: Awaitable[object]) -> None:
         )
 
 
-class Draft:
+class ChunkWriter:
     """A content that is being written. Call `end` in any case.
 
     Args:
@@ -147,7 +147,7 @@ class Draft:
         timeout: seconds for each request to the store.
     """
 
-    def __init__(self, pieces: Pieces, holder: bytes, what: str, timeout: float | None) -> None:
+    def __init__(self, pieces: Chunks, holder: bytes, what: str, timeout: float | None) -> None:
         self.id = secrets.token_bytes(ID_BYTES)
         self.size = 0
         self.count = 0

@@ -27,7 +27,7 @@ from raftstate.protocol.operations import Get, Put
 from raftstate.protocol.types import PutResult
 
 
-class _Pulse:
+class _LoopMonitor:
     """Notices when an event loop stands still, because something in it blocks."""
 
     def __init__(self, every_s: float) -> None:
@@ -69,7 +69,7 @@ class Claim:
         self._what = what
         self._ttl_s = ttl_s
         self._lease: Lease | None = None
-        self._pulse: _Pulse | None = None
+        self._pulse: _LoopMonitor | None = None
         self._is_lost = False
         self.token = 0
         """The fencing token, which grows from owner to owner; 0: never taken."""
@@ -114,7 +114,7 @@ class Claim:
                 with contextlib.suppress(RaftstateError):  # without renewals, the lease ends by itself
                     await lease.__aexit__(None, None, None)
         self._lease, self._is_lost, self.token = lease, False, done.revision
-        self._pulse = _Pulse(self._ttl_s / 10)
+        self._pulse = _LoopMonitor(self._ttl_s / 10)
         return None
 
     async def _until_free(self, revision: int) -> None:
@@ -127,7 +127,7 @@ class Claim:
         except OutOfRangeError:
             return  # compacted: the next attempt finds out whether it is free
 
-    async def give_back(self) -> None:
+    async def release(self) -> None:
         """Release the claim now. If the store can't be reached, it is released when the lease ends."""
         lease, self._lease = self._lease, None
         if self._pulse is not None:

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Any, TypeVar
 
 from raftstate._util.compression import zstd
-from raftstate._util.threads import aside
+from raftstate._util.threads import to_thread
 from raftstate.errors import DataLossError
 
 R = TypeVar("R")
@@ -69,4 +69,4 @@ async def in_thread(size_bytes: int, function: Callable[..., R], *args: Any) -> 
     """Call a function that processes this many bytes. Large amounts are processed on a thread, to keep the
     event loop free.
     """
-    return await aside(function, *args) if size_bytes >= _THREAD_BYTES_MIN else function(*args)
+    return await to_thread(function, *args) if size_bytes >= _THREAD_BYTES_MIN else function(*args)

@@ -63,7 +63,7 @@ class Update(msgspec.Struct, frozen=True):
         return f"id: {self.id}\ndata: {msgspec.json.encode(self, enc_hook=str).decode()}\n\n"
 
 
-class Found(NamedTuple):
+class FoundUpdate(NamedTuple):
     """An update that readers share. Each gets data of its own from `load`, so that it may change them."""
 
     id: str
@@ -81,7 +81,7 @@ class News(NamedTuple):
         again_s: read again after this time, even if no key has changed.
     """
 
-    found: Sequence[Found] = ()
+    found: Sequence[FoundUpdate] = ()
     more: bool = False
     is_over: bool = False
     again_s: float | None = None
@@ -119,7 +119,7 @@ def numbers_in(position: str, count: int) -> list[int]:
     return numbers + [0] * (count - len(numbers))
 
 
-class _Bell:
+class _SharedWatch:
     """The watch of one prefix, which all its readers share. It ends with the last of them."""
 
     def __init__(self, store: Store, prefix: bytes) -> None:
@@ -175,7 +175,7 @@ class _Bell:
             raise
 
 
-_bells: WeakValueDictionary[Hashable, _Bell] = WeakValueDictionary()
+_bells: WeakValueDictionary[Hashable, _SharedWatch] = WeakValueDictionary()
 
 
 def _task(work: Any) -> asyncio.Task[Any]:
@@ -204,12 +204,13 @@ class AsyncFollower:
     ) -> None:
         # Models wrap their store. Its method `watch` is the same for all of them.
         self._bells = [
-            _bells.setdefault((os.getpid(), store.watch, prefix), _Bell(store, prefix)) for prefix in prefixes
+            _bells.setdefault((os.getpid(), store.watch, prefix), _SharedWatch(store, prefix))
+            for prefix in prefixes
         ]
         self._look = look
         self._position = position
         self._kind = kind
-        self._found: deque[Found] = deque()
+        self._found: deque[FoundUpdate] = deque()
         self._news = News(more=True)
         self._revision = 0
         """The revision of the last read."""

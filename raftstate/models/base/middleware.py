@@ -11,7 +11,7 @@ from raftstate.models.base.store import Committed, Store, Txn
 from raftstate.protocol.operations import Put
 from raftstate.protocol.types import PutResult
 
-Hook = Callable[[Change, Sequence[Any], float | None], Awaitable[Committed]]
+Middleware = Callable[[Change, Sequence[Any], float | None], Awaitable[Committed]]
 """Commits a transaction. It gets the change, the operations for a refusal, and the timeout."""
 
 
@@ -23,10 +23,10 @@ async def send(
     return await txn.otherwise(*otherwise).commit(timeout=timeout)
 
 
-class HookedStore:
+class MiddlewareStore:
     """A `Store` that lets `hook` commit its writes."""
 
-    def __init__(self, store: Store, hook: Hook) -> None:
+    def __init__(self, store: Store, hook: Middleware) -> None:
         self._store = store
         self._hook = hook
 
@@ -47,7 +47,7 @@ class HookedStore:
 
 
 class _Txn:
-    def __init__(self, hook: Hook) -> None:
+    def __init__(self, hook: Middleware) -> None:
         self._hook = hook
         self._change = Change()
         self._otherwise: list[Any] = []

@@ -18,7 +18,7 @@ from typing import Any, cast
 
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.base.change import Change
-from raftstate.models.base.middleware import HookedStore, send
+from raftstate.models.base.middleware import MiddlewareStore, send
 from raftstate.models.base.store import Committed, Encryption, Row, Store, encryption_of
 from raftstate.models.base.tuples import Element, prefix_range
 from raftstate.protocol.compare import where
@@ -61,37 +61,37 @@ def owned(
         return store
     span = (span, b"") if isinstance(span, bytes) else span
     given = None if owner is None else checked_owner(owner)
-    return cast(Store, Owned(unowned(store), encryption, span, given, what, named, has_expired, follows))
+    return cast(Store, OwnedStore(unowned(store), encryption, span, given, what, named, has_expired, follows))
 
 
 def unowned(store: Store) -> Store:
     """Return the store below that of a thing."""
-    return store._store if isinstance(store, Owned) else store
+    return store._store if isinstance(store, OwnedStore) else store
 
 
 def owner_in(store: Store) -> str | None:
     """Return the owner of the rows that the store of a thing has last seen; None: they have none."""
-    return store._found if isinstance(store, Owned) else None
+    return store._found if isinstance(store, OwnedStore) else None
 
 
 async def fits(store: Store, row: Row, timeout: float | None) -> bool:
     """Return whether a row has the owner that the next write of a thing would get."""
-    return not isinstance(store, Owned) or row.owner == (await store.owner(timeout) or None)
+    return not isinstance(store, OwnedStore) or row.owner == (await store.owner(timeout) or None)
 
 
 async def hash_key(store: Store) -> bytes:
     """Return a key for hashing the texts of a thing; empty: they are written in clear."""
-    if not isinstance(store, Owned) or (owner := await store.owner(None)) is None:
+    if not isinstance(store, OwnedStore) or (owner := await store.owner(None)) is None:
         return b""
     return await store.encryption.hash_key(owner, None)
 
 
 async def with_owner(store: Store, change: Change, timeout: float | None) -> Change:
     """Return the change of a thing so that it can be committed through any store, with those of others."""
-    return await store.with_owner(change, timeout) if isinstance(store, Owned) else change
+    return await store.with_owner(change, timeout) if isinstance(store, OwnedStore) else change
 
 
-class Owned(HookedStore):
+class OwnedStore(MiddlewareStore):
     """The store of one thing; see `owned`. It leaves alone the puts that have an owner."""
 
     def __init__(
@@ -200,7 +200,7 @@ class Owned(HookedStore):
         return Change((same,)) + change.owned_by(owner)
 
     async def commit(self, change: Change, otherwise: Sequence[Any], timeout: float | None) -> Committed:
-        """Commit a change of the thing; see `middleware.Hook`."""
+        """Commit a change of the thing; see `middleware.Middleware`."""
         while True:
             sent = await self.with_owner(change, timeout)
             if sent is change:
@@ -252,7 +252,7 @@ class OwnedThings:
     def keep(self, prefix: Prefix, owner: str | None, thing: Store | None = None) -> Store:
         """Keep this store for a thing, and return it. None: a new one, so that the thing may begin anew."""
         thing = thing or self.new(prefix, owner)
-        if isinstance(thing, Owned):
+        if isinstance(thing, OwnedStore):
             self._recent[prefix, owner] = thing
             self._recent.move_to_end((prefix, owner))
             if len(self._recent) > _THINGS_KEPT:

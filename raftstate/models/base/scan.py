@@ -60,7 +60,7 @@ async def has_many(store: Store, start: bytes, end: bytes, timeout: float | None
     return rows.more
 
 
-async def delete_in_portions(store: Store, start: bytes, end: bytes, timeout: float | None = None) -> bool:
+async def delete_in_batches(store: Store, start: bytes, end: bytes, timeout: float | None = None) -> bool:
     """Delete the keys of [start, end), in key order. Return whether there were any.
 
     Raises ConflictError if a claim has ended.

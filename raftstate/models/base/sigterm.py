@@ -16,7 +16,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, context
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
-from raftstate._util.sync_wrapper import Run, SyncFace
+from raftstate._util.sync_wrapper import Run, SyncWrapper
 from raftstate.errors import RaftstateError
 
 EXIT_CODE = 128 + signal.SIGTERM
@@ -151,7 +151,7 @@ class Sigterm:
 B_co = TypeVar("B_co", bound=AbstractAsyncContextManager[Any], covariant=True)
 
 
-class SyncBlock(SyncFace[B_co]):
+class SyncBlock(SyncWrapper[B_co]):
     """A `with` block for threads that is left in order when SIGTERM comes."""
 
     def __init__(self, inner: B_co, run: Run) -> None:

@@ -25,7 +25,7 @@ import msgspec
 from raftstate.errors import ConflictError, DataLossError, InvalidArgumentError, PermissionDeniedError
 from raftstate.models.base import records
 from raftstate.models.base.change import Change, unmoved
-from raftstate.models.base.middleware import HookedStore, send
+from raftstate.models.base.middleware import MiddlewareStore, send
 from raftstate.models.base.names import asked, names_in
 from raftstate.models.base.ownership import owned
 from raftstate.models.base.scan import scan
@@ -84,7 +84,7 @@ def keep_ms_of(keep: Keep) -> int | None:
     return FOR_EVER if seconds > _KEEP_S_MAX else math.ceil(seconds * 1000)
 
 
-class Life:
+class Expiry:
     """The stamp of one thing. Subclasses say how to delete it.
 
     Args:
@@ -146,7 +146,7 @@ class Life:
             return True
         return False
 
-    async def look(self, timeout: float | None) -> Row | None:
+    async def refresh(self, timeout: float | None) -> Row | None:
         """Read the stamp into `seen`, and return its row."""
         row = await self._store.get(self._key, timeout=timeout)
         stamp = None if row is None else decode_row(row.value, Stamp, self._what())
@@ -154,7 +154,7 @@ class Life:
         return row
 
     async def _due(self, timeout: float | None) -> Row | None:
-        row = await self.look(timeout)
+        row = await self.refresh(timeout)
         return row if self.seen is not None and self.seen.is_due else None
 
     def _guarded(self, stamp: Row, intervals: Sequence[Interval]) -> Store:
@@ -181,7 +181,7 @@ class Life:
                 revision = done.revision
             return done
 
-        return HookedStore(self._store, commit)
+        return MiddlewareStore(self._store, commit)
 
     def takes_stamp(self, change: Change) -> bool:
         """Return whether a change writes to the thing, and leaves its stamp in place."""

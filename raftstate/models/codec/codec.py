@@ -22,7 +22,13 @@ import msgspec
 
 from raftstate.errors import DataLossError, InvalidArgumentError
 from raftstate.models.codec.datetimes import DATETIMES
-from raftstate.models.codec.plain import EXT_NAIVE_DATETIME, EXT_UUID, Record, UnsupportedError, encode_plain
+from raftstate.models.codec.plain import (
+    EXT_NAIVE_DATETIME,
+    EXT_UUID,
+    SavedInstance,
+    UnsupportedError,
+    encode_plain,
+)
 from raftstate.models.codec.restorable import check
 from raftstate.models.codec.typed import as_type
 
@@ -45,7 +51,7 @@ def encode(state: object, field: str = "state", *, is_typed: bool = False, as_fi
         InvalidArgumentError: something in the state can't be saved; the message says where.
     """
     try:
-        records: list[Record] = []
+        records: list[SavedInstance] = []
         encoded = encode_plain(state, field, None if as_fields else records)
         for record in records if is_typed else ():
             check(record, _DECODER.decode)

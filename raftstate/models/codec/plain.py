@@ -16,7 +16,7 @@ import msgspec
 from raftstate.models.codec.datetimes import is_date, is_datetime, real_date, real_datetime
 from raftstate.models.codec.fields import fields, is_record, saved_form
 from raftstate.models.codec.pydantic_models import dumped, is_model
-from raftstate.models.codec.tracked_numbers import Counted, CountedInt, uncounted
+from raftstate.models.codec.tracked_numbers import Tracked, TrackedInt, untracked
 
 EXT_NAIVE_DATETIME = 1
 EXT_UUID = 2
@@ -34,7 +34,7 @@ class UnsupportedError(Exception):
     """Says which part of a state can't be saved, and why."""
 
 
-class Record(NamedTuple):
+class SavedInstance(NamedTuple):
     """An instance of a class with fields, its saved form, and its name in messages."""
 
     value: object
@@ -42,7 +42,7 @@ class Record(NamedTuple):
     path: str
 
 
-def encode_plain(value: object, path: str, records: list[Record] | None) -> bytes:
+def encode_plain(value: object, path: str, records: list[SavedInstance] | None) -> bytes:
     """Encode a state as MessagePack.
 
     Args:
@@ -91,7 +91,7 @@ def _parts_of(dicts: list[dict[Any, Any]], lists: list[Any]) -> Iterator[Any]:
     return chain(chain.from_iterable(map(dict.values, dicts)), chain.from_iterable(lists))
 
 
-def _path_of_fault(value: object, path: str, records: list[Record] | None) -> str:
+def _path_of_fault(value: object, path: str, records: list[SavedInstance] | None) -> str:
     """Return the path of the part that MessagePack can't hold."""
     records = None if is_record(value) or is_model(value) else records
     for inner_path, part in _parts(value, path):
@@ -113,7 +113,7 @@ def _parts(value: object, path: str) -> Iterator[tuple[str, object]]:
         yield from ((f"{path}.{name}", part) for name, part in vars(value).items() if type(part) in _PLAIN)
 
 
-def _plain(value: object, path: str, records: list[Record] | None) -> object:
+def _plain(value: object, path: str, records: list[SavedInstance] | None) -> object:
     """Convert a value to types that MessagePack holds. A value that needs no change is returned as it is."""
     kind = type(value)
     if kind in DIRECT:
@@ -122,8 +122,8 @@ def _plain(value: object, path: str, records: list[Record] | None) -> object:
         return _plain_dict(value, path, records)  # type: ignore[arg-type]
     if kind is list or kind is tuple:
         return _plain_list(value, path, records)  # type: ignore[arg-type]
-    if isinstance(value, Counted):
-        return uncounted(value)
+    if isinstance(value, Tracked):
+        return untracked(value)
     if is_datetime(value):
         return _plain_datetime(value, path)
     if isinstance(value, UUID):
@@ -137,11 +137,13 @@ def _plain(value: object, path: str, records: list[Record] | None) -> object:
     else:
         raise _unsupported(value, path)
     if records is not None:
-        records.append(Record(value, saved, path))
+        records.append(SavedInstance(value, saved, path))
     return saved
 
 
-def _plain_list(value: list[object] | tuple[object, ...], path: str, records: list[Record] | None) -> object:
+def _plain_list(
+    value: list[object] | tuple[object, ...], path: str, records: list[SavedInstance] | None
+) -> object:
     if DIRECT.issuperset(map(type, value)):
         return value
     return [
@@ -150,9 +152,9 @@ def _plain_list(value: list[object] | tuple[object, ...], path: str, records: li
     ]
 
 
-def _plain_dict(value: dict[object, object], path: str, records: list[Record] | None) -> object:
+def _plain_dict(value: dict[object, object], path: str, records: list[SavedInstance] | None) -> object:
     strangers = set(map(type, value)) - _KEYS
-    if strangers and (records is None or strangers == {CountedInt}):
+    if strangers and (records is None or strangers == {TrackedInt}):
         value = _with_plain_keys(value, path)
         strangers = set(map(type, value)) - _KEYS
     if strangers:

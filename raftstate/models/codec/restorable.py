@@ -13,14 +13,14 @@ from typing import Any, get_args, get_origin
 import msgspec
 
 from raftstate.models.codec.fields import is_record_class
-from raftstate.models.codec.plain import Record, UnsupportedError, is_plain
+from raftstate.models.codec.plain import SavedInstance, UnsupportedError, is_plain
 from raftstate.models.codec.pydantic_models import is_model, values_of
 from raftstate.models.codec.typed import UNIONS, Sketch, direct_types, hints_of, native_type, sketch_of
 
 _ADVICE = "Annotate the field with all types that it may have, as in `list[Task | Payment]`, or save a dict"
 
 
-def check(record: Record, decode: Callable[[bytes], object]) -> None:
+def check(record: SavedInstance, decode: Callable[[bytes], object]) -> None:
     """Check that an instance can be restored by its own class. Raises UnsupportedError."""
     kind = type(record.value)
     try:

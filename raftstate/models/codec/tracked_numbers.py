@@ -10,37 +10,37 @@ from __future__ import annotations
 from typing import Any
 
 
-class Counted:
+class Tracked:
     """An int or a float with an `origin`. Sums and differences keep it; all other results are plain."""
 
     origin: object
 
     def __add__(self, other: Any) -> Any:
-        return counted(uncounted(self) + uncounted(other), self.origin)
+        return tracked(untracked(self) + untracked(other), self.origin)
 
     def __radd__(self, other: Any) -> Any:
-        return counted(uncounted(other) + uncounted(self), self.origin)
+        return tracked(untracked(other) + untracked(self), self.origin)
 
     def __sub__(self, other: Any) -> Any:
-        return counted(uncounted(self) - uncounted(other), self.origin)
+        return tracked(untracked(self) - untracked(other), self.origin)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        number = uncounted(self)
+        number = untracked(self)
         return type(number), (number,)  # so copies and pickles are plain
 
 
-class CountedInt(Counted, int):
-    """See `Counted`."""
+class TrackedInt(Tracked, int):
+    """See `Tracked`."""
 
 
-class CountedFloat(Counted, float):
-    """See `Counted`."""
+class TrackedFloat(Tracked, float):
+    """See `Tracked`."""
 
 
-_KINDS: dict[type, Any] = {int: CountedInt, float: CountedFloat}
+_KINDS: dict[type, Any] = {int: TrackedInt, float: TrackedFloat}
 
 
-def counted(value: Any, origin: object) -> Any:
+def tracked(value: Any, origin: object) -> Any:
     """Return a number with an origin. Anything else, bools included, is returned as it is."""
     kind = _KINDS.get(type(value))
     if kind is None:
@@ -50,8 +50,8 @@ def counted(value: Any, origin: object) -> Any:
     return number
 
 
-def uncounted(value: Any) -> Any:
+def untracked(value: Any) -> Any:
     """Return a number without its origin. Anything else is returned as it is."""
-    if isinstance(value, CountedInt):
+    if isinstance(value, TrackedInt):
         return int(value)
-    return float(value) if isinstance(value, CountedFloat) else value
+    return float(value) if isinstance(value, TrackedFloat) else value

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Self
 
 import msgspec
 
-from raftstate._util.sync_wrapper import SyncFace, blocking
+from raftstate._util.sync_wrapper import SyncWrapper, blocking
 from raftstate.errors import (
     ConflictError,
     FailedPreconditionError,
@@ -26,7 +26,7 @@ from raftstate.errors import (
 from raftstate.models.base.change import Change, commit, unmoved
 from raftstate.models.base.follow import PASSING
 from raftstate.models.base.log.log import ENTRY_BYTES_MAX, Seen
-from raftstate.models.base.log.rows import Head
+from raftstate.models.base.log.rows import LogHead
 from raftstate.models.base.store import Lease
 from raftstate.models.conversation.messages import Message
 from raftstate.models.conversation.notes import Begun, Unfinished
@@ -99,7 +99,7 @@ class AsyncAnswer:
         # Workers that race for each question should not each grant and revoke a lease.
         await self._free(await self._chat._head(self._timeout))
         lease = await self._chat._store.lease(self._ttl_s).__aenter__()
-        self._leaving.push_async_callback(_give_back, lease)
+        self._leaving.push_async_callback(_release, lease)
         try:
             await commit(self._chat._store, lambda: self._begin(lease), timeout=self._timeout)
         except BaseException:
@@ -170,7 +170,7 @@ class AsyncAnswer:
         if not self._is_open:
             raise FailedPreconditionError("an answer takes text only within its `with` block, until `finish`")
 
-    async def _free(self, head: Head | None) -> Change:
+    async def _free(self, head: LogHead | None) -> Change:
         """Return the compare that holds while the question waits. Raises ConflictError unless it is free."""
         waits = await self._chat._waits(self._question, self._timeout)
         if head is None:
@@ -251,13 +251,13 @@ class AsyncAnswer:
             await self.__aexit__(type(error), error, None)
 
 
-async def _give_back(lease: Lease) -> None:
+async def _release(lease: Lease) -> None:
     # A lease that can't be revoked ends by itself.
     with suppress(RaftstateError):
         await lease.__aexit__(None, None, None)
 
 
-class Answer(SyncFace[AsyncAnswer]):
+class Answer(SyncWrapper[AsyncAnswer]):
     """An answer that others see grow, within `with`; see `AsyncAnswer`. `Conversation.answer` makes it."""
 
     write = blocking(AsyncAnswer.write)

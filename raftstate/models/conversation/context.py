@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from raftstate.models.base.log.log import Log
-from raftstate.models.base.log.rows import Head
+from raftstate.models.base.log.rows import LogHead
 from raftstate.models.codec.migrations import Migrations
 from raftstate.models.conversation.messages import Message, message_of
 from raftstate.models.conversation.notes import Summary
@@ -36,7 +36,7 @@ class Context(NamedTuple):
     """
 
     log: Log
-    head: Head
+    head: LogHead
     waiting: set[str]
     asked: set[str] | None
     max_tokens: int

@@ -21,8 +21,8 @@ from raftstate.errors import ConflictError, OutOfRangeError
 from raftstate.models.base.arguments import check_whole, name_component
 from raftstate.models.base.change import Change, commit
 from raftstate.models.base.follow import AsyncFollower
-from raftstate.models.base.log.log import Append, Entry
-from raftstate.models.base.log.rows import OPEN, Head
+from raftstate.models.base.log.log import Append, LogEntry
+from raftstate.models.base.log.rows import OPEN, LogHead
 from raftstate.models.base.middleware import send
 from raftstate.models.base.ownership import with_owner
 from raftstate.models.base.store import Row
@@ -33,7 +33,7 @@ from raftstate.models.codec.datetimes import real_datetime
 from raftstate.models.conversation.answers import CLAIM_S, AsyncAnswer
 from raftstate.models.conversation.context import Context, estimate_tokens
 from raftstate.models.conversation.follow import follow
-from raftstate.models.conversation.index import Cards, Label, component
+from raftstate.models.conversation.index import ConversationIndex, Label, component
 from raftstate.models.conversation.messages import Message, Version, check_schema, message_of, versions_of
 from raftstate.models.conversation.notes import Summary
 from raftstate.models.conversation.questions import ConversationQuestions
@@ -106,25 +106,25 @@ class AsyncConversation(ConversationQuestions):
         for question in questions:
             self._key_of_pending(question)
         version = replace(self._version(content, by), answers=questions)
-        if self._cards.seen is not None and self._cards.seen.is_due:
-            await self._cards.clear(timeout)
+        if self._index.seen is not None and self._index.seen.is_due:
+            await self._index.clear(timeout)
 
         async def beside(append: Append) -> Change:
             if append.begins and self._tidies:
                 self._tidies = False
-                await self._cards.clear_others(timeout)
+                await self._index.clear_others(timeout)
             change = Change((), self._begin() if append.begins else ())
             if pending:
                 change += self._asked(append.head, append.entries[0].id)
             if answers is not None:
                 change += await self._answered(append.head, questions, attempt, timeout)
-            return change + self._cards.written(append.head, version.at)
+            return change + self._index.written(append.head, version.at)
 
         [entry] = await self._log.append(
             [(id, msgspec.msgpack.encode([version]))],
             after=after,
             beside=beside,
-            refresh=lambda: self._cards.clear(timeout),
+            refresh=lambda: self._index.clear(timeout),
             timeout=timeout,
         )
         return message_of(entry, self._migrations).noted(entry.is_new)
@@ -198,8 +198,8 @@ class AsyncConversation(ConversationQuestions):
             InvalidArgumentError: the new content can't be saved.
         """
         version = self._version(content, by)
-        entry: Entry
-        await self._cards.clear(timeout)
+        entry: LogEntry
+        await self._index.clear(timeout)
         attempts = 0
 
         async def prepare() -> Change:
@@ -232,14 +232,14 @@ class AsyncConversation(ConversationQuestions):
         count = len(self._migrations or ())
         position = migrated = 0
 
-        async def prepare(entry: Entry) -> Change:
+        async def prepare(entry: LogEntry) -> Change:
             versions = versions_of(entry)
             if versions[-1].schema >= count:
                 return Change()
             version = self._version(message_of(entry, self._migrations).content, f"migration {count}")
             return self._log.prepare_rewrite(entry, msgspec.msgpack.encode([*versions, version]))
 
-        await self._cards.clear(timeout)
+        await self._index.clear(timeout)
         while page := await self._log.page(after=position, limit=PAGE, timeout=timeout):
             changes = [change for entry in page if (change := await prepare(entry)).operations]
             done = await asyncio.gather(*(send(self._store, change, timeout) for change in changes))
@@ -295,7 +295,7 @@ class AsyncConversation(ConversationQuestions):
         check_whole(limit, "limit", 1)
         if before is not None:
             check_whole(before, "before", 1)
-        if await self._cards.has_expired(timeout):
+        if await self._index.has_expired(timeout):
             return []
         page = await self._log.page(after=after, before=before, limit=limit, timeout=timeout)
         return [message_of(entry, self._migrations) for entry in page]
@@ -339,7 +339,7 @@ class AsyncConversation(ConversationQuestions):
         """
         check_whole(max_tokens, "max_tokens", 0)
         asked = None if answers is None else {answers} if isinstance(answers, str) else {*answers}
-        if await self._cards.has_expired(timeout):
+        if await self._index.has_expired(timeout):
             return []
         while True:
             try:
@@ -386,7 +386,7 @@ class AsyncConversation(ConversationQuestions):
             check_whole(after, "after", 1)
         fork: AsyncConversation
         summaries: tuple[Row, ...]
-        await self._cards.clear(timeout)
+        await self._index.clear(timeout)
 
         async def prepare() -> Change:
             nonlocal fork, summaries
@@ -398,13 +398,13 @@ class AsyncConversation(ConversationQuestions):
             fork = AsyncConversation(self._store, name, new_owner, now=self._now, migrations=self._migrations)
             head = await self._log.head(timeout=timeout)
             summaries = () if head is None else await self._notes(head).summary_rows(position, timeout)
-            await fork._cards.clear(timeout)
+            await fork._index.clear(timeout)
             change = await self._log.prepare_fork(fork._log, position, beside=listed, timeout=timeout)
             return await with_owner(fork._store, change, timeout)
 
-        def listed(head: Head) -> Change:
+        def listed(head: LogHead) -> Change:
             copies = map(fork._notes(head).put_copy, summaries)
-            card = fork._cards.copy(self._cards.keep_ms).written(head, self._now())
+            card = fork._index.copy(self._index.keep_ms).written(head, self._now())
             return Change((), (*fork._begin(), *copies)) + card
 
         await commit(self._store, prepare, timeout=timeout)
@@ -428,9 +428,9 @@ class AsyncConversation(ConversationQuestions):
             for name in _names(labels):
                 # This conversation records what is left to do. So a repeated call finishes it, even if the
                 # fork is no longer known.
-                await Cards(self._store, name).end(self._log, timeout)
+                await ConversationIndex(self._store, name).end(self._log, timeout)
         await self._head(timeout)  # another owner's is refused
-        await self._cards.copy().end(None, timeout)
+        await self._index.copy().end(None, timeout)
         sharing = _names(await self._log.clean(timeout=timeout))
         # Erasing any key erases the history of all keys. Nobody writes this one.
         await self._store.erase(pack(("conversation erased",)), timeout=timeout)
@@ -441,7 +441,7 @@ class AsyncConversation(ConversationQuestions):
         if self._owner is None:
             return ()
         label = msgspec.msgpack.encode(Label(self.name, self._owner))
-        return (Put(self._cards.owned_key(self._owner), label),)
+        return (Put(self._index.owned_key(self._owner), label),)
 
 
 def _names(labels: list[bytes]) -> list[str]:

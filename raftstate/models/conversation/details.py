@@ -16,7 +16,7 @@ from raftstate.errors import InvalidArgumentError, OutOfRangeError
 from raftstate.models.base.arguments import owner_component, plain_owner
 from raftstate.models.base.change import Change, commit
 from raftstate.models.base.log.log import Log, Seen
-from raftstate.models.base.log.rows import Head
+from raftstate.models.base.log.rows import LogHead
 from raftstate.models.base.middleware import send
 from raftstate.models.base.ownership import with_owner
 from raftstate.models.base.store import Store
@@ -24,7 +24,13 @@ from raftstate.models.base.ttl import Keep, keep_ms_of
 from raftstate.models.codec import codec
 from raftstate.models.codec.codec import decode_row
 from raftstate.models.codec.migrations import Migrations
-from raftstate.models.conversation.index import Cards, Label, Titled, component, owned_conversation
+from raftstate.models.conversation.index import (
+    ConversationIndex,
+    Label,
+    Titled,
+    component,
+    owned_conversation,
+)
 from raftstate.models.conversation.notes import Notes
 
 TITLE_LETTERS_MAX = 1_000
@@ -39,7 +45,7 @@ class Details(msgspec.Struct, frozen=True):
     assigned: str | None
 
 
-def details_of(head: Head | None) -> Details:
+def details_of(head: LogHead | None) -> Details:
     """Return the details in a head; None: those of a conversation without messages."""
     if head is None:
         return Details(None, {}, None)
@@ -75,10 +81,10 @@ class ConversationDetails:
         self._owner = owner = plain_owner(owner)
         self._now = now
         self._migrations = migrations
-        self._cards = Cards(store, name, keep_ms_of(keep))
+        self._index = ConversationIndex(store, name, keep_ms_of(keep))
         self._tidies = keep is not None
         """Whether a first message is still to delete some conversations that have expired."""
-        self._key = self._cards.component
+        self._key = self._index.component
         if owner is not None:
             owner_component(owner, "conversation")
         self._what = f"conversation {name!r}"
@@ -169,13 +175,13 @@ class ConversationDetails:
         """Return the head for a write that adds no message, and the change that lets `keep` begin anew. The
         write must include `_relabel`.
         """
-        cards = self._cards.copy()  # appends must not take this card for written
-        await cards.clear(timeout)
+        index_rows = self._index.copy()  # appends must not take this card for written
+        await index_rows.clear(timeout)
         seen = await self._log.stored(timeout)
         if seen.head is None:
             raise OutOfRangeError(f"{self._what} has no message yet; append one first")
         self._check_owner(seen.head)
-        return seen, cards.written(seen.head, at or self._now(), moves=False)
+        return seen, index_rows.written(seen.head, at or self._now(), moves=False)
 
     def _relabel(self, seen: Seen, **changes: Any) -> Change:
         """Return the change that writes the head again, which followers notice. Send it with the change of
@@ -187,14 +193,14 @@ class ConversationDetails:
             label = msgspec.msgpack.encode(replace(decode_row(label, Titled, self._what), **changes))
         return self._log.prepare_relabel(seen, label)
 
-    def _notes(self, head: Head | None) -> Notes:
+    def _notes(self, head: LogHead | None) -> Notes:
         assert head is not None
         return Notes(self._store, self._key, head)
 
-    async def _head(self, timeout: float | None) -> Head | None:
-        return None if await self._cards.has_expired(timeout) else await self._log.head(timeout=timeout)
+    async def _head(self, timeout: float | None) -> LogHead | None:
+        return None if await self._index.has_expired(timeout) else await self._log.head(timeout=timeout)
 
-    def _check_owner(self, head: Head) -> None:
+    def _check_owner(self, head: LogHead) -> None:
         owner = decode_row(head.label, Label, self._what).owner
         if self._owner not in (None, owner):
             whose = "nobody" if owner is None else f"{owner!r:.80}"

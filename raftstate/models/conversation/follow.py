@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 import msgspec
 from msgspec.structs import replace
 
-from raftstate.models.base.follow import AsyncFollower, Found, News, numbers_in, position_of
+from raftstate.models.base.follow import AsyncFollower, FoundUpdate, News, numbers_in, position_of
 from raftstate.models.base.log.follow import DELETED, PAGE, entries_after, is_gone, mark_of
-from raftstate.models.base.log.rows import Head
+from raftstate.models.base.log.rows import LogHead
 from raftstate.models.conversation.details import details_of
 from raftstate.models.conversation.messages import message_of, versions_of
 from raftstate.models.conversation.notes import Notes, Part
@@ -63,16 +63,16 @@ def _encode(position: _Position) -> str:
 class _Look:
     """Collects the updates behind a position, and moves the position with each."""
 
-    def __init__(self, chat: AsyncConversation, head: Head, position: _Position, revision: int) -> None:
+    def __init__(self, chat: AsyncConversation, head: LogHead, position: _Position, revision: int) -> None:
         self._chat = chat
         self._head = head
         self._notes: Notes = chat._notes(head)
         self._at = replace(position, mark=mark_of(head.branch))
         self._revision = revision
-        self._found: list[Found] = []
+        self._found: list[FoundUpdate] = []
 
     def _tell(self, kind: str, load: Callable[[], Any]) -> None:
-        self._found.append(Found(_encode(self._at), kind, load))
+        self._found.append(FoundUpdate(_encode(self._at), kind, load))
 
     async def news(self) -> News:
         """Return the updates."""
@@ -145,7 +145,7 @@ def follow(chat: AsyncConversation, after: str | int | None) -> AsyncFollower:
 
     async def look(at: str, revision: int) -> News:
         position = _decode(at)
-        has_expired = await chat._cards.copy().has_expired(None)
+        has_expired = await chat._index.copy().has_expired(None)
         head = None if has_expired else await chat._log.head(revision=revision)
         if is_gone(head, position.messages, position.mark):
             return DELETED

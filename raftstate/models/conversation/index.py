@@ -6,7 +6,7 @@
 Both are written in the transaction that stores a message. Neither holds any content: the title is in the
 log's label, and the last message is read from the log. So an older release, which doesn't know these rows,
 still erases all that was said. It leaves a card that names a branch which no longer exists. Readers pass over
-such a card, and `mend` deletes it.
+such a card, and `repair` deletes it.
 
 As in `base.ttl`, a conversation has expired only if its card is due and none of its rows is newer than that.
 """
@@ -23,8 +23,8 @@ from raftstate.models.base import records
 from raftstate.models.base.arguments import name_component, owner_component
 from raftstate.models.base.change import Change, commit
 from raftstate.models.base.filters import microseconds
-from raftstate.models.base.log.log import Entry, Log
-from raftstate.models.base.log.rows import Head
+from raftstate.models.base.log.log import Log, LogEntry
+from raftstate.models.base.log.rows import LogHead
 from raftstate.models.base.middleware import send
 from raftstate.models.base.ownership import owned
 from raftstate.models.base.store import Row, Store, encryption_of
@@ -65,7 +65,7 @@ class Titled(Label, array_like=True, frozen=True, omit_defaults=True):
     assigned: str | None = None
 
 
-class Card(Stamp, array_like=True, frozen=True, tag=1):
+class IndexRow(Stamp, array_like=True, frozen=True, tag=1):
     """`branch`: that of the log which it describes. `at_us`: the time of the last message, or of the fork."""
 
     owner: str | None
@@ -73,7 +73,7 @@ class Card(Stamp, array_like=True, frozen=True, tag=1):
     at_us: int
 
 
-class Cards:
+class ConversationIndex:
     """The rows that stand beside the log of one conversation.
 
     Args:
@@ -89,7 +89,7 @@ class Cards:
         self._store = owned_conversation(store, name, follows=True)
         self._what = f"conversation {name!r}"
         self._key = pack((CARDS, self.component))
-        self.seen: Card | None = None
+        self.seen: IndexRow | None = None
         """The card as it was last read, or is about to be written."""
 
     @property
@@ -99,27 +99,27 @@ class Cards:
             return self._keep_ms
         return FOR_EVER if self.seen is None else self.seen.keep_ms
 
-    def copy(self, keep_ms: int | None = None) -> Cards:
+    def copy(self, keep_ms: int | None = None) -> ConversationIndex:
         """Return an object that has seen the same card. Appends share `seen`, so other writes use a copy."""
-        cards = Cards(self._store, self._name, self._keep_ms if keep_ms is None else keep_ms)
-        cards.seen = self.seen
-        return cards
+        index_rows = ConversationIndex(self._store, self._name, self._keep_ms if keep_ms is None else keep_ms)
+        index_rows.seen = self.seen
+        return index_rows
 
     def log(self) -> Log:
         """Return the conversation's log, whoever owns it."""
         return Log(self._store, ("conversation", self.component), what=self._what, unit="message")
 
-    async def look(self, timeout: float | None) -> Row | None:
+    async def refresh(self, timeout: float | None) -> Row | None:
         """Read the card into `seen`, and return its row."""
         row = await self._store.get(self._key, timeout=timeout)
-        self.seen = None if row is None else decode_row(row.value, Card, f"the card of {self._what}")
+        self.seen = None if row is None else decode_row(row.value, IndexRow, f"the card of {self._what}")
         return row
 
-    def card_of(self, head: Head | None) -> Card | None:
+    def card_of(self, head: LogHead | None) -> IndexRow | None:
         """Return `seen` if it describes the log with this head."""
         return self.seen if head and self.seen and self.seen.branch == head.branch else None
 
-    def written(self, head: Head, at: datetime, *, moves: bool = True) -> Change:
+    def written(self, head: LogHead, at: datetime, *, moves: bool = True) -> Change:
         """Return the change that goes with a write at some moment. It is refused unless the card is `seen`.
 
         `moves`: whether the conversation becomes its owner's newest.
@@ -129,9 +129,9 @@ class Cards:
         if owner is None and keep_ms == FOR_EVER:
             return self._replace(None)
         at_us = card.at_us if card and not moves else microseconds(at)
-        return self._replace(Card(self._name, keep_ms, records.now_ms(), owner, head.branch, at_us))
+        return self._replace(IndexRow(self._name, keep_ms, records.now_ms(), owner, head.branch, at_us))
 
-    def _replace(self, new: Card | None) -> Change:
+    def _replace(self, new: IndexRow | None) -> Change:
         old, self.seen = self.seen, new
         if old is None and new is None:
             return Change()
@@ -145,7 +145,7 @@ class Cards:
             operations.append(Put(after, self._name.encode()))
         return Change((same,), tuple(operations))
 
-    def list_key(self, card: Card | None) -> Any:
+    def list_key(self, card: IndexRow | None) -> Any:
         """Return the key that lists a card among its owner's newest; None: it has no owner."""
         if card is None or card.owner is None:
             return None
@@ -165,7 +165,7 @@ class Cards:
             nonlocal attempts
             attempts += 1
             change = await self._prepare_end(of, timeout)
-            await self.look(timeout)
+            await self.refresh(timeout)
             return (
                 change + self._replace(None)
                 if change.operations and attempts <= _ENDS_WITH_CARD_MAX
@@ -174,7 +174,7 @@ class Cards:
 
         await commit(self._store, prepare, timeout=timeout)
         if self.seen is not None:
-            await self.mend(timeout)
+            await self.repair(timeout)
 
     async def _prepare_end(self, of: Log | None, timeout: float | None) -> Change:
         log = self.log()
@@ -189,7 +189,7 @@ class Cards:
 
     async def has_expired(self, timeout: float | None) -> bool:
         """Return whether readers must take the conversation for deleted."""
-        return await self._expired(await self.look(timeout), timeout) is not None
+        return await self._expired(await self.refresh(timeout), timeout) is not None
 
     async def _expired(self, row: Row | None, timeout: float | None) -> Change | None:
         """Return compares that hold while the conversation of the card just read has expired; None: it has
@@ -212,7 +212,7 @@ class Cards:
 
     async def clear(self, timeout: float | None) -> bool:
         """Delete the conversation if it has expired, and return whether it had. `seen` is then up to date."""
-        row = await self.look(timeout)
+        row = await self.refresh(timeout)
         if self.seen is None or not self.seen.is_due:
             return False
         guard = await self._expired(row, timeout)
@@ -221,21 +221,23 @@ class Cards:
         is_ended = False
         if guard is not None and change.operations:
             is_ended = (await send(self._store, guard + change, timeout)).succeeded
-        await self.mend(timeout)
-        await self.look(timeout)
+        await self.repair(timeout)
+        await self.refresh(timeout)
         return is_ended
 
     async def clear_others(self, timeout: float | None) -> None:
         """Look at a few conversations, and delete those that have expired."""
         prefix = (CARDS, self.component)
-        await clear_few(self._store, prefix, lambda name: Cards(self._store, name).clear(timeout), timeout)
+        await clear_few(
+            self._store, prefix, lambda name: ConversationIndex(self._store, name).clear(timeout), timeout
+        )
 
-    async def mend(self, timeout: float | None) -> None:
+    async def repair(self, timeout: float | None) -> None:
         """Make the card fit the log, after an older release or an interrupted delete. This tries once: if
         somebody writes meanwhile, the card is theirs to write.
         """
-        own, log = Cards(self._store, self._name), self.log()
-        row, seen = await own.look(timeout), await log.stored(timeout)
+        own, log = ConversationIndex(self._store, self._name), self.log()
+        row, seen = await own.refresh(timeout), await log.stored(timeout)
         card = own.card_of(seen.head)
         is_longer = row is not None and seen.revision > row.mod_revision
         if card and not is_longer and (not card.is_due or await own._expired(row, timeout) is not None):
@@ -267,10 +269,10 @@ def owned_conversation(store: Store, name: str, owner: str | None = None, *, fol
 
 def owner_named_in(row: Row) -> str | None:
     """Return the owner in the head of a conversation's log."""
-    return decode_row(decode_row(row.value, Head, "a conversation").label, Label, "a conversation").owner
+    return decode_row(decode_row(row.value, LogHead, "a conversation").label, Label, "a conversation").owner
 
 
-async def last_entry(log: Log, head: Head, timeout: float | None) -> Entry | None:
+async def last_entry(log: Log, head: LogHead, timeout: float | None) -> LogEntry | None:
     """Return the last message; None: all were a forgotten owner's. Raises ConflictError after an erase."""
     for span in reversed([*head.spans()]):
         for entry in await log.read(head, span.last, span.last, timeout):

@@ -12,7 +12,7 @@ import msgspec
 from raftstate.errors import ConflictError
 from raftstate.models.base.arguments import check_whole, owner_component
 from raftstate.models.base.filters import Period, microseconds, moment_of
-from raftstate.models.base.log.rows import Head
+from raftstate.models.base.log.rows import LogHead
 from raftstate.models.base.names import asked, names
 from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Row, Store, is_moving, refuse_missing_keys
@@ -20,7 +20,15 @@ from raftstate.models.base.ttl import clear_all
 from raftstate.models.base.tuples import Element, pack, prefix_range, unpack
 from raftstate.models.codec.codec import decode_row
 from raftstate.models.conversation.details import details_of
-from raftstate.models.conversation.index import CARDS, OWNED, PENDING, RECENT, Cards, Label, last_entry
+from raftstate.models.conversation.index import (
+    CARDS,
+    OWNED,
+    PENDING,
+    RECENT,
+    ConversationIndex,
+    Label,
+    last_entry,
+)
 from raftstate.models.conversation.messages import Message, message_of
 from raftstate.models.conversation.notes import clear_notes
 
@@ -57,7 +65,9 @@ async def conversations(store: Store, owner: str | None, pending: bool) -> Async
     elif owner is not None and not await is_moving(store, None):
         place = (OWNED, owner_component(owner, "conversation", store))
     stored = _names(store, place, owner, None)
-    async for name, has_expired in asked(stored, lambda name: Cards(store, name).has_expired(None)):
+    async for name, has_expired in asked(
+        stored, lambda name: ConversationIndex(store, name).has_expired(None)
+    ):
         if not has_expired:
             yield name
 
@@ -67,7 +77,11 @@ async def _names(
 ) -> AsyncIterator[str]:
     last = None
     async for row in scan(store, *prefix_range(place), timeout=timeout):
-        raw = decode_row(row.value, Head, "a conversation").label if place == ("conversation",) else row.value
+        raw = (
+            decode_row(row.value, LogHead, "a conversation").label
+            if place == ("conversation",)
+            else row.value
+        )
         label = decode_row(raw, Label, "the name of a conversation")
         if label.name != last and owner in (None, label.owner):
             last = label.name
@@ -116,12 +130,12 @@ async def _recent(
 async def _summary(store: Store, owner: str, row: Row, timeout: float | None) -> ConversationSummary | None:
     """Return the conversation that a row lists; None: it is gone."""
     name = row.value.decode()
-    cards = Cards(store, name)
-    if await cards.has_expired(timeout):
+    index_rows = ConversationIndex(store, name)
+    if await index_rows.has_expired(timeout):
         return None
-    log = cards.log()
+    log = index_rows.log()
     head = await log.head(timeout=timeout)
-    card = cards.card_of(head)
+    card = index_rows.card_of(head)
     if head is None or card is None or card.owner != owner:
         return None
     try:
@@ -140,16 +154,16 @@ async def clear_conversations(store: Store, timeout: float | None) -> int:
     """
 
     async def tend(name: str) -> bool:
-        cards = Cards(store, name)
-        is_cleared = await cards.clear(timeout)
-        if cards.seen is not None:
-            await cards.mend(timeout)
+        index_rows = ConversationIndex(store, name)
+        is_cleared = await index_rows.clear(timeout)
+        if index_rows.seen is not None:
+            await index_rows.repair(timeout)
         return is_cleared
 
     async def add(name: str) -> bool:
-        cards = Cards(store, name)
-        if await cards.look(timeout) is None:
-            await cards.mend(timeout)
+        index_rows = ConversationIndex(store, name)
+        if await index_rows.refresh(timeout) is None:
+            await index_rows.repair(timeout)
         return False
 
     await clear_notes(store, timeout)

@@ -11,8 +11,8 @@ from typing import Any
 import msgspec
 
 from raftstate.errors import FailedPreconditionError
-from raftstate.models.base.append_result import Shown
-from raftstate.models.base.log.log import Entry
+from raftstate.models.base.append_result import AppendResult
+from raftstate.models.base.log.log import LogEntry
 from raftstate.models.codec import codec
 from raftstate.models.codec.codec import decode_row
 from raftstate.models.codec.migrations import Migrations
@@ -26,7 +26,7 @@ class Edit(msgspec.Struct, frozen=True):
     by: str | None = None
 
 
-class Message(Shown, frozen=True):
+class Message(AppendResult, frozen=True):
     """A message of a conversation.
 
     Attributes:
@@ -51,8 +51,8 @@ class Message(Shown, frozen=True):
 class Version(msgspec.Struct, array_like=True, frozen=True, omit_defaults=True):
     """What a message says since a moment. Older releases read the first two fields.
 
-    `at`: a datetime, see `checkpoints.Record`. `schema`: how many migrations the content has been through.
-    `by`, `answers`: see `Message`.
+    `at`: a datetime, see `checkpoints.CheckpointRecord`. `schema`: how many migrations the content has been
+    through. `by`, `answers`: see `Message`.
     """
 
     at: Any
@@ -62,7 +62,7 @@ class Version(msgspec.Struct, array_like=True, frozen=True, omit_defaults=True):
     answers: tuple[str, ...] = ()
 
 
-def message_of(entry: Entry, migrations: Migrations | None = None) -> Message:
+def message_of(entry: LogEntry, migrations: Migrations | None = None) -> Message:
     """Return the message that an entry holds. Without migrations, its content is as it was saved."""
     versions = versions_of(entry)
     edits = tuple(Edit(codec.decode(old.content), new.at, new.by) for old, new in pairwise(versions))
@@ -75,7 +75,7 @@ def message_of(entry: Entry, migrations: Migrations | None = None) -> Message:
     return Message(entry.id, entry.position, content, first.at, edits, first.by, first.answers)
 
 
-def check_schema(entry: Entry, version: Version, migrations: Migrations) -> None:
+def check_schema(entry: LogEntry, version: Version, migrations: Migrations) -> None:
     """Raise FailedPreconditionError if a message has been through more migrations than these."""
     if version.schema > len(migrations):
         raise FailedPreconditionError(
@@ -84,6 +84,6 @@ def check_schema(entry: Entry, version: Version, migrations: Migrations) -> None
         )
 
 
-def versions_of(entry: Entry) -> list[Version]:
+def versions_of(entry: LogEntry) -> list[Version]:
     """Return all versions of a message, oldest first."""
     return decode_row(entry.data, list[Version], f"message {entry.position}")

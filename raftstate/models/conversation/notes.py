@@ -24,7 +24,7 @@ from typing import Any, NamedTuple, cast
 import msgspec
 
 from raftstate.models.base.arguments import name_component
-from raftstate.models.base.log.rows import Head
+from raftstate.models.base.log.rows import LogHead
 from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Row, Store
 from raftstate.models.base.tuples import Element, pack, prefix_range, unpack
@@ -67,7 +67,7 @@ class Begun(msgspec.Struct, array_like=True, frozen=True, tag=1):
 
 
 class _Summary(msgspec.Struct, array_like=True, frozen=True, tag=1):
-    """`at`: a datetime, see `checkpoints.Record`."""
+    """`at`: a datetime, see `checkpoints.CheckpointRecord`."""
 
     text: str
     at: Any
@@ -83,7 +83,7 @@ class Unfinished(NamedTuple):
 class Notes:
     """The notes of the conversation with this head. `name`: as it appears in keys."""
 
-    def __init__(self, store: Store, name: Element, head: Head) -> None:
+    def __init__(self, store: Store, name: Element, head: LogHead) -> None:
         self._store = store
         self._place = (NOTES, name, head.branch)
 
@@ -187,5 +187,5 @@ async def clear_notes(store: Store, timeout: float | None) -> None:
         _, name, branch, *_ = unpack(page.kvs[0].key)
         first, start = prefix_range((NOTES, name, branch))
         row = await store.get(pack(("conversation", name, "head")), timeout=timeout)
-        if row is None or decode_row(row.value, Head, "a conversation").branch != branch:
+        if row is None or decode_row(row.value, LogHead, "a conversation").branch != branch:
             await store.txn().then(Delete(first, range_end=start)).commit(timeout=timeout)

@@ -14,8 +14,8 @@ import msgspec
 
 from raftstate.errors import ConflictError, OutOfRangeError
 from raftstate.models.base.change import Change, commit, unmoved
-from raftstate.models.base.log.log import Entry
-from raftstate.models.base.log.rows import Head
+from raftstate.models.base.log.log import LogEntry
+from raftstate.models.base.log.rows import LogHead
 from raftstate.models.base.scan import scan
 from raftstate.models.base.tuples import pack, prefix_range
 from raftstate.models.codec.codec import decode_row
@@ -40,7 +40,7 @@ class ConversationQuestions(ConversationDetails):
         These are the messages stored with `pending=True` that no message `answers`, nobody has acknowledged,
         and no `answer` has claimed. After a restart, a program finds here what it still has to do.
         """
-        waiting = set() if await self._cards.has_expired(timeout) else await self._waiting(None, timeout)
+        waiting = set() if await self._index.has_expired(timeout) else await self._waiting(None, timeout)
         if waiting and (head := await self._log.head(timeout=timeout)) is not None:
             unfinished = await self._notes(head).unfinished(None, timeout)
             waiting -= {question for question, each in unfinished.items() if each.claim is not None}
@@ -62,7 +62,7 @@ class ConversationQuestions(ConversationDetails):
 
         Raises `OutOfRangeError` if there is no message with this id.
         """
-        await self._cards.clear(timeout)
+        await self._index.clear(timeout)
 
         async def prepare() -> Change:
             await self._find(id, timeout)
@@ -79,7 +79,7 @@ class ConversationQuestions(ConversationDetails):
 
     async def unfinished(self, *, timeout: float | None = None) -> list[Part]:
         """Return the answers that are being written or were cut off, each with its whole text so far."""
-        while not await self._cards.has_expired(timeout):
+        while not await self._index.has_expired(timeout):
             head, revision = await self._log.head_now(timeout=timeout)
             if head is None:
                 break
@@ -92,7 +92,7 @@ class ConversationQuestions(ConversationDetails):
         return []
 
     async def _unfinished(
-        self, head: Head | None, revision: int | None, timeout: float | None
+        self, head: LogHead | None, revision: int | None, timeout: float | None
     ) -> dict[str, Unfinished]:
         """Return the unfinished answers to messages that still wait. An older release leaves the others
         behind when it answers or acknowledges a message.
@@ -104,13 +104,13 @@ class ConversationQuestions(ConversationDetails):
             if await self._store.get(self._key_of_pending(question), revision=revision, timeout=timeout)
         }
 
-    def _asked(self, head: Head, id: str) -> Change:
+    def _asked(self, head: LogHead, id: str) -> Change:
         """Return the change that lets a message wait."""
         note = _Pending(self.name, decode_row(head.label, Label, self._what).owner, id)
         return Change((), (Put(self._key_of_pending(id), msgspec.msgpack.encode(note)),))
 
     async def _answered(
-        self, head: Head, questions: Sequence[str], attempt: int, timeout: float | None
+        self, head: LogHead, questions: Sequence[str], attempt: int, timeout: float | None
     ) -> Change:
         """Return the change that ends the waiting of questions. Raises ConflictError."""
         if not questions:
@@ -135,7 +135,7 @@ class ConversationQuestions(ConversationDetails):
             )
         return Change((unmoved(key, row),))
 
-    async def _find(self, id: str, timeout: float | None) -> Entry:
+    async def _find(self, id: str, timeout: float | None) -> LogEntry:
         entry = await self._log.find(id, timeout=timeout)
         if entry is None:
             raise OutOfRangeError(f"{self._what} has no message {id!r:.80}", field="id")

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from raftstate._util.sync_wrapper import Run, SyncFace, blocking, opening
+from raftstate._util.sync_wrapper import Run, SyncWrapper, blocking, opening
 from raftstate.models.base.follow import Follower
 from raftstate.models.conversation.answers import Answer
 from raftstate.models.conversation.conversation import AsyncConversation
 
 
-class Conversation(SyncFace[AsyncConversation]):
+class Conversation(SyncWrapper[AsyncConversation]):
     """A conversation for threads; see `AsyncConversation`. `Client.conversation` makes it. Threads may share
     it.
     """

@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.base import records
 from raftstate.models.base.change import Change, commit, commit_all
-from raftstate.models.base.chunks import ID_BYTES, PIECE_BYTES, Draft, Pieces, tidy_up
+from raftstate.models.base.chunks import ID_BYTES, PIECE_BYTES, Chunks, ChunkWriter, tidy_up
 from raftstate.models.base.ownership import owned, unowned
 from raftstate.models.base.records import ListRow, Record, Records
 from raftstate.models.base.store import Store, is_together
@@ -55,7 +55,7 @@ class FileInfo(msgspec.Struct, frozen=True):
     expires_at: datetime | None
 
 
-class Head(Record, frozen=True, kw_only=True):
+class FileRecord(Record, frozen=True, kw_only=True):
     """The record of a file. `count`: its pieces. `tail_count`, `tail_bytes`: the last of them, which appends
     have written and not joined yet.
     """
@@ -69,12 +69,12 @@ class Head(Record, frozen=True, kw_only=True):
     keep_ms: int = 0
 
 
-def _lists(head: Head) -> list[ListRow]:
+def _lists(head: FileRecord) -> list[ListRow]:
     by_name: ListRow = ("name", head.id.encode()[:_LISTED_BYTES])
     return [by_name, ("until", head.until_ms)] if head.until_ms else [by_name]
 
 
-def _stamped(head: Head) -> Head:
+def _stamped(head: FileRecord) -> FileRecord:
     now_ms = records.now_ms()
     return replace(head, changed_ms=now_ms, until_ms=head.keep_ms and now_ms + head.keep_ms)
 
@@ -94,8 +94,8 @@ class Files:
     def __init__(self, store: Store, timeout: float | None) -> None:
         self._store = store
         self.timeout = timeout
-        self.heads = Records(store, _PLACE, Head, _lists, what="file")
-        self.pieces = Pieces(store, _PLACE)
+        self.heads = Records(store, _PLACE, FileRecord, _lists, what="file")
+        self.pieces = Chunks(store, _PLACE)
 
     def key(self, name: str) -> bytes:
         """Return the key of a file's head. Raises InvalidArgumentError if the name is invalid."""
@@ -114,7 +114,7 @@ class Files:
         )
         return Files(store, self.timeout)
 
-    async def find(self, name: str) -> tuple[Head, int]:
+    async def find(self, name: str) -> tuple[FileRecord, int]:
         """Return a file's head, and the revision at which it was read. Raises FileNotFoundError."""
         key = self.key(name)
         page = await self._store.range(key, key + b"\x00", limit=1, skip_count=True, timeout=self.timeout)
@@ -135,7 +135,7 @@ class Files:
                 expires_at = _time(head.until_ms) if head.until_ms else None
                 yield FileInfo(head.id, head.size, _time(head.changed_ms), expires_at)
 
-    def _replacing(self, old: Head | None, new: Head | None) -> Change:
+    def _replacing(self, old: FileRecord | None, new: FileRecord | None) -> Change:
         change = self.heads.change(old, new)
         if old is not None and new is not None and old.has_expired:
             # The new file may have another owner, so it takes over no row as it is.
@@ -144,10 +144,12 @@ class Files:
             change += Change((), tuple(each for each in puts if each.key not in written))
         return change if old is None else change + self.pieces.release(old.content, old.size, old.count)
 
-    async def put(self, name: str, draft: Draft, rest: bytes, keep_ms: int, *, must_be_new: bool) -> None:
+    async def put(
+        self, name: str, draft: ChunkWriter, rest: bytes, keep_ms: int, *, must_be_new: bool
+    ) -> None:
         """Make a draft, with one more piece, the content of a file. Raises FileExistsError."""
         size, count = draft.size + len(rest), draft.count + bool(rest)
-        head = Head(name, content=draft.id, size=size, count=count, keep_ms=keep_ms)
+        head = FileRecord(name, content=draft.id, size=size, count=count, keep_ms=keep_ms)
 
         async def prepare() -> Change:
             old = await self.heads.stored(name, timeout=self.timeout)
@@ -159,18 +161,18 @@ class Files:
 
         await commit(self._store, prepare, timeout=self.timeout)
 
-    async def append(self, name: str, data: bytes, keep_ms: int, known: Head | None) -> Head:
+    async def append(self, name: str, data: bytes, keep_ms: int, known: FileRecord | None) -> FileRecord:
         """Add a piece to a file, which is made if there is none. Return its head.
 
         `keep_ms`: 0 leaves the file's own. `known`: the head as it probably is; this saves a read.
         """
-        new: Head | None = None
+        new: FileRecord | None = None
 
         async def prepare() -> Change:
             nonlocal known, new
             old, known = known or await self.heads.stored(name, timeout=self.timeout), None
             if old is None or old.has_expired:
-                empty = Head(name, content=secrets.token_bytes(ID_BYTES), keep_ms=keep_ms)
+                empty = FileRecord(name, content=secrets.token_bytes(ID_BYTES), keep_ms=keep_ms)
                 new, change = await self._grown(empty, data)
                 return change + self._replacing(old, new)
             new, change = await self._grown(replace(old, keep_ms=keep_ms or old.keep_ms), data)
@@ -182,7 +184,7 @@ class Files:
             await self.tidy_up()
         return replace(new, revision=revision)
 
-    async def _grown(self, head: Head, data: bytes) -> tuple[Head, Change]:
+    async def _grown(self, head: FileRecord, data: bytes) -> tuple[FileRecord, Change]:
         """Return a head with more data, and the change of its pieces."""
         grown = _stamped(replace(head, size=head.size + len(data), count=head.count + bool(data)))
         put = self.pieces.put(head.content, head.size, data)

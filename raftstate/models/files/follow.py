@@ -7,7 +7,7 @@ from __future__ import annotations
 from functools import partial
 
 from raftstate.errors import DataLossError
-from raftstate.models.base.follow import AsyncFollower, Found, News, numbers_in, position_of
+from raftstate.models.base.follow import AsyncFollower, FoundUpdate, News, numbers_in, position_of
 from raftstate.models.base.log.follow import DELETED, mark_of
 from raftstate.models.base.store import Store
 from raftstate.models.files.files import Files
@@ -32,6 +32,8 @@ def follow(store: Store, name: str, after: str | int | None) -> AsyncFollower:
         if not data:
             raise DataLossError(f"file {name!r} is damaged: the piece at byte {offset:,} is missing")
         end = offset + len(data)
-        return News([Found(f"{end}-{mark_of(head.content)}", "data", lambda: data)], more=end < head.size)
+        return News(
+            [FoundUpdate(f"{end}-{mark_of(head.content)}", "data", lambda: data)], more=end < head.size
+        )
 
     return AsyncFollower(store, [key], look, position_of(after, partial(numbers_in, count=2)))

@@ -19,9 +19,9 @@ from raftstate.errors import (
     InvalidArgumentError,
     OutOfRangeError,
 )
-from raftstate.models.base.chunks import PIECE_BYTES, Draft
+from raftstate.models.base.chunks import PIECE_BYTES, ChunkWriter
 from raftstate.models.base.store import Store
-from raftstate.models.files.files import Files, Head, exists_already
+from raftstate.models.files.files import FileRecord, Files, exists_already
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
@@ -125,7 +125,7 @@ class AsyncFileReader(_Open):
 
     def __init__(self, files: Files, name: str, mode: str, text: Text | None) -> None:
         super().__init__(files, name, mode, text)
-        self._head: Head | None = None
+        self._head: FileRecord | None = None
         self._revision: int | None = None
         self._fetched = 0
         """The offset in the file behind the buffer."""
@@ -213,7 +213,7 @@ class AsyncFileReader(_Open):
         """Return a new reader of the same file, for bytes."""
         return AsyncFileReader(self._files, self.name, "rb", None)
 
-    async def _opened(self) -> Head:
+    async def _opened(self) -> FileRecord:
         self._check_open()
         if self._head is None:
             self._head, self._revision = await self._files.find(self.name)
@@ -238,7 +238,7 @@ class AsyncFileReader(_Open):
         self._fetched += len(data)
         return part
 
-    async def _fetch(self, head: Head) -> bytes:
+    async def _fetch(self, head: FileRecord) -> bytes:
         asked = head.content, self._fetched, head.size, self._files.timeout
         try:
             data = await self._files.pieces.read(*asked, self._revision)
@@ -274,8 +274,8 @@ class AsyncFileWriter(_Open):
         self._keep_ms = keep_ms
         self._buffer = bytearray()
         self._encoder = None if text is None else codecs.getincrementalencoder(text.encoding)(text.errors)
-        self._draft = Draft(files.pieces, files.key(name), f"file {name!r}", files.timeout)
-        self._head: Head | None = None
+        self._draft = ChunkWriter(files.pieces, files.key(name), f"file {name!r}", files.timeout)
+        self._head: FileRecord | None = None
         self._has_appended = False
         self._failure: BaseException | None = None
 

@@ -14,26 +14,26 @@ from raftstate.models.base.records import Record
 from raftstate.models.base.store import Store
 
 
-class Entry(Record, frozen=True, omit_defaults=True):
+class CacheEntry(Record, frozen=True, omit_defaults=True):
     """A cached value. `id` is its key."""
 
     value: bytes = b""
 
 
-class CacheRows(Expiring[Entry]):
+class CacheRows(Expiring[CacheEntry]):
     """All entries of a store."""
 
     def __init__(self, store: Store, timeout: float | None = None) -> None:
-        super().__init__(store, "django cache", Entry, timeout)
+        super().__init__(store, "django cache", CacheEntry, timeout)
 
     async def update(
-        self, key: str, make: Callable[[Entry | None], Entry | None]
-    ) -> tuple[Entry | None, Entry | None]:
+        self, key: str, make: Callable[[CacheEntry | None], CacheEntry | None]
+    ) -> tuple[CacheEntry | None, CacheEntry | None]:
         """Replace an entry by what `make` returns for it, in one step. Return both. None: no entry, or an
         expired one.
         """
-        old: Entry | None = None
-        new: Entry | None = None
+        old: CacheEntry | None = None
+        new: CacheEntry | None = None
 
         async def prepare() -> Change:
             nonlocal old, new

@@ -1,4 +1,4 @@
-"""Says how the rows of the models are written when a store moves to encryption; see `encryption.moving`.
+"""Says how the rows of the models are written when a store moves to encryption; see `encryption.migration`.
 
 Most rows are only written again. Those of conversations, sessions, agents and memories get their owner's key,
 and lists by owner get the owner's hash in place of the name.
@@ -17,14 +17,22 @@ from raftstate.models.agent.rows import AgentRows
 from raftstate.models.base import records
 from raftstate.models.base.arguments import owner_component
 from raftstate.models.base.change import Change, commit_all, unmoved
-from raftstate.models.base.log.rows import Head
+from raftstate.models.base.log.rows import LogHead
 from raftstate.models.base.records import Records
-from raftstate.models.base.scan import delete_in_portions, scan
+from raftstate.models.base.scan import delete_in_batches, scan
 from raftstate.models.base.store import HASHED_OWNER_BYTES, Row, Store
 from raftstate.models.base.ttl import WRITTEN, Stamp
 from raftstate.models.base.tuples import Element, pack, prefix_range, unpack
 from raftstate.models.codec.codec import decode_row
-from raftstate.models.conversation.index import CARDS, OWNED, PENDING, RECENT, Card, Cards, owner_named_in
+from raftstate.models.conversation.index import (
+    CARDS,
+    OWNED,
+    PENDING,
+    RECENT,
+    ConversationIndex,
+    IndexRow,
+    owner_named_in,
+)
 from raftstate.models.conversation.notes import NOTES
 from raftstate.models.memory.rows import KIND as MEMORY
 from raftstate.models.memory.rows import MemoryRows, head_of
@@ -107,7 +115,7 @@ class Mover:
     ) -> str | None:
         owner: str | None = None if record is None else rows.decode(record.value, 0).owner
         if names[1] == "history" and names[3] == "head":
-            self._of_agents[decode_row(row.value, Head, "the history of an agent").branch] = owner
+            self._of_agents[decode_row(row.value, LogHead, "the history of an agent").branch] = owner
         return owner
 
     async def _of_branch(self, family: Element, branch: Element) -> str | None:
@@ -121,13 +129,13 @@ class Mover:
         owners = {
             _owner_of_log(each)
             async for each in scan(self._store, *prefix_range(("log", family, "reads")))
-            if branch in dict(decode_row(each.value, Head, "a fork").past)
+            if branch in dict(decode_row(each.value, LogHead, "a fork").past)
         }
         return owners.pop() if len(owners) == 1 else None
 
     async def _of_summary(self, head_row: Row, row: Row) -> str | None:
         """Return the owner of the last message that a summary covers. A fork may have copied the summary."""
-        head, upto = decode_row(head_row.value, Head, "a conversation"), -cast(int, unpack(row.key)[-1])
+        head, upto = decode_row(head_row.value, LogHead, "a conversation"), -cast(int, unpack(row.key)[-1])
         return await self._of_branch(head.branches[0][0], head.past_until(upto)[-1][0])
 
     async def _conversation_list(self, row: Row) -> Change:
@@ -137,12 +145,12 @@ class Mover:
         found = await self._store.get(key)
         puts = []
         if found is not None and kind == RECENT:
-            card = decode_row(found.value, Card, "the card of a conversation")
-            if listed := Cards(self._store, card.name).list_key(card):
+            card = decode_row(found.value, IndexRow, "the card of a conversation")
+            if listed := ConversationIndex(self._store, card.name).list_key(card):
                 puts.append(Put(listed, card.name.encode(), owner=card.owner))
         elif found is not None and (owner := owner_named_in(found)) is not None:
             listed = pack((OWNED, owner_component(owner, "conversation", self._store), name))
-            label = msgspec.msgpack.decode(decode_row(found.value, Head, "a conversation").label)[:2]
+            label = msgspec.msgpack.decode(decode_row(found.value, LogHead, "a conversation").label)[:2]
             puts.append(Put(listed, msgspec.msgpack.encode(label), owner=owner))
         return Change((unmoved(key, found),), (Delete(row.key), *puts))
 
@@ -186,7 +194,7 @@ class Mover:
                 " deletes those in clear"
             )
         guards = self._alone, unmoved(head_key, found)
-        await delete_in_portions(self._store, *new.span())  # what an earlier attempt has left
+        await delete_in_batches(self._store, *new.span())  # what an earlier attempt has left
         copies: list[Change] = []
         async for each in scan(self._store, *old.span()):
             names = old.elements(each.key)
@@ -204,7 +212,7 @@ class Mover:
 
 
 def _owner_of_log(reads: Row) -> str | None:
-    return owner_named_in(reads) if decode_row(reads.value, Head, "a log").label else None
+    return owner_named_in(reads) if decode_row(reads.value, LogHead, "a log").label else None
 
 
 def _is_name(element: Element) -> bool:

@@ -12,7 +12,7 @@ from raftstate.models.base.change import Change, commit_all, unmoved
 from raftstate.models.base.names import names
 from raftstate.models.base.scan import PART_KEYS, scan
 from raftstate.models.base.store import Store
-from raftstate.models.base.ttl import Life, clear_all, clear_few
+from raftstate.models.base.ttl import Expiry, clear_all, clear_few
 from raftstate.models.base.tuples import Element, pack, prefix_range, unpack
 from raftstate.protocol.compare import Compare
 from raftstate.protocol.operations import Delete, Put
@@ -22,7 +22,7 @@ RUNS = "langgraph-run"
 _ENDED = "langgraph-ended"
 
 
-class ThreadLife(Life):
+class ThreadExpiry(Expiry):
     """How long a thread is kept; see `base.ttl`."""
 
     def __init__(self, store: Store, thread: str) -> None:
@@ -31,7 +31,7 @@ class ThreadLife(Life):
     async def clear_others(self) -> None:
         """Look at a few threads, and delete those that have expired."""
         await clear_few(
-            self._store, self._prefix, lambda name: ThreadLife(self._store, name).clear(None), None
+            self._store, self._prefix, lambda name: ThreadExpiry(self._store, name).clear(None), None
         )
 
     async def _delete(self, store: Store, timeout: float | None) -> None:
@@ -41,7 +41,7 @@ class ThreadLife(Life):
 async def clear_threads(store: Store, timeout: float | None) -> int:
     """Delete all threads that have expired, and return how many there were."""
     return await clear_all(
-        names(store, KIND, timeout=timeout), lambda name: ThreadLife(store, name).clear(timeout)
+        names(store, KIND, timeout=timeout), lambda name: ThreadExpiry(store, name).clear(timeout)
     )
 
 

@@ -22,9 +22,9 @@ T = TypeVar("T")
 Embed = Callable[[list[str]], Any]
 """Takes a list of texts, and returns a list of numbers for each."""
 
-EMBEDDED_TOGETHER = 100
+EMBED_BATCH_SIZE = 100
 _NUMBERS_MAX = 16_384
-LETTERS_MAX = 8_000
+CHARACTERS_MAX = 8_000
 """How much of a text is embedded, and how much of a query counts. Models refuse long texts."""
 
 
@@ -46,8 +46,8 @@ class Caller:
     async def embed(self, embed: Embed, texts: Sequence[str]) -> list[bytes]:
         """Return the packed embeddings of texts. Raises InvalidArgumentError, and whatever `embed` raises."""
         vectors: list[bytes] = []
-        for first in range(0, len(texts), EMBEDDED_TOGETHER):
-            some = [text[:LETTERS_MAX] for text in texts[first : first + EMBEDDED_TOGETHER]]
+        for first in range(0, len(texts), EMBED_BATCH_SIZE):
+            some = [text[:CHARACTERS_MAX] for text in texts[first : first + EMBED_BATCH_SIZE]]
             vectors += _checked(await self.call("embed", embed, some.copy()), len(some))
         return vectors
 

@@ -21,7 +21,7 @@ from heapq import nlargest
 from itertools import chain, zip_longest
 from typing import Any, NamedTuple, TypeVar
 
-from raftstate._util.threads import aside
+from raftstate._util.threads import to_thread
 from raftstate.models.base import records
 from raftstate.models.base.scan import scan
 from raftstate.models.base.search import matches_all, nearest
@@ -29,7 +29,7 @@ from raftstate.models.base.store import outside_together
 from raftstate.models.codec import codec
 from raftstate.models.codec.codec import decode_row
 from raftstate.models.memory.bm25 import WordIndex
-from raftstate.models.memory.rows import Changed, Head, MemoryRecord, MemoryRows
+from raftstate.models.memory.rows import Changed, MemoryHead, MemoryRecord, MemoryRows
 
 T = TypeVar("T")
 
@@ -69,7 +69,7 @@ class Query(NamedTuple):
         return not self.metadata or matches_all(codec.decode(record.metadata or b"\x80"), self.metadata)
 
 
-class Found(NamedTuple):
+class SearchHit(NamedTuple):
     """The best memories with their relevance, and the memories that the search has met without embeddings."""
 
     best: list[tuple[MemoryRecord, float]]
@@ -104,7 +104,7 @@ class Index:
         """Roughly how much memory it takes."""
         return self._size_bytes + (0 if (words := self._words) is None else words.size_bytes)
 
-    async def catch_up(self, rows: MemoryRows, head: Head) -> None:
+    async def catch_up(self, rows: MemoryRows, head: MemoryHead) -> None:
         """Take in all commits up to a head, or more. It is safe to interrupt this."""
         if head.serial < self._serial:  # the store was restored, or another search has seen a later head
             head = await rows.head() or head
@@ -117,7 +117,7 @@ class Index:
             await self._put_all(await self.entries(rows, self._unread[-_READ_TOGETHER:]))
             del self._unread[-_READ_TOGETHER:]
 
-    async def missed(self, rows: MemoryRows, head: Head) -> list[str] | None:
+    async def missed(self, rows: MemoryRows, head: MemoryHead) -> list[str] | None:
         """Return the ids of the memories that have changed up to a head; None: the commits don't tell."""
         if not self._mark or head.serial < self._serial:
             return None
@@ -188,17 +188,17 @@ class Index:
             deadlines = (record.until_ms for record in self._records.values() if record.until_ms)
             self._until_ms = min(deadlines, default=math.inf)
 
-    async def search(self, query: Query) -> Found:
+    async def search(self, query: Query) -> SearchHit:
         """Return the best memories. Those without an embedding like the query's are found by their words, and
         take turns with the others, because the two kinds of relevance can't be compared.
         """
         await self._drop_expired()
         if query.vector is None:
-            return Found(await self._by_words(query, None), [])
+            return SearchHit(await self._by_words(query, None), [])
         near, others = await self._work(self._by_vector, query, query.vector)
         by_words = await self._by_words(query, {each.id for each in others}) if others else []
         best = [each for each in chain(*zip_longest(near, by_words)) if each is not None]
-        return Found(best[: query.limit], [each for each in others if each.id not in self._vectors])
+        return SearchHit(best[: query.limit], [each for each in others if each.id not in self._vectors])
 
     def _by_vector(
         self, query: Query, vector: bytes
@@ -240,7 +240,7 @@ class Index:
         """Call a function. It must not change the index: a thread goes on after a search is cancelled."""
         if self._size_bytes <= _ON_THE_LOOP_BYTES_MAX:
             return function(*arguments)
-        return await aside(function, *arguments)
+        return await to_thread(function, *arguments)
 
 
 def _size_bytes(record: MemoryRecord, vector: bytes | None) -> int:
@@ -260,14 +260,14 @@ if sys.platform != "win32":
     os.register_at_fork(after_in_child=_kept.clear)
 
 
-async def search(rows: MemoryRows, query: Query) -> Found:
+async def search(rows: MemoryRows, query: Query) -> SearchHit:
     """Return the best memories of an owner, with all writes that were acknowledged before this call."""
     head = await rows.head()
     if head is None:
         drop(rows.owner)  # the owner may have been forgotten
     if head is None or not head.count:
         drop(rows.owner)
-        return Found([], [])
+        return SearchHit([], [])
     key = _Key(asyncio.get_running_loop(), rows.owner, head.birth)
     kept = _kept.pop(key, None)
     if kept is not None and query.vector is not None and not kept.has_vectors:
@@ -288,7 +288,7 @@ async def search(rows: MemoryRows, query: Query) -> Found:
                 _trim()
 
 
-async def _search_together(index: Index, rows: MemoryRows, outside: MemoryRows, query: Query) -> Found:
+async def _search_together(index: Index, rows: MemoryRows, outside: MemoryRows, query: Query) -> SearchHit:
     """Search within a function of `together`. The index has its writes only for the time of this search."""
     committed, head = await outside.head(), await rows.head()
     assert head is not None

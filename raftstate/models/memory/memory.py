@@ -25,7 +25,7 @@ from raftstate.models.base.store import Store, is_together
 from raftstate.models.base.ttl import Keep, keep_ms_of
 from raftstate.models.conversation.context import estimate_tokens
 from raftstate.models.memory import index
-from raftstate.models.memory.calls import EMBEDDED_TOGETHER, LETTERS_MAX, Caller, Embed
+from raftstate.models.memory.calls import CHARACTERS_MAX, EMBED_BATCH_SIZE, Caller, Embed
 from raftstate.models.memory.index import Query
 from raftstate.models.memory.item import FACT, AsyncRemembered, Opened, check_metadata, check_text, record_of
 from raftstate.models.memory.learning import Chat, Model, learn
@@ -108,8 +108,8 @@ class AsyncMemory:
             raise InvalidArgumentError(f"texts must be a list of texts, got {texts!r:.80}", field="texts")
         given = [record_of(text, kind, None, metadata) for text in texts]
         added: list[AsyncRemembered] = []
-        for first in range(0, len(given), EMBEDDED_TOGETHER):
-            added += await self._add(given[first : first + EMBEDDED_TOGETHER], keep)
+        for first in range(0, len(given), EMBED_BATCH_SIZE):
+            added += await self._add(given[first : first + EMBED_BATCH_SIZE], keep)
         return added
 
     async def _add(self, given: list[MemoryRecord], keep: Keep) -> list[AsyncRemembered]:
@@ -183,7 +183,7 @@ class AsyncMemory:
         check_metadata(metadata)
         wanted = wanted_metadata(metadata)
         [vector] = await self._opened.vectors([query])
-        asked, step = Query(query[:LETTERS_MAX], vector, limit, kind, wanted), self._opened.caller.step
+        asked, step = Query(query[:CHARACTERS_MAX], vector, limit, kind, wanted), self._opened.caller.step
         found = await step(index.search(self._rows, asked))
         if found.bare and not is_together(self._rows.store) and await self._embed_some(found.bare):
             found = await step(index.search(self._rows, asked))
@@ -197,7 +197,7 @@ class AsyncMemory:
         on and finds them by their words. Otherwise one text that `embed` refuses would end all searches.
         """
         try:
-            return await self._embed(nlargest(EMBEDDED_TOGETHER, bare, key=lambda each: each.updated_us))
+            return await self._embed(nlargest(EMBED_BATCH_SIZE, bare, key=lambda each: each.updated_us))
         except PermissionDeniedError:
             pass  # this user may only read
         except Exception as error:  # noqa: BLE001 - `embed` may raise anything
@@ -285,8 +285,8 @@ class AsyncMemory:
             raise FailedPreconditionError("there is no model for the embeddings; open the memory with embed=")
         count, step = 0, self._opened.caller.step
         ids = await step(self._rows.ids())
-        for first in range(0, len(ids), EMBEDDED_TOGETHER):
-            count += await self._embed(await step(self._rows.living(ids[first : first + EMBEDDED_TOGETHER])))
+        for first in range(0, len(ids), EMBED_BATCH_SIZE):
+            count += await self._embed(await step(self._rows.living(ids[first : first + EMBED_BATCH_SIZE])))
         return count
 
     async def _embed(self, given: Sequence[MemoryRecord]) -> int:

@@ -69,7 +69,7 @@ class MemoryRecord(Record, frozen=True, omit_defaults=True, gc=False):
         return f"{self.text}\n{self.because or ''}\n{self.result or ''}"
 
 
-class Head(msgspec.Struct, array_like=True, frozen=True, tag=1):
+class MemoryHead(msgspec.Struct, array_like=True, frozen=True, tag=1):
     """An owner's memories as a whole.
 
     Attributes:
@@ -179,11 +179,11 @@ class MemoryRows(Records[MemoryRecord]):
         """Return a row; None: there is none."""
         return await self.store.get(key, timeout=self.timeout)
 
-    async def head(self) -> Head | None:
+    async def head(self) -> MemoryHead | None:
         """Return the head; None: the owner has no memories."""
         return head_of(await self.head_row())
 
-    def same_key(self, record: MemoryRecord, head: Head) -> bytes:
+    def same_key(self, record: MemoryRecord, head: MemoryHead) -> bytes:
         """Return a key that is the same for all memories that state the same fact."""
         fact = msgspec.json.encode([record.kind, _plain(record.text), _plain(record.because or "")])
         return self.key(
@@ -234,9 +234,9 @@ class MemoryRows(Records[MemoryRecord]):
         return [each for each in found if each is not None and not each.has_expired]
 
 
-def head_of(row: Row | None) -> Head | None:
+def head_of(row: Row | None) -> MemoryHead | None:
     """Return the head in a row. Raises DataLossError."""
-    return None if row is None else decode_row(row.value, Head, "the head of an owner's memories")
+    return None if row is None else decode_row(row.value, MemoryHead, "the head of an owner's memories")
 
 
 def _plain(text: str) -> str:

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from raftstate._util.sync_wrapper import Run, SyncFace, blocking, converting
+from raftstate._util.sync_wrapper import Run, SyncWrapper, blocking, converting
 from raftstate.models.memory.calls import Blocking, finish
 from raftstate.models.memory.item import AsyncRemembered, MemoryFields
 from raftstate.models.memory.memory import AsyncMemory
 from raftstate.models.memory.rows import MemoryRecord
 
 
-class Remembered(SyncFace[AsyncRemembered], MemoryFields):
+class Remembered(SyncWrapper[AsyncRemembered], MemoryFields):
     """One memory, for threads; see `AsyncRemembered`."""
 
     def __init__(self, inner: AsyncRemembered) -> None:
@@ -34,7 +34,7 @@ def _all(inner: list[AsyncRemembered]) -> list[Remembered]:
     return [Remembered(each) for each in inner]
 
 
-class Memory(SyncFace[AsyncMemory]):
+class Memory(SyncWrapper[AsyncMemory]):
     """An owner's memories, for threads; see `AsyncMemory`. `Client.memory` makes it. Threads may share it."""
 
     def __init__(self, inner: AsyncMemory, run: Run) -> None:

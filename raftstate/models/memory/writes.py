@@ -19,11 +19,19 @@ from raftstate.errors import ConflictError, InvalidArgumentError, OutOfRangeErro
 from raftstate.models.base import records
 from raftstate.models.base.change import Change, commit, unmoved
 from raftstate.models.base.names import names
-from raftstate.models.base.scan import delete_in_portions
+from raftstate.models.base.scan import delete_in_batches
 from raftstate.models.base.store import Row, Store, is_together
 from raftstate.models.base.ttl import FOR_EVER, clear_all
 from raftstate.models.codec import codec
-from raftstate.models.memory.rows import CHANGES_KEPT, KIND, Changed, Head, MemoryRecord, MemoryRows, head_of
+from raftstate.models.memory.rows import (
+    CHANGES_KEPT,
+    KIND,
+    Changed,
+    MemoryHead,
+    MemoryRecord,
+    MemoryRows,
+    head_of,
+)
 from raftstate.protocol.operations import Delete, Put
 
 E = TypeVar("E")
@@ -56,7 +64,7 @@ class Draft:
     def __init__(self, rows: MemoryRows, row: Row | None) -> None:
         self.rows = rows
         self._row = row
-        self._head = head_of(row) or Head(rows.owner, token_bytes(16))
+        self._head = head_of(row) or MemoryHead(rows.owner, token_bytes(16))
         self._count, self._time_us = self._head.count, self._head.time_us
         self._values: dict[bytes, bytes | None] = {}
         self._operations: dict[bytes, Put | Delete] = {}
@@ -219,7 +227,7 @@ class Draft:
         if not self._operations:
             return Change()
         rows, old = self.rows, self._head
-        head = Head(old.owner, old.birth, self._count, old.serial + 1, token_bytes(8), self._time_us)
+        head = MemoryHead(old.owner, old.birth, self._count, old.serial + 1, token_bytes(8), self._time_us)
         self.write(rows.head_key, _encode(head))
         self.write(rows.key("change", head.serial), _encode(Changed(old.mark, head.mark, [*self._ids])))
         if head.serial > CHANGES_KEPT:
@@ -304,7 +312,7 @@ async def erase(rows: MemoryRows) -> int:
     """Delete all rows of an owner, and the store's history. Return the number of memories."""
     await rows.find_place()
     count = await _each_listed(rows, Draft.forget, *rows.span("record"), None)
-    await delete_in_portions(rows.store, *rows.span("learned"), rows.timeout)
+    await delete_in_batches(rows.store, *rows.span("learned"), rows.timeout)
     await _retire(rows)
     # Erasing any key erases the history of all keys. Nobody writes this one.
     await rows.store.erase(rows.key("erased"), timeout=rows.timeout)

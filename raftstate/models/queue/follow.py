@@ -7,7 +7,7 @@ from typing import NamedTuple, cast
 
 import msgspec
 
-from raftstate.models.base.follow import AsyncFollower, Found, News, numbers_in, position_of
+from raftstate.models.base.follow import AsyncFollower, FoundUpdate, News, numbers_in, position_of
 from raftstate.models.base.log.follow import PAGE
 from raftstate.models.base.tuples import unpack
 from raftstate.models.codec import codec
@@ -49,25 +49,25 @@ def follow(rows: JobRows, id: str, after: str | None) -> AsyncFollower:
         row = await rows.store.get(rows.key_of(id), revision=revision)
         job = None if row is None else rows.decode(row.value, row.mod_revision)
         if job is None or job.has_expired:
-            return News([Found("0", "deleted")], is_over=True)
+            return News([FoundUpdate("0", "deleted")], is_over=True)
         has_ended, is_new = job.status in ENDED, job.revision > at.job
         if is_new and not has_ended:
             at = at._replace(job=job.revision)
-            found.append(Found(str(at), "status", partial(_status, job)))
+            found.append(FoundUpdate(str(at), "status", partial(_status, job)))
         span = rows.key_in(id, "log", at.token, at.line + 1), rows.key_in(id, "log") + b"\xff"
         lines = await rows.store.range(*span, limit=PAGE, revision=revision, skip_count=True)
         for line in lines.kvs:
             token, number = cast("tuple[int, int]", unpack(line.key)[-2:])
             at = at._replace(token=token, line=number)
-            found.append(Found(str(at), "log", partial(line_of, line.value)))
+            found.append(FoundUpdate(str(at), "log", partial(line_of, line.value)))
         if lines.more:
             return News(found, more=True)
         progress = await rows.store.get(rows.key_in(id, "progress"), revision=revision)
         if progress is not None and progress.mod_revision > at.progress:
             at = at._replace(progress=progress.mod_revision)
-            found.append(Found(str(at), "progress", partial(codec.decode, progress.value)))
+            found.append(FoundUpdate(str(at), "progress", partial(codec.decode, progress.value)))
         if is_new and has_ended:
-            found.append(Found(str(at._replace(job=job.revision)), "status", partial(_status, job)))
+            found.append(FoundUpdate(str(at._replace(job=job.revision)), "status", partial(_status, job)))
         return News(found, is_over=has_ended)
 
     position = position_of(after, partial(numbers_in, count=4))

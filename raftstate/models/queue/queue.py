@@ -30,7 +30,7 @@ from raftstate.models.codec import codec
 from raftstate.models.queue.cron import next_ms
 from raftstate.models.queue.job import AsyncJob, Rules
 from raftstate.models.queue.rows import ENDED, INLINE_BYTES_MAX, JobRecord, JobRows, Status, queued_us
-from raftstate.models.queue.runner import Shift
+from raftstate.models.queue.runner import JobRunner
 from raftstate.models.queue.worker import AsyncWorker
 from raftstate.protocol.limits import check_count
 from raftstate.protocol.operations import Delete
@@ -304,7 +304,7 @@ class AsyncQueue:
             return await running if inspect.isawaitable(running) else running
 
         return AsyncWorker(
-            self.name, partial(Shift, self._rows, self._rules, call, tasks, ttl), grace, until_empty
+            self.name, partial(JobRunner, self._rows, self._rules, call, tasks, ttl), grace, until_empty
         )
 
     async def work(

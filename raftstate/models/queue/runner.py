@@ -56,7 +56,7 @@ _EMPTY_S = 0.1
 Function = Callable[[AsyncJob], Awaitable[object]]
 
 
-class _Try:
+class _Attempt:
     """A job that runs here, in `task`."""
 
     task: asyncio.Task[None]
@@ -74,7 +74,7 @@ class _Try:
             self.task.cancel()
 
 
-class Shift:
+class JobRunner:
     """Works on a queue until it is ended, or its lease is.
 
     Args:
@@ -93,7 +93,7 @@ class Shift:
         self._ttl_s = ttl_s
         self._lease: Lease = rows.store.lease(ttl_s)
         self._loop = asyncio.get_running_loop()
-        self._tries: dict[str, _Try] = {}
+        self._tries: dict[str, _Attempt] = {}
         self._only_to_record: set[str] = set()
         """The ids of tries that are done, and have made room for the next jobs."""
         self._fatal: set[str] = set()
@@ -136,7 +136,7 @@ class Shift:
                     each.stop()
                 await self._until_none_runs(self._ttl_s)
                 with suppress(RaftstateError):  # then others put them back, when the lease has ended
-                    await self._give_all_back()
+                    await self._requeue_all()
         finally:
             for task in self._tasks:
                 task.cancel()
@@ -182,7 +182,7 @@ class Shift:
         while True:
             if self._loop.time() >= check_s:
                 check_s = self._loop.time() + self._ttl_s
-                await self._give_back()
+                await self._requeue()
             room = self._size - len(self._tries) + min(len(self._only_to_record), self._size)
             if room <= 0:
                 self._try_ended.clear()
@@ -196,7 +196,7 @@ class Shift:
                     self.over.set_result(None)
                 return
             jobs = jobs or await self._finder.wait(self._loop.time() + _EMPTY_S if until_empty else check_s)
-            # All claims must have ended before an error leads to `_give_back`.
+            # All claims must have ended before an error leads to `_requeue`.
             for outcome in await asyncio.gather(*map(self._claim, jobs), return_exceptions=True):
                 if outcome is not None:
                     raise outcome
@@ -215,7 +215,7 @@ class Shift:
         looks = self._looks
         if data is not None and (revision := await self._move_while_alive(job, mine)) and self._has_lease():
             mine = replace(mine, revision=revision)
-            each = self._tries[job.id] = _Try(AsyncJob(self._rows, self._rules, mine, data))
+            each = self._tries[job.id] = _Attempt(AsyncJob(self._rows, self._rules, mine, data))
             each.job.token = revision
             each.task = self._spawn(self._run(each, mine))
             each.task.add_done_callback(lambda _: self._forget(job.id))
@@ -230,7 +230,7 @@ class Shift:
             return False
         return True
 
-    async def _stop_if_taken(self, each: _Try) -> None:
+    async def _stop_if_taken(self, each: _Attempt) -> None:
         job = await self._rows.stored(each.job.id)
         if job is None or job.revision != each.job.token:
             each.stop()
@@ -244,7 +244,7 @@ class Shift:
         self._only_to_record.discard(id)
         self._try_ended.set()
 
-    async def _give_back(self) -> None:
+    async def _requeue(self) -> None:
         """Put back the jobs that the store lists with this worker, and that don't run here."""
         running = {*self._tries, *self._fatal}  # as of before the read, which then sees how all others ended
         async for job in self._rows.listed(*self._rows.span("with", self._id)):
@@ -253,14 +253,14 @@ class Shift:
                     job, replace(job, status="waiting", worker=0, tries=job.tries - 1)
                 )
 
-    async def _give_all_back(self) -> None:
+    async def _requeue_all(self) -> None:
         # A claim that was cut off may still be on its way. It can't come after a later write.
         await self._sign()
-        await self._give_back()
+        await self._requeue()
 
     # ---- running a job
 
-    async def _run(self, each: _Try, job: JobRecord) -> None:
+    async def _run(self, each: _Attempt, job: JobRecord) -> None:
         limit = asyncio.timeout(self._rules.timeout_s)
         try:
             async with limit:
@@ -376,7 +376,7 @@ class Shift:
             if each.job.group is not None:
                 each.stop()
         await self._until_none_runs(None)
-        await self._patiently(self._give_all_back)
+        await self._patiently(self._requeue_all)
         raise error
 
     async def _clear_expired(self) -> None:

@@ -12,7 +12,7 @@ from datetime import datetime, timedelta
 from queue import Empty, SimpleQueue
 from typing import Any, ParamSpec, TypeVar
 
-from raftstate._util.sync_wrapper import Run, SyncFace, SyncIterator, blocking, opening
+from raftstate._util.sync_wrapper import Run, SyncIterator, SyncWrapper, blocking, opening
 from raftstate.errors import InvalidArgumentError, JobFailedError
 from raftstate.models.base.arguments import check_whole
 from raftstate.models.base.follow import Follower
@@ -29,7 +29,7 @@ _IDLE_S = 5.0
 """A thread ends after this long without a job."""
 
 
-class Job(SyncFace[AsyncJob]):
+class Job(SyncWrapper[AsyncJob]):
     """A job for threads; see `AsyncJob`, whose attributes it has."""
 
     id: str
@@ -88,7 +88,7 @@ class Worker(SyncBlock[AsyncWorker]):
         self._run(self._async.wait())
 
 
-class Queue(SyncFace[AsyncQueue]):
+class Queue(SyncWrapper[AsyncQueue]):
     """A queue for threads; see `AsyncQueue`. `Client.queue` makes it. Threads may share it."""
 
     def __init__(self, inner: AsyncQueue, run: Run) -> None:

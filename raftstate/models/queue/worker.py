@@ -9,7 +9,7 @@ from typing import Self
 
 from raftstate.errors import FailedPreconditionError, LeaseNotFoundError
 from raftstate.models.base.sigterm import Sigterm
-from raftstate.models.queue.runner import AGAIN_S, OUTAGES, Shift, log
+from raftstate.models.queue.runner import AGAIN_S, OUTAGES, JobRunner, log
 
 
 class AsyncWorker:
@@ -25,41 +25,43 @@ class AsyncWorker:
         until_empty: end when no job waits or runs.
     """
 
-    def __init__(self, name: str, new_shift: Callable[[], Shift], grace_s: float, until_empty: bool) -> None:
+    def __init__(
+        self, name: str, new_shift: Callable[[], JobRunner], grace_s: float, until_empty: bool
+    ) -> None:
         self._name = name
         self._new_shift = new_shift
         self._grace_s = grace_s
         self._until_empty = until_empty
         self._sigterm = Sigterm()
-        self._shift: Shift | None = None
+        self._runner: JobRunner | None = None
         self._task: asyncio.Task[None] | None = None
         self._is_told = False
 
     async def __aenter__(self) -> Self:
-        if self._shift is not None:
+        if self._runner is not None:
             raise FailedPreconditionError("this worker has begun before; make a new one")
-        shift = self._shift = self._new_shift()
+        runner = self._runner = self._new_shift()
         self._sigterm.begin(asyncio.current_task())
         try:
             # Without patience: a wrong URL or a missing right should show at once.
-            await shift.begin(self._until_empty)
+            await runner.begin(self._until_empty)
         except BaseException:
             async with self._sigterm.closing_task():
-                await shift.end(0)
+                await runner.end(0)
                 raise
-        self._task = asyncio.create_task(self._work(shift), name="raftstate-worker")
+        self._task = asyncio.create_task(self._work(runner), name="raftstate-worker")
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         async with self._sigterm.closing_task():
-            if self._task is None or self._shift is None:
+            if self._task is None or self._runner is None:
                 return
             task, self._task = self._task, None
             task.cancel()
             await asyncio.wait([task])
-            await self._shift.end(self._grace_s)
+            await self._runner.end(self._grace_s)
             failure = None if task.cancelled() else task.exception()
             if failure is not None and error is None and not self._is_told:
                 raise failure
@@ -75,22 +77,22 @@ class AsyncWorker:
             self._is_told = True
             task.result()
 
-    async def _work(self, shift: Shift) -> None:
-        while (error := await asyncio.shield(shift.over)) is not None:
-            await shift.end(0)
+    async def _work(self, runner: JobRunner) -> None:
+        while (error := await asyncio.shield(runner.over)) is not None:
+            await runner.end(0)
             if not isinstance(error, LeaseNotFoundError):
                 log.error("queue %r: the worker has ended: %s", self._name, error)
                 raise error
             log.warning("queue %r: the worker has lost its lease, and its jobs: %s", self._name, error)
-            shift = await self._begin_anew()
+            runner = await self._begin_anew()
 
-    async def _begin_anew(self) -> Shift:
+    async def _begin_anew(self) -> JobRunner:
         while True:
-            shift = self._shift = self._new_shift()
+            runner = self._runner = self._new_shift()
             try:
-                await shift.begin(self._until_empty)
+                await runner.begin(self._until_empty)
             except (LeaseNotFoundError, *OUTAGES):
-                await shift.end(0)
+                await runner.end(0)
                 await asyncio.sleep(AGAIN_S)
             else:
-                return shift
+                return runner

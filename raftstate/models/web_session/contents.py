@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, Self
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError
 from raftstate.models.codec import codec
 from raftstate.models.codec.diff import additions, is_number, same
-from raftstate.models.codec.tracked_numbers import Counted, counted, uncounted
+from raftstate.models.codec.tracked_numbers import Tracked, tracked, untracked
 
 KEY_BYTES_MAX = 200
 """With this many, the key of a row is short enough even if all are zeros, which take two bytes each."""
@@ -87,7 +87,7 @@ class Contents(dict[str, Any]):
         if start is None:
             return value
         start.was_read = True
-        return counted(value, start)
+        return tracked(value, start)
 
     def __setitem__(self, key: str, value: Any) -> None:
         self._check_open()
@@ -96,8 +96,8 @@ class Contents(dict[str, Any]):
         if start is None or not _comes_from(value, start):
             self._starts.pop(key, None)
             if _is_empty(value):  # as in `if "cart" not in session: session["cart"] = []`
-                self._begin_with(key, uncounted(value))
-        super().__setitem__(key, uncounted(value))
+                self._begin_with(key, untracked(value))
+        super().__setitem__(key, untracked(value))
 
     def get(self, key: str, default: Any = None, /) -> Any:
         """See `dict.get`."""
@@ -105,13 +105,13 @@ class Contents(dict[str, Any]):
         if key in self:
             return self[key]
         start = self._begin_with(key, default) if is_number(default) or _is_empty(default) else None
-        return default if start is None else counted(default, start)
+        return default if start is None else tracked(default, start)
 
     def setdefault(self, key: str, default: Any = None, /) -> Any:
         """See `dict.setdefault`."""
         if key not in self:
             self[key] = default
-            self._begin_with(key, uncounted(default))
+            self._begin_with(key, untracked(default))
         return self[key]
 
     def update(self, *others: Any, **values: Any) -> None:
@@ -180,7 +180,7 @@ def not_open() -> FailedPreconditionError:
 
 
 def _comes_from(value: Any, start: _Start) -> bool:
-    if isinstance(value, Counted):
+    if isinstance(value, Tracked):
         return value.origin is start
     if value is start.value:
         return isinstance(value, list | dict)

@@ -20,9 +20,9 @@ from raftstate.models.web_session.contents import Contents, Write
 from raftstate.models.web_session.rows import (
     HANDLE_LENGTH,
     SECRET_LENGTH,
-    Found,
     SessionRecord,
     SessionRows,
+    StoredSession,
     has_letters,
     hashed,
     random_letters,
@@ -33,7 +33,7 @@ from raftstate.protocol.operations import Delete, Get, Put
 _SLACK_MS_MAX = 3_600_000
 
 
-class Visit:
+class SessionRequest:
     """What a request knows of its session, apart from the values.
 
     Args:
@@ -67,7 +67,7 @@ class Visit:
         else:
             self.take(found, contents)
 
-    def take(self, found: Found, contents: Contents) -> None:
+    def take(self, found: StoredSession, contents: Contents) -> None:
         """Use a session that was read. Raises FailedPreconditionError if a later program has saved it."""
         contents._fill(self._migrated(found))
         self.record, self._seen = found
@@ -193,7 +193,7 @@ class Visit:
             change += Change(self._unchanged(found), tuple(puts))
         return change.owned_by(await encryption.owner(new.owner, timeout, returns=not is_same))
 
-    def _unchanged(self, found: Found) -> tuple[Any, ...]:
+    def _unchanged(self, found: StoredSession) -> tuple[Any, ...]:
         """Return compares that hold while the values of a session are as they were read."""
         key = self.rows.key_of(self.handle)
         newest = max([found.record.revision, *(row.mod_revision for row in found.rows.values())])
@@ -221,7 +221,7 @@ class Visit:
 
     # ---- migrations
 
-    def _migrated(self, found: Found) -> dict[str, bytes]:
+    def _migrated(self, found: StoredSession) -> dict[str, bytes]:
         """Return the values in the form of this program."""
         raws = {name: row.value for name, row in found.rows.items()}
         if self.migrations is None or found.record.schema == len(self.migrations):

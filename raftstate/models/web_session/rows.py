@@ -50,7 +50,7 @@ class SessionRecord(Record, frozen=True, omit_defaults=True):
     """How many migrations the values have been through."""
 
 
-class Found(NamedTuple):
+class StoredSession(NamedTuple):
     """A session at one revision. `rows`: by the keys of the session."""
 
     record: SessionRecord
@@ -82,14 +82,14 @@ class SessionRows(Expiring[SessionRecord]):
     def __init__(self, store: Store, timeout: float | None) -> None:
         super().__init__(store, "web session", SessionRecord, timeout, partial(_lists, store))
 
-    async def read(self, handle: str) -> Found | None:
+    async def read(self, handle: str) -> StoredSession | None:
         """Return a session, even if it has expired; None: there is none."""
         key = self.key_of(handle)
         rows = [row async for row in scan(self.store, key, key + b"\xff", at_once=True, timeout=self.timeout)]
         if not rows or rows[0].key != key:
             return None
         values = {str(unpack(row.key[len(key) :])[0]): row for row in rows[1:]}
-        return Found(self.decode(rows[0].value, rows[0].mod_revision), values)
+        return StoredSession(self.decode(rows[0].value, rows[0].mod_revision), values)
 
     def list_of(self, owner: str | None) -> tuple[bytes, bytes]:
         """Return the interval that lists the sessions of an owner; None: all that have not expired."""

@@ -16,7 +16,7 @@ from raftstate.models.base.arguments import owner_component, plain_owner
 from raftstate.models.base.store import Store
 from raftstate.models.codec.migrations import Migrations
 from raftstate.models.web_session.contents import Contents
-from raftstate.models.web_session.request import Visit
+from raftstate.models.web_session.request import SessionRequest
 from raftstate.models.web_session.rows import SessionRows
 
 _KEEP_S_MAX = 100 * 365 * 86_400
@@ -25,12 +25,12 @@ _KEEP_S_MAX = 100 * 365 * 86_400
 class _Session(Contents):
     """The part of a session that sends nothing."""
 
-    def __init__(self, visit: Visit) -> None:
+    def __init__(self, visit: SessionRequest) -> None:
         super().__init__()
         self._visit = visit
 
     @property
-    def _opened(self) -> Visit:
+    def _opened(self) -> SessionRequest:
         self._check_open()
         return self._visit
 
@@ -175,7 +175,7 @@ def session(
             f"keep must be a timedelta or a number of seconds, above 0 and up to 100 years; got {keep!r:.80}",
             field="keep",
         )
-    visit = Visit(SessionRows(store, timeout), id or "", round(keep_s * 1_000), _checked(migrations))
+    visit = SessionRequest(SessionRows(store, timeout), id or "", round(keep_s * 1_000), _checked(migrations))
     return AsyncWebSession(visit)
 
 
@@ -196,7 +196,7 @@ async def by_handle(rows: SessionRows, handle: str, migrations: Migrations | Non
     found = await rows.read(handle)
     if found is None or found.record.has_expired:
         return None
-    listed = AsyncWebSession(Visit(rows, "", found.record.keep_ms, migrations))
+    listed = AsyncWebSession(SessionRequest(rows, "", found.record.keep_ms, migrations))
     listed._visit.take(found, listed)
     return listed
 

@@ -1,6 +1,6 @@
 """The stored form of a checkpoint: one self-describing row.
 
-The layout of `Record` is a disk format: new fields are added at the end, with a default.
+The layout of `CheckpointRecord` is a disk format: new fields are added at the end, with a default.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class Checkpoint(msgspec.Struct, frozen=True):
     origin: tuple[str, str] | None = None
 
 
-class Record(msgspec.Struct, array_like=True, frozen=True, tag=1):
+class CheckpointRecord(msgspec.Struct, array_like=True, frozen=True, tag=1):
     """The value of a checkpoint's row.
 
     Attributes:
@@ -109,7 +109,7 @@ class Pruned(msgspec.Struct, array_like=True, frozen=True, tag=1):
     sequence: int
 
 
-def read_row(key: bytes, value: bytes, revision: int) -> tuple[Checkpoint, Record]:
+def read_row(key: bytes, value: bytes, revision: int) -> tuple[Checkpoint, CheckpointRecord]:
     """Return a row's checkpoint, as a description and as stored. Raises DataLossError."""
     checkpoint_id = id_of_key(key)
     record = decode_record(f"checkpoint {checkpoint_id}", value)
@@ -120,15 +120,15 @@ def read_row(key: bytes, value: bytes, revision: int) -> tuple[Checkpoint, Recor
         raise DataLossError(f"checkpoint {checkpoint_id} has unreadable metadata: {error.message}") from error
 
 
-def decode_record(what: str, value: bytes) -> Record:
+def decode_record(what: str, value: bytes) -> CheckpointRecord:
     """Decode a row. `what`: its name for errors. Raises DataLossError."""
-    record = codec.decode_row(value, Record, what)
+    record = codec.decode_row(value, CheckpointRecord, what)
     if not is_datetime(record.created_at):
         raise DataLossError(f"{what} is not readable: it has no time")
     return record
 
 
-def encode_row(record: Record, payload: bytes) -> bytes:
+def encode_row(record: CheckpointRecord, payload: bytes) -> bytes:
     """Encode a row with this payload. Raises InvalidArgumentError if it is too large.
 
     A large payload then goes into pieces. So users get this error only for their metadata.
@@ -171,7 +171,7 @@ def id_of_key(key: bytes) -> str:
     return f"{-cast(int, negated)}-{cast(bytes, writer).hex()}"
 
 
-def describe(checkpoint_id: str, revision: int, record: Record, stored_bytes: int) -> Checkpoint:
+def describe(checkpoint_id: str, revision: int, record: CheckpointRecord, stored_bytes: int) -> Checkpoint:
     """Return the description of a record."""
     return Checkpoint(
         id=checkpoint_id,
@@ -188,7 +188,7 @@ def describe(checkpoint_id: str, revision: int, record: Record, stored_bytes: in
     )
 
 
-def link_of(checkpoint_id: str, record: Record) -> Link:
+def link_of(checkpoint_id: str, record: CheckpointRecord) -> Link:
     """Return a stored checkpoint as a part of a chain."""
     writer = checkpoint_id.partition("-")[2]
     return Link(
@@ -204,7 +204,7 @@ def link_of(checkpoint_id: str, record: Record) -> Link:
     )
 
 
-def with_state(record: Record, packed: Packed, writer: str) -> Record:
+def with_state(record: CheckpointRecord, packed: Packed, writer: str) -> CheckpointRecord:
     """Return a record that contains a packed state. `writer`: of the checkpoint."""
     bases = ((link.id, *link.id.split("-")) for link in packed.chain)
     return msgspec.structs.replace(

@@ -13,7 +13,7 @@ from __future__ import annotations
 import msgspec
 
 from raftstate.models.base.change import Change, claim_ended, commit
-from raftstate.models.base.scan import delete_in_portions, has_many
+from raftstate.models.base.scan import delete_in_batches, has_many
 from raftstate.models.base.tuples import pack, prefix_range
 from raftstate.models.workflow.events import AsyncEvents
 from raftstate.models.workflow.pruning import delete_checkpoints
@@ -61,7 +61,7 @@ async def finish_delete(rows: CheckpointRows, events: AsyncEvents) -> None:
 async def _delete_rest(rows: CheckpointRows, events: AsyncEvents, timeout: float | None) -> None:
     if await events.exist(timeout):
         await events.clean(timeout)
-    await delete_in_portions(rows.store, *_steps(rows), timeout)
+    await delete_in_batches(rows.store, *_steps(rows), timeout)
     await rows.pieces.clear(timeout)
 
 

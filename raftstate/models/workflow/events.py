@@ -17,16 +17,16 @@ from typing import TYPE_CHECKING, Any, Required, TypedDict, TypeVar
 
 import msgspec
 
-from raftstate._util.sync_wrapper import SyncFace, blocking, opening
+from raftstate._util.sync_wrapper import SyncWrapper, blocking, opening
 from raftstate.errors import ConflictError, InvalidArgumentError
-from raftstate.models.base.append_result import Shown
+from raftstate.models.base.append_result import AppendResult
 from raftstate.models.base.arguments import check_whole
 from raftstate.models.base.change import Change, commit
 from raftstate.models.base.filters import Period
 from raftstate.models.base.follow import AsyncFollower, Follower
 from raftstate.models.base.log.follow import follow_log
-from raftstate.models.base.log.log import Append, Entry, Log
-from raftstate.models.base.log.rows import OPEN, Head
+from raftstate.models.base.log.log import Append, Log, LogEntry
+from raftstate.models.base.log.rows import OPEN, LogHead
 from raftstate.models.base.tuples import pack, prefix_range
 from raftstate.models.codec import codec
 from raftstate.models.codec.datetimes import real_datetime
@@ -35,14 +35,14 @@ from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Put
 
 if TYPE_CHECKING:
-    from raftstate.models.workflow.expiry import WorkflowLife
+    from raftstate.models.workflow.expiry import WorkflowExpiry
 
 T = TypeVar("T")
 
 PAGE = 100
 
 
-class Event(Shown, frozen=True):
+class Event(AppendResult, frozen=True):
     """An event of a workflow.
 
     Attributes:
@@ -75,7 +75,7 @@ class NewEvent(TypedDict, total=False):
 
 
 class _Row(msgspec.Struct, array_like=True, frozen=True, tag=1):
-    """`kind`: `Event.type`. `at`: a datetime, see `checkpoints.Record`."""
+    """`kind`: `Event.type`. `at`: a datetime, see `checkpoints.CheckpointRecord`."""
 
     kind: str
     data: bytes
@@ -87,8 +87,8 @@ class _Row(msgspec.Struct, array_like=True, frozen=True, tag=1):
 class AsyncEvents:
     """The events of a workflow; see `AsyncWorkflow.events`."""
 
-    def __init__(self, rows: CheckpointRows, now: Callable[[], datetime], life: WorkflowLife) -> None:
-        self._life = life
+    def __init__(self, rows: CheckpointRows, now: Callable[[], datetime], expiry: WorkflowExpiry) -> None:
+        self._expiry = expiry
         self._rows = rows
         self._now = now
         self._mark = pack((*rows.prefix, "events"))
@@ -135,7 +135,7 @@ class AsyncEvents:
             "correlation_id": correlation_id,
         }
         items = [self.encode(event)]
-        await self._life.before_write(timeout)
+        await self._expiry.before_write(timeout)
         [entry] = await self._log.append(items, beside=self._begin_with, timeout=timeout)
         return self._event(entry).noted(entry.is_new)
 
@@ -192,7 +192,7 @@ class AsyncEvents:
         for field, value in wanted.items():
             if not isinstance(value, str):
                 raise InvalidArgumentError(f"{field} must be a str, got {value!r:.80}", field=field)
-        if await self._life.has_expired(timeout):
+        if await self._expiry.has_expired(timeout):
             return []
         if period.is_open and not wanted:
             page = await self._log.page(after=after, before=before, limit=limit, timeout=timeout)
@@ -223,11 +223,11 @@ class AsyncEvents:
         Args:
             after: the id of the last update that you have, or an event's position; None: from the beginning.
         """
-        has_expired = partial(self._life.has_expired, None)
+        has_expired = partial(self._expiry.has_expired, None)
         return follow_log(self._rows.store, self._log, after, "event", self._event, has_expired)
 
     async def _count_before(
-        self, head: Head, positions: range, moment: datetime, timeout: float | None
+        self, head: LogHead, positions: range, moment: datetime, timeout: float | None
     ) -> int:
         """Return how many of the events at these positions were before a moment."""
         low, high = 0, len(positions)
@@ -238,7 +238,12 @@ class AsyncEvents:
         return low
 
     async def _some(
-        self, head: Head, positions: range, fits: Callable[[Event], bool], limit: int, timeout: float | None
+        self,
+        head: LogHead,
+        positions: range,
+        fits: Callable[[Event], bool],
+        limit: int,
+        timeout: float | None,
     ) -> builtins.list[Event]:
         """Go through positions until `limit` events fit, and return these in the order of the log."""
         found: builtins.list[Event] = []
@@ -319,14 +324,14 @@ class AsyncEvents:
         name = msgspec.msgpack.encode([1, self._rows.workflow])
         return Change((), (Put(self._mark, name),))
 
-    def _event(self, entry: Entry) -> Event:
+    def _event(self, entry: LogEntry) -> Event:
         what = f"event {entry.position} of workflow {self._rows.workflow!r}"
         row = codec.decode_row(entry.data, _Row, what)
         data = codec.decode(row.data)
         return Event(entry.id, entry.position, row.kind, data, row.at, row.causation_id, row.correlation_id)
 
 
-class Events(SyncFace[AsyncEvents]):
+class Events(SyncWrapper[AsyncEvents]):
     """A workflow's events, for threads; see `AsyncEvents`."""
 
     append = blocking(AsyncEvents.append)

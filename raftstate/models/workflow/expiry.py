@@ -13,11 +13,11 @@ import msgspec
 from raftstate.errors import PermissionDeniedError
 from raftstate.models.base.arguments import name_component
 from raftstate.models.base.change import Change
-from raftstate.models.base.middleware import HookedStore, send
+from raftstate.models.base.middleware import MiddlewareStore, send
 from raftstate.models.base.names import names
 from raftstate.models.base.ownership import owned
 from raftstate.models.base.store import Committed, Store
-from raftstate.models.base.ttl import Interval, Life, Stamp, clear_all, clear_few
+from raftstate.models.base.ttl import Expiry, Interval, Stamp, clear_all, clear_few
 from raftstate.models.base.tuples import pack, prefix_range
 from raftstate.models.workflow.deletion import delete_workflow
 from raftstate.models.workflow.events import AsyncEvents
@@ -25,7 +25,7 @@ from raftstate.models.workflow.rows import CheckpointRows
 from raftstate.protocol.compare import where
 
 
-class WorkflowLife(Life):
+class WorkflowExpiry(Expiry):
     """How long a workflow is kept.
 
     Args:
@@ -95,7 +95,7 @@ class WorkflowLife(Life):
                 elif self._known_ms() == known:  # the stamp was not the reason
                     return done
 
-        return HookedStore(store, commit)
+        return MiddlewareStore(store, commit)
 
     def _known_ms(self) -> int | None:
         return None if self.seen is None else self.seen.keep_ms
@@ -143,8 +143,8 @@ async def clear_workflows(store: Store, timeout: float | None) -> int:
 
 
 async def _clear(store: Store, name: str, timeout: float | None) -> bool:
-    return await WorkflowLife(store, name).clear(timeout)
+    return await WorkflowExpiry(store, name).clear(timeout)
 
 
 def _events(store: Store, name: str) -> AsyncEvents:
-    return AsyncEvents(CheckpointRows(store, name), lambda: datetime.now(UTC), WorkflowLife(store, name))
+    return AsyncEvents(CheckpointRows(store, name), lambda: datetime.now(UTC), WorkflowExpiry(store, name))

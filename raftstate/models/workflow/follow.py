@@ -10,17 +10,17 @@ from functools import partial
 from itertools import groupby
 
 from raftstate.errors import ConflictError
-from raftstate.models.base.follow import AsyncFollower, Found, News, numbers_in, position_of
+from raftstate.models.base.follow import AsyncFollower, FoundUpdate, News, numbers_in, position_of
 from raftstate.models.base.log.follow import DELETED, PAGE
 from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import pack, prefix_range, unpack
-from raftstate.models.workflow.expiry import WorkflowLife
+from raftstate.models.workflow.expiry import WorkflowExpiry
 from raftstate.models.workflow.rows import CheckpointRows
 from raftstate.models.workflow.steps import step_of
 
 
-def follow(rows: CheckpointRows, life: WorkflowLife, after: str | int | None) -> AsyncFollower:
+def follow(rows: CheckpointRows, expiry: WorkflowExpiry, after: str | int | None) -> AsyncFollower:
     """Return a follower of a workflow."""
 
     async def listed(kind: str, revision: int) -> list[Row]:
@@ -28,17 +28,17 @@ def follow(rows: CheckpointRows, life: WorkflowLife, after: str | int | None) ->
         keys = [row async for row in scan(rows.store, *span, keys_only=True, revision=revision)]
         return keys[::-1] if kind == "checkpoint" else keys  # the newest checkpoint has the first key
 
-    async def found(id: str, key: bytes, revision: int) -> Found:
+    async def found(id: str, key: bytes, revision: int) -> FoundUpdate:
         row = await rows.store.get(key, revision=revision)
         if row is None:
             raise ConflictError("its owner was forgotten while it was read")
         if unpack(key)[2] == "step":
-            return Found(id, "step", partial(step_of, row))
-        return Found(id, "checkpoint", lambda: rows.read(row)[0])
+            return FoundUpdate(id, "step", partial(step_of, row))
+        return FoundUpdate(id, "checkpoint", lambda: rows.read(row)[0])
 
     async def look(at: str, revision: int) -> News:
         created, count = numbers_in(at, 2)
-        kinds = () if await life.has_expired(None) else ("step", "checkpoint")
+        kinds = () if await expiry.has_expired(None) else ("step", "checkpoint")
         stored = [row for kind in kinds for row in await listed(kind, revision)]
         if created and not stored:
             return DELETED

@@ -3,7 +3,7 @@
 The payload then goes into pieces among the workflow's own keys, and a reference takes its place in the row.
 Earlier releases can read the rest of such a row. They take the payload for damaged: so they refuse to restore
 it, and their prunes keep what it depends on. They also delete rows without their pieces. That is why the note
-of each content stays, and `Pieces.clear` looks at its row.
+of each content stays, and `Chunks.clear` looks at its row.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from raftstate.errors import DataLossError, InvalidArgumentError
 from raftstate.models.base.change import Change, commit
-from raftstate.models.base.chunks import ID_BYTES, PIECE_BYTES, Draft, Pieces, tidy_up
+from raftstate.models.base.chunks import ID_BYTES, PIECE_BYTES, Chunks, ChunkWriter, tidy_up
 from raftstate.models.base.store import Row
 from raftstate.protocol.operations import Put
 
@@ -47,7 +47,7 @@ def bytes_in_pieces(payload: bytes) -> int:
 
 
 async def whole_payload(
-    pieces: Pieces, row: Row, payload: bytes, what: str, timeout: float | None
+    pieces: Chunks, row: Row, payload: bytes, what: str, timeout: float | None
 ) -> bytes | None:
     """Return the payload of a row, from its pieces if it has any. None: the row has changed; read it again.
 
@@ -74,12 +74,12 @@ class RowWriter:
         timeout: seconds for each request to the store.
     """
 
-    def __init__(self, pieces: Pieces, key: bytes, what: str, timeout: float | None) -> None:
+    def __init__(self, pieces: Chunks, key: bytes, what: str, timeout: float | None) -> None:
         self._pieces = pieces
         self._key = key
         self._what = what
         self._timeout = timeout
-        self._draft: Draft | None = None
+        self._draft: ChunkWriter | None = None
         self._drafted = b""
         self.stored_bytes = 0
         """The size of the row and its pieces, after the commit."""
@@ -123,7 +123,7 @@ class RowWriter:
         if draft is None or payload != self._drafted:
             if draft is not None:
                 await draft.end()
-            draft = self._draft = Draft(self._pieces, self._key, self._what, self._timeout)
+            draft = self._draft = ChunkWriter(self._pieces, self._key, self._what, self._timeout)
             self._drafted = payload
         change = self._change(planned, _REFERENCE.pack(_MARK, draft.id, len(payload)))
         while draft.size < len(payload):

@@ -15,7 +15,7 @@ from raftstate.models.base.store import Store
 from raftstate.models.base.tuples import pack
 from raftstate.models.workflow.checkpoints import Checkpoint
 from raftstate.models.workflow.events import AsyncEvents
-from raftstate.models.workflow.expiry import WorkflowLife
+from raftstate.models.workflow.expiry import WorkflowExpiry
 from raftstate.models.workflow.rows import TOGETHER, CheckpointRows, with_tag
 from raftstate.models.workflow.steps import last_done_at
 
@@ -37,7 +37,7 @@ def workflows(
     wanted, period = wanted_metadata(metadata), period.checked()
 
     async def fits(name: str) -> bool:
-        rows, life = CheckpointRows(store, name), WorkflowLife(store, name)
+        rows, expiry = CheckpointRows(store, name), WorkflowExpiry(store, name)
         if status is not None:
             is_claimed = await store.get(pack((*rows.prefix, "owner"))) is not None
             if is_claimed != (status == "running"):
@@ -48,10 +48,10 @@ def workflows(
         if not has_metadata(newest and newest.metadata, wanted):
             return False
         if not period.is_open:
-            at = await written_at(rows, life, newest)
+            at = await written_at(rows, expiry, newest)
             if at is None or not period.has(at):
                 return False
-        return not await life.has_expired(None)
+        return not await expiry.has_expired(None)
 
     return (name async for name, is_wanted in asked(names(store, "workflow"), fits) if is_wanted)
 
@@ -62,18 +62,22 @@ async def newest_of(rows: CheckpointRows) -> Checkpoint | None:
     return None if newest is None else await _fetch(rows, newest, None)
 
 
-async def written_at(rows: CheckpointRows, life: WorkflowLife, newest: Checkpoint | None) -> datetime | None:
+async def written_at(
+    rows: CheckpointRows, expiry: WorkflowExpiry, newest: Checkpoint | None
+) -> datetime | None:
     """Return the time of a workflow's newest checkpoint, step or event; None: it has only a claim."""
-    events = AsyncEvents(rows, lambda: datetime.now(UTC), life)
+    events = AsyncEvents(rows, lambda: datetime.now(UTC), expiry)
     times = [None if newest is None else newest.created_at, await last_done_at(rows), await events.last_at()]
     return max((at for at in times if at is not None), default=None)
 
 
-async def find(rows: CheckpointRows, life: WorkflowLife, choice: Choice, timeout: float | None) -> str | None:
+async def find(
+    rows: CheckpointRows, expiry: WorkflowExpiry, choice: Choice, timeout: float | None
+) -> str | None:
     """Return the id of a checkpoint; None: the workflow has none (at that revision or moment). Raises
     OutOfRangeError for a tag that it doesn't have.
     """
-    has_expired = await life.has_expired(timeout)
+    has_expired = await expiry.has_expired(timeout)
     if choice.id is not None:
         if has_expired:
             raise rows.missing(choice.id)

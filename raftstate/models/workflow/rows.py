@@ -25,15 +25,15 @@ from raftstate.errors import DataLossError, OutOfRangeError
 from raftstate.models.base import chain
 from raftstate.models.base.arguments import name_component
 from raftstate.models.base.chain import Link, load
-from raftstate.models.base.chunks import Pieces
+from raftstate.models.base.chunks import Chunks
 from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Row, Store
 from raftstate.models.base.tuples import Element, pack, prefix_range
 from raftstate.models.codec.codec import decode_row
 from raftstate.models.workflow.checkpoints import (
     Checkpoint,
+    CheckpointRecord,
     Pruned,
-    Record,
     Tag,
     id_of_key,
     link_of,
@@ -55,7 +55,7 @@ class Loaded(chain.Loaded):
     """A checkpoint with its encoded state, its description, and its record."""
 
     checkpoint: Checkpoint
-    record: Record
+    record: CheckpointRecord
 
 
 class Damaged(msgspec.Struct, frozen=True):
@@ -75,7 +75,7 @@ class CheckpointRows:
         self.span = prefix_range((*self.prefix, "checkpoint"))
         self._key_begin = pack((*self.prefix, "checkpoint"))
         self.pruned_key = pack((*self.prefix, "pruned"))
-        self.pieces = Pieces(store, self.prefix)
+        self.pieces = Chunks(store, self.prefix)
 
     def key(self, checkpoint_id: str) -> bytes:
         """Return the key of a checkpoint. Raises InvalidArgumentError if the id is malformed."""
@@ -179,7 +179,7 @@ class CheckpointRows:
         what = f"the last prune of workflow {self.workflow!r}"
         return decode_row(row.value, Pruned, what), row.mod_revision
 
-    async def fetch(self, checkpoint_id: str, timeout: float | None) -> tuple[Checkpoint, Record]:
+    async def fetch(self, checkpoint_id: str, timeout: float | None) -> tuple[Checkpoint, CheckpointRecord]:
         """Return a checkpoint. Raises OutOfRangeError if the id does not exist, and DataLossError."""
         row = await self.store.get(self.key(checkpoint_id), timeout=timeout)
         if row is None:
@@ -198,7 +198,7 @@ class CheckpointRows:
             OutOfRangeError: the id does not exist.
             DataLossError: the checkpoint is damaged, or one that it depends on was deleted.
         """
-        found: dict[str, tuple[Checkpoint, Record]] = {}
+        found: dict[str, tuple[Checkpoint, CheckpointRecord]] = {}
 
         async def read(ids: tuple[str, ...]) -> dict[str, Link]:
             read = [*filter(None, await asyncio.gather(*(self._fetch_whole(id, timeout) for id in {*ids})))]
@@ -214,7 +214,9 @@ class CheckpointRows:
             checkpoint = with_tag(checkpoint, await self.tagged(checkpoint.tag, timeout))
         return Loaded(loaded.state, loaded.chain, checkpoint, record, measured=(last or loaded).measured)
 
-    async def _fetch_whole(self, id: str, timeout: float | None) -> tuple[Checkpoint, Record] | None:
+    async def _fetch_whole(
+        self, id: str, timeout: float | None
+    ) -> tuple[Checkpoint, CheckpointRecord] | None:
         """Return a checkpoint with its payload, even if that is in pieces; None: it does not exist."""
         while (row := await self.store.get(self.key(id), timeout=timeout)) is not None:
             checkpoint, record = self.read(row)
@@ -247,7 +249,7 @@ class CheckpointRows:
         """Return the error for a checkpoint that does not exist."""
         return OutOfRangeError(f"workflow {self.workflow!r} has no checkpoint {checkpoint_id!r}", field="id")
 
-    def read(self, row: Row) -> tuple[Checkpoint, Record]:
+    def read(self, row: Row) -> tuple[Checkpoint, CheckpointRecord]:
         """Decode a row. Raises DataLossError."""
         checkpoint, record = read_row(row.key, row.value, row.create_revision)
         if record.workflow != self.workflow:

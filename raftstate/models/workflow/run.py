@@ -28,7 +28,7 @@ from raftstate.models.base.store import Store
 from raftstate.models.base.tuples import pack
 from raftstate.models.codec.migrations import Migrations
 from raftstate.models.workflow.deletion import finish_delete
-from raftstate.models.workflow.expiry import WorkflowLife
+from raftstate.models.workflow.expiry import WorkflowExpiry
 from raftstate.models.workflow.reports import Listener
 from raftstate.models.workflow.rows import Loaded
 from raftstate.models.workflow.steps import (
@@ -87,7 +87,7 @@ class AsyncWorkflowRun(AsyncWorkflow):
         strict: bool,
         migrations: Migrations | None,
         on_checkpoint: Listener | None,
-        life: WorkflowLife | None = None,
+        expiry: WorkflowExpiry | None = None,
     ) -> None:
         key = pack(("workflow", name_component(name), "owner"))
         if timeout is not None:
@@ -109,8 +109,8 @@ class AsyncWorkflowRun(AsyncWorkflow):
         self._waiting: dict[bytes, bytes] = {}
         """Rows of results that the next checkpoint will store."""
         fenced = FencedStore(store, self._claim)
-        life = life or WorkflowLife(store, name)
-        super().__init__(fenced, name, migrations=migrations, on_checkpoint=on_checkpoint, life=life)
+        expiry = expiry or WorkflowExpiry(store, name)
+        super().__init__(fenced, name, migrations=migrations, on_checkpoint=on_checkpoint, expiry=expiry)
 
     @property
     def token(self) -> int:
@@ -123,7 +123,7 @@ class AsyncWorkflowRun(AsyncWorkflow):
         self.task = asyncio.current_task()
         self._sigterm.begin(self.task)
         try:
-            await self._life.before_write(None, looks=True)
+            await self._expiry.before_write(None, looks=True)
             await self._claim.take(self._timeout_s)
         except BaseException:  # if this object is entered twice, the first block keeps the claim
             async with self._sigterm.closing_task():
@@ -132,7 +132,7 @@ class AsyncWorkflowRun(AsyncWorkflow):
             await finish_delete(self._rows, self.events)
         except BaseException:
             async with self._sigterm.closing_task():
-                await self._claim.give_back()
+                await self._claim.release()
                 raise
         last_step.set("")
         return self
@@ -145,7 +145,7 @@ class AsyncWorkflowRun(AsyncWorkflow):
                 if error is None and self._waiting:
                     await commit(self._rows.store, self._prepare_waiting)
             finally:
-                await self._claim.give_back()
+                await self._claim.release()
 
     async def _prepare_waiting(self) -> Change:
         return Change((), tuple(Put(*row) for row in self._waiting.items()))

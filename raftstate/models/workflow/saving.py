@@ -21,8 +21,8 @@ from raftstate.models.base.change import Change
 from raftstate.models.codec import codec
 from raftstate.models.codec.datetimes import real_datetime
 from raftstate.models.workflow.checkpoints import (
+    CheckpointRecord,
     Pruned,
-    Record,
     Tag,
     describe,
     encode_row,
@@ -30,9 +30,9 @@ from raftstate.models.workflow.checkpoints import (
     parse_id,
     with_state,
 )
-from raftstate.models.workflow.expiry import WorkflowLife
+from raftstate.models.workflow.expiry import WorkflowExpiry
 from raftstate.models.workflow.large_rows import Planned
-from raftstate.models.workflow.migrating import schema_of
+from raftstate.models.workflow.migrations import schema_of
 from raftstate.models.workflow.rows import CheckpointRows, Loaded
 from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Put
@@ -55,13 +55,13 @@ class Saver:
     def __init__(
         self,
         rows: CheckpointRows,
-        life: WorkflowLife,
+        expiry: WorkflowExpiry,
         now: Callable[[], datetime],
         writer: bytes,
         schema: int,
     ) -> None:
         self._rows = rows
-        self._life = life
+        self._expiry = expiry
         self._now = now
         self._writer = writer.hex()
         self._schema = schema
@@ -86,9 +86,11 @@ class Saver:
         transaction, and is called again if that is refused.
         """
         if self.sequence is None:
-            was_expired, _ = await asyncio.gather(self._life.before_write(timeout), self._find_place(timeout))
+            was_expired, _ = await asyncio.gather(
+                self._expiry.before_write(timeout), self._find_place(timeout)
+            )
         else:
-            was_expired = await self._life.before_write(timeout)
+            was_expired = await self._expiry.before_write(timeout)
         if was_expired:
             self.last = None
         schema = schema_of(source) if source else self._schema
@@ -102,7 +104,7 @@ class Saver:
             )
         sequence = (self.sequence or 0) + 1
         checkpoint_id = f"{sequence}-{self._writer}"
-        draft = Record(
+        draft = CheckpointRecord(
             workflow=self._rows.workflow,
             parent=self.last.id if self.last is not None else None,
             base=None,

@@ -59,7 +59,8 @@ class Step(msgspec.Struct, frozen=True):
 class StepRecord(msgspec.Struct, array_like=True, frozen=True, tag=1):
     """The value of a step's row.
 
-    `done_at`: a datetime, see `checkpoints.Record`. `error`: see `Step`; the payload is then the message.
+    `done_at`: a datetime, see `checkpoints.CheckpointRecord`. `error`: see `Step`; the payload is then the
+    message.
     """
 
     workflow: str

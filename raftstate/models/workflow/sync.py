@@ -11,7 +11,7 @@ from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Any, NamedTuple, ParamSpec, TypeVar
 
-from raftstate._util.sync_wrapper import Run, SyncFace, blocking, opening
+from raftstate._util.sync_wrapper import Run, SyncWrapper, blocking, opening
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.base.follow import Follower
 from raftstate.models.base.sigterm import SyncBlock
@@ -24,7 +24,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-class Workflow(SyncFace[AsyncWorkflow]):
+class Workflow(SyncWrapper[AsyncWorkflow]):
     """A workflow for threads; see `AsyncWorkflow`. Threads may share it.
 
     Args:

@@ -37,10 +37,10 @@ from raftstate.models.workflow.branches import CheckpointRef, common_ancestor
 from raftstate.models.workflow.checkpoints import Checkpoint, is_checkpoint_id, parse_id
 from raftstate.models.workflow.deletion import delete_workflow
 from raftstate.models.workflow.events import AsyncEvents, NewEvent
-from raftstate.models.workflow.expiry import WorkflowLife, owned_workflow
+from raftstate.models.workflow.expiry import WorkflowExpiry, owned_workflow
 from raftstate.models.workflow.follow import follow
 from raftstate.models.workflow.lists import checkpoints, find
-from raftstate.models.workflow.migrating import state_in
+from raftstate.models.workflow.migrations import state_in
 from raftstate.models.workflow.pruning import Retention, prune
 from raftstate.models.workflow.reports import Listener, Reporter
 from raftstate.models.workflow.rows import CheckpointRows, Damaged, Loaded
@@ -94,21 +94,21 @@ class AsyncWorkflow:
         writer: bytes | None = None,
         migrations: Migrations | None = None,
         on_checkpoint: Listener | None = None,
-        life: WorkflowLife | None = None,
+        expiry: WorkflowExpiry | None = None,
     ) -> None:
         self.name = name
         self._store = store
         self._now = now
-        self._life = life or WorkflowLife(store, name)
-        self._rows = CheckpointRows(self._life.stamping(store), name)
+        self._expiry = expiry or WorkflowExpiry(store, name)
+        self._rows = CheckpointRows(self._expiry.stamping(store), name)
         self._migrations = migrations
         writer = writer or secrets.token_bytes(8)
-        self._saver = Saver(self._rows, self._life, now, writer, len(migrations or ()))
+        self._saver = Saver(self._rows, self._expiry, now, writer, len(migrations or ()))
         self._reporter = Reporter(name, on_checkpoint)
         self._lock = asyncio.Lock()
         self._reads_plain = False
         """Whether the last `restore` was for plain data. Then states need not fit their annotations."""
-        self.events = AsyncEvents(self._rows, now, self._life)
+        self.events = AsyncEvents(self._rows, now, self._expiry)
         """The workflow's events; see `AsyncEvents`."""
 
     async def checkpoint(
@@ -265,7 +265,7 @@ class AsyncWorkflow:
     ) -> Restored[Any] | None:
         async with self._lock:
             newest = choice == Choice()
-            found = await find(self._rows, self._life, choice, timeout)
+            found = await find(self._rows, self._expiry, choice, timeout)
             if found is None:
                 return None
             while True:
@@ -304,13 +304,13 @@ class AsyncWorkflow:
         """
         check_whole(limit, "limit", 1)
         wanted, period = wanted_metadata(metadata), Period(since, until).checked()
-        if await self._life.has_expired(timeout):
+        if await self._expiry.has_expired(timeout):
             return []
         return await checkpoints(self._rows, limit, tag, wanted, period, timeout)
 
     async def steps(self, *, timeout: float | None = None) -> builtins.list[Step]:
         """Return the steps with a stored result, in the order of completion."""
-        return [] if await self._life.has_expired(timeout) else await list_steps(self._rows, timeout)
+        return [] if await self._expiry.has_expired(timeout) else await list_steps(self._rows, timeout)
 
     def follow(self, *, after: str | int | None = None) -> AsyncFollower:
         """Return the workflow's steps and checkpoints in order, and then each new one as it is stored.
@@ -320,7 +320,7 @@ class AsyncWorkflow:
         Args:
             after: the id of the last update that you have, or a revision; None: from the beginning.
         """
-        return follow(self._rows, self._life, after)
+        return follow(self._rows, self._expiry, after)
 
     async def owner(self, *, timeout: float | None = None) -> str | None:
         """Return who has claimed the workflow, as readable text: process and machine. None: nobody."""
@@ -354,14 +354,14 @@ class AsyncWorkflow:
         """
         retention = Retention(keep, older_than, keep_tagged).checked()
         async with self._lock:
-            await self._life.clear(timeout)
+            await self._expiry.clear(timeout)
             return await prune(self._rows, retention, self._now(), timeout)
 
     async def verify(self, *, timeout: float | None = None) -> builtins.list[Damaged]:
         """Read every checkpoint, and return those that can't be restored, because they are damaged or depend
         on a deleted one.
         """
-        return [] if await self._life.has_expired(timeout) else await self._rows.damaged(timeout)
+        return [] if await self._expiry.has_expired(timeout) else await self._rows.damaged(timeout)
 
     async def fork(
         self, name: str, id: str | None = None, *, tag: str | None = None, timeout: float | None = None
@@ -384,7 +384,7 @@ class AsyncWorkflow:
         choice = Choice(id, tag=tag).checked()
         found = await self._rows.load(await self._id_of(choice, timeout), timeout)
         fork = self._open(name)
-        await fork._life.before_write(timeout)
+        await fork._expiry.before_write(timeout)
         if await fork._rows.exists(timeout):
             raise ConflictError(
                 f"there is a workflow {name!r} already: fork to another name, or delete that one first"
@@ -394,7 +394,7 @@ class AsyncWorkflow:
         await self.events.share(fork.events, found.checkpoint.revision, timeout)
         metadata = found.record.metadata
         await fork._reporter.watch("save", fork._saver.save(found.state, metadata, None, timeout, found))
-        fork._life.leave_as_stored()
+        fork._expiry.leave_as_stored()
         return fork
 
     async def diff(
@@ -468,12 +468,12 @@ class AsyncWorkflow:
             now=self._now,
             migrations=self._migrations,
             on_checkpoint=self._reporter.listener,
-            life=WorkflowLife(store, name, self._life.keep_ms),
+            expiry=WorkflowExpiry(store, name, self._expiry.keep_ms),
         )
 
     async def _id_of(self, choice: Choice, timeout: float | None) -> str:
         """Return the id of a checkpoint that must exist."""
-        found = await find(self._rows, self._life, choice, timeout)
+        found = await find(self._rows, self._expiry, choice, timeout)
         if found is None:
             raise OutOfRangeError(f"workflow {self.name!r} has no checkpoint", field="id")
         return found
@@ -511,5 +511,5 @@ class AsyncWorkflow:
 
         listener = self._reporter.listener
         return AsyncWorkflowRun(
-            self._store, self.name, ttl, timeout, strict, self._migrations, listener, self._life
+            self._store, self.name, ttl, timeout, strict, self._migrations, listener, self._expiry
         )

@@ -16,7 +16,7 @@ from raftstate._util.address import split_address
 from raftstate._util.logs import get_logger, name_nodes
 from raftstate.config.settings import NodeSettings
 from raftstate.errors import FailedPreconditionError, StorageError
-from raftstate.server.app.configured import peer_addresses
+from raftstate.server.app.parameters import peer_addresses
 from raftstate.server.app.ports import client_server, open_metrics, open_streams
 from raftstate.server.app.security import NO_PORTS, port_security
 from raftstate.server.app.stores import Stores
@@ -24,7 +24,7 @@ from raftstate.server.machine.types import MACHINE_VERSION, Birth, EntryResult, 
 from raftstate.server.node.clock import LoopClock
 from raftstate.server.node.consensus.driver import Driver
 from raftstate.server.node.consensus.driver_part import DriverPart
-from raftstate.server.node.consensus.leader_news import LeaderNews
+from raftstate.server.node.consensus.leader_logging import LeaderLogging
 from raftstate.server.node.environment import GoneError, Timing, World
 from raftstate.server.node.files.applier import ApplierEvents, StateApplier
 from raftstate.server.node.files.defragment import Defragmenter
@@ -34,7 +34,7 @@ from raftstate.server.node.files.erase_files import NodeFiles
 from raftstate.server.node.files.state_swap import StateRebuilder
 from raftstate.server.node.local_service import LocalService
 from raftstate.server.node.members.founding import read_founding
-from raftstate.server.node.members.known import note_members, noted_birth, noted_members
+from raftstate.server.node.members.member_cache import note_members, noted_birth, noted_members
 from raftstate.server.node.members.membership import Membership
 from raftstate.server.node.members.peer_access import OwnMember
 from raftstate.server.node.members.wiped_peers import WipedPeers
@@ -174,7 +174,7 @@ class Node(DriverPart):
         raw = RawNode(core_config(settings.node_id, storage, timing, machine.applied_index, rng))
         retention_ns = settings.cluster.history_retention_s * 1_000_000_000
         self.driver = Driver(raw, machine, world, timing, history_retention_ns=retention_ns)
-        LeaderNews(self.driver)
+        LeaderLogging(self.driver)
 
     def _make_links(self, *, seed: int) -> PeerLinks:
         """Return the links to the peers. Their messages go to parts that are created later."""

@@ -18,12 +18,12 @@ from raftstate._util.permissions import require_access
 from raftstate.config.folder import LOG_FOLDER, data_made, require_directory
 from raftstate.config.settings import NodeSettings
 from raftstate.errors import DataLossError, FailedPreconditionError, RaftstateError
-from raftstate.server.app.configured import initial_members
+from raftstate.server.app.parameters import initial_members
 from raftstate.server.machine.machine import Machine, NewerStateError
 from raftstate.server.machine.types import FOUNDING_SINCE, MACHINE_VERSION, Member
 from raftstate.server.node.files.disk_space import reserve_bytes_for
 from raftstate.server.node.members.founding import begin, read_founding, write_founding
-from raftstate.server.node.members.known import noted_members
+from raftstate.server.node.members.member_cache import noted_members
 from raftstate.server.node.startup import LogLostError, cut_damage, reset_to_finish
 from raftstate.server.storage import replacement
 from raftstate.server.storage.directory import FORMAT_VERSION, DataDirectory, Identity, raise_format

@@ -19,9 +19,9 @@ from raftstate.server.machine.limits import KEY_BYTES_MAX
 from raftstate.server.machine.rows.layout import (
     MILESTONE_REVISION_BYTES,
     MILESTONE_VERSIONS,
-    Change,
     ChangeKind,
     IndexRow,
+    KeyChange,
     VanishedError,
     change_key,
     milestone_key,
@@ -49,7 +49,7 @@ FIRST_REVISION = 2
 _ROWS_BEFORE_SEEK = 8
 """Milestones to skip one by one before seeking, because a seek costs about as much."""
 
-FoundRow = tuple[bytes, IndexRow, Change | None]
+FoundRow = tuple[bytes, IndexRow, KeyChange | None]
 """A key, its index row at some revision, and its change if that had to be read."""
 
 
@@ -72,7 +72,7 @@ def check_revision(revision: int, compacted_revision: int, current_revision: int
     )
 
 
-def find_at(tables: ReadTables, key: bytes, revision: int) -> tuple[int, Change] | None:
+def find_at(tables: ReadTables, key: bytes, revision: int) -> tuple[int, KeyChange] | None:
     """Return (revision, change) of the put that set `key` to its value at `revision`; None: the key did not
     exist.
 
@@ -96,7 +96,7 @@ def find_at(tables: ReadTables, key: bytes, revision: int) -> tuple[int, Change]
 
 def scan_at(
     tables: ReadTables, start: bytes, end: bytes | None, revision: int
-) -> Iterator[tuple[int, Change]]:
+) -> Iterator[tuple[int, KeyChange]]:
     """Yield (revision, change) as `find_at` does, for each key with start <= key < end (None: no end), in key
     order.
 
@@ -148,7 +148,7 @@ def rows_at(
         ahead = next(later, None)
 
 
-def changes_from(tables: ReadTables, revision: int, sub: int = 0) -> Iterator[tuple[int, int, Change]]:
+def changes_from(tables: ReadTables, revision: int, sub: int = 0) -> Iterator[tuple[int, int, KeyChange]]:
     """Yield (revision, sub, change) of all changes from (revision, sub) on, in order.
 
     Args:
@@ -200,7 +200,7 @@ def check_next(expected: tuple[int, int], at: tuple[int, int]) -> tuple[int, int
 
 
 def previous_pair(
-    tables: ReadTables, revision: int, change: Change, compacted_revision: int
+    tables: ReadTables, revision: int, change: KeyChange, compacted_revision: int
 ) -> KeyValue | None:
     """Return the pair that `change`, made at `revision`, has replaced or deleted.
 
@@ -222,7 +222,7 @@ def previous_pair(
     return None if found is None else key_value(found[2], found[0])
 
 
-def key_value(change: Change, revision: int) -> KeyValue:
+def key_value(change: KeyChange, revision: int) -> KeyValue:
     """Return the pair that a put at `revision` made."""
     return KeyValue(change.key, change.value, change.create_revision, revision, change.version, change.lease)
 
@@ -245,7 +245,7 @@ def _as_of(tables: ReadTables, begin: tuple[bytes, int, int], revision: int) -> 
 
 def _walk_back(
     tables: ReadTables, key: bytes, begin: tuple[int, int], revision: int
-) -> tuple[int, int, Change] | None:
+) -> tuple[int, int, KeyChange] | None:
     """Follow the changes of `key` back from `begin` to the first one at `revision` or before.
 
     Returns (revision, sub, change) of it, or None when the key was not there or that value is erased.

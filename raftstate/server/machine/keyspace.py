@@ -24,9 +24,9 @@ from raftstate.server.machine.rows.layout import (
     DELETION_HEADER,
     MILESTONE_BODY,
     MILESTONE_VERSIONS,
-    Change,
     ChangeKind,
     IndexRow,
+    KeyChange,
     change_key,
     change_row,
     checksum,
@@ -329,7 +329,7 @@ class Keyspace:
             self._found_in_table.add(key)
         return True
 
-    def change(self, key: bytes, live: IndexRow) -> Change:
+    def change(self, key: bytes, live: IndexRow) -> KeyChange:
         """Return the change that an index row of `key` names."""
         row_key = change_key(live[0], live[1])
         row = self.changes.get(row_key)

@@ -19,7 +19,7 @@ from urllib.parse import parse_qs, urlsplit
 
 from raftstate._util import tls_listener
 from raftstate._util.logs import get_logger
-from raftstate._util.tls_listener import Door, Security
+from raftstate._util.tls_listener import Acceptor, Security
 from raftstate.errors import ListenError
 
 log = get_logger("raftstate.ops.http")
@@ -81,7 +81,7 @@ class HttpServer:
         self._handlers = dict(handlers)
         self._security = security
         self._tokens = tokens
-        self._server: asyncio.Server | Door | None = None
+        self._server: asyncio.Server | Acceptor | None = None
         self._connections: set[asyncio.Task[None]] = set()
         self._silent: dict[asyncio.StreamWriter, None] = {}
         """Connections without a request so far, oldest first."""

@@ -29,7 +29,7 @@ from raftstate.pb.v1 import pipeline_pb2
 from raftstate.server.machine.types import Code, Fault
 from raftstate.server.machine.users import OWNER, Need, Rights, Users
 from raftstate.server.node.local_service import LocalService
-from raftstate.server.rpc.needs import COMMANDS, METHODS
+from raftstate.server.rpc.required_rights import COMMANDS, METHODS
 
 RIGHTS_MS_MAX = 700
 """The maximum age of the rights by which a request is judged. With the time to serve a call, it is below a

@@ -21,9 +21,9 @@ from raftstate.server.node.service import STALENESS_MS_DEFAULT, TIMEOUT_S_DEFAUL
 from raftstate.server.rpc.access import asking, missing
 from raftstate.server.rpc.conversion import fill_kv, read_header
 from raftstate.server.rpc.kv import KVHandlers, confirm_s
-from raftstate.server.rpc.needs import METHODS
 from raftstate.server.rpc.pace import Pace
 from raftstate.server.rpc.refusals import refusal_of_error, refusal_of_fault
+from raftstate.server.rpc.required_rights import METHODS
 from raftstate.server.rpc.stream import Stream
 from raftstate.server.rpc.validation import check_consistency, check_get, check_known, decode
 

@@ -17,7 +17,7 @@ from grpc_reflection.v1alpha import reflection, reflection_pb2_grpc
 from raftstate._util.address import is_loopback, join_address
 from raftstate._util.port_check import listen_error, why_not
 from raftstate._util.tls import Loaded
-from raftstate._util.tls_listener import Door, Security, relay
+from raftstate._util.tls_listener import Acceptor, Security, relay
 from raftstate.errors import ConfigError, ListenError
 from raftstate.server.node.local_service import LocalService
 from raftstate.server.raft.types import NONE
@@ -107,7 +107,7 @@ class RpcServer:
         )
         self._server = grpc.aio.server(options=_OPTIONS, maximum_concurrent_rpcs=CONCURRENT_CALLS_MAX)
         self._server.add_generic_rpc_handlers((Handlers(methods, self.meter, gate), public))
-        self._doors: list[Door] = []
+        self._doors: list[Acceptor] = []
         self._port = self._bind(host, port, _port_opener(self._server, security, self._doors, gate.origins))
         self._stopping = False
         self._led = False
@@ -219,13 +219,13 @@ class RpcServer:
 
 
 def _port_opener(
-    server: grpc.aio.Server, security: Security | None, doors: list[Door], origins: dict[str, str]
+    server: grpc.aio.Server, security: Security | None, doors: list[Acceptor], origins: dict[str, str]
 ) -> Callable[[str, int], int]:
     """Return a function that makes the server listen on an address and port, and returns the port.
 
     A gRPC port is either plain or TLS. If both kinds of connections are accepted, gRPC gets one port of each
-    kind on loopback. A `Door` on the public port passes each connection on to the right one; it is added to
-    `doors`. `origins`: see `tls_listener.relay`.
+    kind on loopback. A `Acceptor` on the public port passes each connection on to the right one; it is added
+    to `doors`. `origins`: see `tls_listener.relay`.
     """
     if security is None:
         return lambda address, port: server.add_insecure_port(join_address(address, port))
@@ -237,13 +237,15 @@ def _port_opener(
         False: server.add_insecure_port("127.0.0.1:0"),
     }
 
-    def open_door(address: str, port: int) -> int:
+    def open_acceptor(address: str, port: int) -> int:
         listener = listen(address, port)
-        doors.append(Door([listener], lambda connection, is_tls: relay(connection, behind[is_tls], origins)))
+        doors.append(
+            Acceptor([listener], lambda connection, is_tls: relay(connection, behind[is_tls], origins))
+        )
         bound: int = listener.getsockname()[1]
         return bound
 
-    return open_door
+    return open_acceptor
 
 
 def _credentials(security: Security) -> grpc.ServerCredentials:

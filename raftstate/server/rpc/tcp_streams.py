@@ -15,7 +15,7 @@ from collections.abc import Iterable, Mapping
 from google.protobuf.message import Message
 
 from raftstate._util import tls_listener
-from raftstate._util.tls_listener import Door, Security
+from raftstate._util.tls_listener import Acceptor, Security
 from raftstate.protocol.framing import Frames, FrameTooLongError, Kind, opened_by
 from raftstate.server.rpc.access import Caller, Gate, Proof
 from raftstate.server.rpc.meter import Meter
@@ -57,7 +57,7 @@ class StreamServer:
         self._gate = gate
         self._body_bytes_max = body_bytes_max
         self._security = security
-        self._servers: list[asyncio.Server | Door] = []
+        self._servers: list[asyncio.Server | Acceptor] = []
         self._serving: set[asyncio.Task[None]] = set()
 
     async def start(self, addresses: Iterable[str], port: int) -> int:

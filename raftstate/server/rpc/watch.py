@@ -24,7 +24,7 @@ from raftstate.server.node.service import TIMEOUT_S_DEFAULT, WatchSpec
 from raftstate.server.node.watch.stream import Watches
 from raftstate.server.rpc.access import asking, missing
 from raftstate.server.rpc.conversion import canceled_message, watch_message
-from raftstate.server.rpc.needs import METHODS
+from raftstate.server.rpc.required_rights import METHODS
 from raftstate.server.rpc.stream import Stream
 from raftstate.server.rpc.validation import check_known, check_watch, decode
 

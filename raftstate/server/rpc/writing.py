@@ -8,7 +8,7 @@ from typing import TypeVar
 from raftstate.errors import InvalidArgumentError, InvariantError
 from raftstate.pb.v1 import common_pb2, kv_pb2, pipeline_pb2
 from raftstate.server.machine.commands.checks import check_batch, parse_batch
-from raftstate.server.machine.commands.too_new import too_new
+from raftstate.server.machine.commands.version_gate import too_new
 from raftstate.server.machine.types import (
     MACHINE_VERSION,
     Answer,

@@ -9,7 +9,7 @@ from typing import Annotated, Any, ClassVar
 import msgspec
 from msgspec import Meta
 
-from raftstate._util.threads import aside
+from raftstate._util.threads import to_thread
 from raftstate.errors import ConflictError, InvalidArgumentError, OutOfRangeError
 from raftstate.models import AgentStatus, Transition
 from raftstate.models.agent.drawing import svg
@@ -17,12 +17,12 @@ from raftstate.models.agent.rows import AgentRows, Table, list_of, status_of
 from raftstate.models.base.filters import microseconds
 from raftstate.models.base.log.rows import OPEN
 from raftstate.models.base.store import Row
+from raftstate.ui.logins import Visitor
 from raftstate.ui.spans import Span, span_of
 from raftstate.ui.views import lists
+from raftstate.ui.views.actions import Action, Input
 from raftstate.ui.views.lists import LIMIT, After, Limit, Name, Owner, Page, Since, Until
 from raftstate.ui.views.notes import Subject
-from raftstate.ui.views.stepping import Input, StepIn
-from raftstate.ui.visitors import Visitor
 
 KEYS = lists.named("agent")
 _STATES_MAX = 20
@@ -103,7 +103,7 @@ async def drawing(visitor: Visitor, *, name: Name, state: str = "") -> str:
     states = (await _status(visitor, name)).states
     if not is_drawn(states):
         raise InvalidArgumentError(f"agent {name!r:.80} has no table, or one too large to draw", field="name")
-    return await aside(svg, states, state)
+    return await to_thread(svg, states, state)
 
 
 def is_drawn(states: Table) -> bool:
@@ -123,7 +123,7 @@ async def _status(visitor: Visitor, name: str) -> AgentStatus:
     return status
 
 
-class SendEvent(StepIn, frozen=True):
+class SendEvent(Action, frozen=True):
     """Send an event to an agent, such as the approval that it waits for."""
 
     name: Name
@@ -139,20 +139,20 @@ class SendEvent(StepIn, frozen=True):
 
     @property
     def subject(self) -> Subject:
-        """See `StepIn`."""
+        """See `Action`."""
         return Subject("agent", {"name": self.name})
 
     def owned_keys(self, visitor: Visitor) -> Span:
-        """See `StepIn`."""
+        """See `Action`."""
         return agent_keys(visitor, self)[0]
 
     @property
     def what(self) -> str:
-        """See `StepIn`."""
+        """See `Action`."""
         return f"sent “{self.event}” to the agent"
 
     async def will(self, visitor: Visitor) -> str:
-        """See `StepIn`."""
+        """See `Action`."""
         status = await _status(visitor, self.name)
         if self.after is not None and status.position > self.after:
             raise ConflictError(
@@ -167,7 +167,7 @@ class SendEvent(StepIn, frozen=True):
         return f"Agent “{self.name}” will get the event “{self.event}”, and {move}."
 
     async def do(self, visitor: Visitor) -> None:
-        """See `StepIn`."""
+        """See `Action`."""
         await visitor.client.agent(self.name).send(
             self.event, self.data, by=visitor.name, why=self.why or None, after=self.after
         )

@@ -12,18 +12,18 @@ from raftstate.client import WatchEvent
 from raftstate.errors import ConflictError, OutOfRangeError
 from raftstate.models import Message, Part
 from raftstate.models.base.arguments import owner_component
-from raftstate.models.base.log.rows import OPEN, Head
+from raftstate.models.base.log.rows import OPEN, LogHead
 from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import pack, prefix_range, unpack
 from raftstate.models.codec.codec import decode_row
 from raftstate.models.conversation.index import PENDING, RECENT, Label, component
 from raftstate.models.conversation.notes import NOTES, Summary, with_text
+from raftstate.ui.logins import Visitor
 from raftstate.ui.spans import Span
 from raftstate.ui.views import lists
+from raftstate.ui.views.actions import Action, Input
 from raftstate.ui.views.lists import LIMIT, After, Limit, Name, Owner, Page, Prefix, Since, Until
 from raftstate.ui.views.notes import Subject
-from raftstate.ui.views.stepping import Input, StepIn
-from raftstate.ui.visitors import Visitor
 
 KEYS = lists.named("conversation")
 
@@ -103,7 +103,7 @@ async def _name_in(visitor: Visitor, row: Row) -> str | None:
     whole = await visitor.client.get(row.key if place == PENDING else pack((place, name, "head")))
     if whole is None:
         return None
-    label = whole.value if place == PENDING else decode_row(whole.value, Head, "a conversation").label
+    label = whole.value if place == PENDING else decode_row(whole.value, LogHead, "a conversation").label
     return decode_row(label, Label, "the name of a conversation").name
 
 
@@ -169,7 +169,7 @@ async def append(
     return await chat.append(content, id=id or None, pending=pending, by=visitor.name)
 
 
-class AnswerInChat(StepIn, frozen=True):
+class AnswerInChat(Action, frozen=True):
     """Write in a conversation as the assistant."""
 
     name: Name
@@ -182,15 +182,15 @@ class AnswerInChat(StepIn, frozen=True):
 
     @property
     def subject(self) -> Subject:
-        """See `StepIn`."""
+        """See `Action`."""
         return Subject("conversation", {"name": self.name})
 
     def owned_keys(self, _visitor: Visitor) -> Span:
-        """See `StepIn`."""
+        """See `Action`."""
         return lists.named("conversation", component(self.name, "conversation"))
 
     async def will(self, visitor: Visitor) -> str:
-        """See `StepIn`."""
+        """See `Action`."""
         found = await conversation(visitor, name=self.name, limit=1)
         if self.question and self.question not in (each.id for each in found.waiting):
             raise ConflictError("this message has an answer by now, or somebody is writing one")
@@ -201,7 +201,7 @@ class AnswerInChat(StepIn, frozen=True):
         return f"Your text will be added to “{self.name}” as the assistant's. {reader} will see it.{taken}"
 
     async def do(self, visitor: Visitor) -> None:
-        """See `StepIn`."""
+        """See `Action`."""
         await visitor.client.conversation(self.name).append(
             {"role": "assistant", "content": self.text}, answers=self.question or None, by=visitor.name
         )

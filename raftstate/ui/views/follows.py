@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from raftstate.models import AsyncFollower
+from raftstate.ui.logins import Visitor
 from raftstate.ui.views.jobs import open_job
 from raftstate.ui.views.lists import Name, Position
-from raftstate.ui.visitors import Visitor
 
 
 async def conversation(visitor: Visitor, *, name: Name, after: Position = "") -> AsyncFollower:

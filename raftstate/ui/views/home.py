@@ -16,11 +16,11 @@ from raftstate.models.web_session.web_session import time_of
 from raftstate.protocol import backup_note, wrapped_keys
 from raftstate.protocol.sealed import NO_KEYS
 from raftstate.ui.live import seldom
-from raftstate.ui.pulse import Sample
+from raftstate.ui.logins import Visitor
 from raftstate.ui.spans import span_of
+from raftstate.ui.status_poller import Sample
 from raftstate.ui.views import jobs
 from raftstate.ui.views.lists import Page
-from raftstate.ui.visitors import Visitor
 
 _CONTENTS_EVERY_S = 5.0
 _CONTENTS_S_MAX = 1.5

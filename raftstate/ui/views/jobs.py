@@ -15,13 +15,13 @@ from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import unpack
 from raftstate.models.queue.rows import ENDED, JobRows, Status
 from raftstate.models.web_session.web_session import time_of
+from raftstate.ui.logins import Visitor
 from raftstate.ui.spans import Span, span_of
 from raftstate.ui.views import lists
+from raftstate.ui.views.actions import Action
 from raftstate.ui.views.lists import LIMIT, After, Limit, Name, Page, Since, Until
 from raftstate.ui.views.notes import Subject, notes_about, span_about
-from raftstate.ui.views.stepping import StepIn
 from raftstate.ui.views.timeline import Entry, timeline
-from raftstate.ui.visitors import Visitor
 
 KEYS = lists.named("queue")
 STATUSES: tuple[Status, ...] = ("dead", "running", "waiting", "scheduled", "done", "cancelled")
@@ -157,7 +157,7 @@ def _subject(queue: str, id: str) -> Subject:
     return Subject("job", {"queue": queue, "id": id})
 
 
-class _OnJob(StepIn, frozen=True):
+class _OnJob(Action, frozen=True):
     queue: Name
     id: Name
 
@@ -176,7 +176,7 @@ class RetryJob(_OnJob, frozen=True):
     what: ClassVar = "retried the job"
 
     async def will(self, visitor: Visitor) -> str:
-        """See `StepIn`."""
+        """See `Action`."""
         job = await open_job(visitor, self.queue, self.id)
         if job.status not in ENDED:
             raise self._refusal(job)
@@ -187,7 +187,7 @@ class RetryJob(_OnJob, frozen=True):
         )
 
     async def do(self, visitor: Visitor) -> None:
-        """See `StepIn`."""
+        """See `Action`."""
         job = await open_job(visitor, self.queue, self.id)
         if not await job.retry():
             raise self._refusal(job)
@@ -200,7 +200,7 @@ class CancelJob(_OnJob, frozen=True):
     what: ClassVar = "cancelled the job"
 
     async def will(self, visitor: Visitor) -> str:
-        """See `StepIn`."""
+        """See `Action`."""
         job = await open_job(visitor, self.queue, self.id)
         if job.status in ENDED:
             raise self._refusal(job)
@@ -212,7 +212,7 @@ class CancelJob(_OnJob, frozen=True):
         )
 
     async def do(self, visitor: Visitor) -> None:
-        """See `StepIn`."""
+        """See `Action`."""
         job = await open_job(visitor, self.queue, self.id)
         if not await job.cancel():
             raise self._refusal(job)

@@ -28,10 +28,10 @@ from raftstate.models.base.tuples import pack, unpack
 from raftstate.protocol.escapes import escaped, unescaped
 from raftstate.protocol.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from raftstate.ui.live import Read, first_of, timed
+from raftstate.ui.logins import Visitor
 from raftstate.ui.spans import Span, span_of
 from raftstate.ui.views import lists
 from raftstate.ui.views.lists import LIMIT, After, Limit, Page, Position
-from raftstate.ui.visitors import Visitor
 
 _COUNTED_MAX = 100
 """Counting more of a folder's keys would take time."""

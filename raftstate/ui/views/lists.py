@@ -21,8 +21,8 @@ from raftstate.models.base.names import names_in
 from raftstate.models.base.store import Row, Store, load_keys, refuse_missing_keys
 from raftstate.models.base.tuples import Element, pack, prefix_range, unpack
 from raftstate.protocol.escapes import escaped
+from raftstate.ui.logins import Visitor
 from raftstate.ui.spans import Span, span_of
-from raftstate.ui.visitors import Visitor
 
 
 class _Listed(Protocol):

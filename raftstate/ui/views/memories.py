@@ -13,10 +13,10 @@ from raftstate.models import MemoryVersion
 from raftstate.models.base.filters import moment_of
 from raftstate.models.base.store import Row
 from raftstate.models.memory.rows import KIND, MemoryRecord, MemoryRows
+from raftstate.ui.logins import Visitor
 from raftstate.ui.spans import Span, span_of
 from raftstate.ui.views import lists
 from raftstate.ui.views.lists import LIMIT, After, Limit, Name, Page, Prefix, Since, Until
-from raftstate.ui.visitors import Visitor
 
 KEYS = lists.named(KIND)
 

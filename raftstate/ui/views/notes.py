@@ -25,9 +25,9 @@ from raftstate.models.base.records import ListRow, Record, id_component, now_ms
 from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import Element
 from raftstate.models.web_session.web_session import time_of
+from raftstate.ui.logins import Visitor
 from raftstate.ui.spans import Span
 from raftstate.ui.views.lists import LIMIT, After, Limit, Page, named, page, rows_of
-from raftstate.ui.visitors import Visitor
 
 KEYS = named("ui note")
 _KEEP_MS = 90 * 86_400_000

@@ -11,12 +11,12 @@ from raftstate.errors import OutOfRangeError
 from raftstate.models.base.store import Row
 from raftstate.models.web_session.rows import SessionRecord, SessionRows
 from raftstate.models.web_session.web_session import by_handle, time_of
+from raftstate.ui.logins import Visitor
 from raftstate.ui.spans import Span, span_of
 from raftstate.ui.views import lists
+from raftstate.ui.views.actions import Action
 from raftstate.ui.views.lists import LIMIT, After, Limit, Name, Owner, Page, Since, Until
 from raftstate.ui.views.notes import Subject
-from raftstate.ui.views.stepping import StepIn
-from raftstate.ui.visitors import Visitor
 
 KEYS = lists.named("web session")
 
@@ -83,7 +83,7 @@ async def _record(visitor: Visitor, handle: str) -> SessionRecord:
     return record
 
 
-class EndSession(StepIn, frozen=True):
+class EndSession(Action, frozen=True):
     """End a web session."""
 
     handle: Name
@@ -94,19 +94,19 @@ class EndSession(StepIn, frozen=True):
 
     @property
     def subject(self) -> Subject:
-        """See `StepIn`."""
+        """See `Action`."""
         return Subject("session", {"handle": self.handle})
 
     def owned_keys(self, visitor: Visitor) -> Span:
-        """See `StepIn`."""
+        """See `Action`."""
         return session_keys(visitor, self)[0]
 
     async def will(self, visitor: Visitor) -> str:
-        """See `StepIn`."""
+        """See `Action`."""
         owner = (await _record(visitor, self.handle)).owner
         who = f" “{owner}” will be logged out in that browser." if owner else ""
         return f"The session {self.handle} will be deleted with all its values.{who} This can't be undone."
 
     async def do(self, visitor: Visitor) -> None:
-        """See `StepIn`."""
+        """See `Action`."""
         await SessionRows(visitor.store, None).end(self.handle)

@@ -18,17 +18,17 @@ from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import prefix_range
 from raftstate.models.codec.diff import differences, path_text
 from raftstate.models.workflow.checkpoints import is_checkpoint_id
-from raftstate.models.workflow.expiry import WorkflowLife
+from raftstate.models.workflow.expiry import WorkflowExpiry
 from raftstate.models.workflow.lists import Status, newest_of, written_at
 from raftstate.models.workflow.rows import CheckpointRows
 from raftstate.models.workflow.steps import get_step, kept_in, step_key
+from raftstate.ui.logins import Visitor
 from raftstate.ui.spans import Span
 from raftstate.ui.views import lists
+from raftstate.ui.views.actions import Action, Input
 from raftstate.ui.views.lists import LIMIT, After, Limit, Name, Page, Prefix, Since, Until
 from raftstate.ui.views.notes import Subject, notes_about, span_about
-from raftstate.ui.views.stepping import Input, StepIn
 from raftstate.ui.views.timeline import Entry, timeline
-from raftstate.ui.visitors import Visitor
 
 KEYS = lists.named("workflow")
 _CHOICES_MAX = 100
@@ -111,8 +111,8 @@ async def workflows(
     async def shown(row: Row) -> WorkflowLine | None:
         if (name := await lists.name_in(store, row)) is None:
             return None
-        rows, life = CheckpointRows(store, name), WorkflowLife(store, name)
-        worker = await AsyncWorkflow(store, name, life=life).owner()
+        rows, life = CheckpointRows(store, name), WorkflowExpiry(store, name)
+        worker = await AsyncWorkflow(store, name, expiry=life).owner()
         if status not in (None, _status(worker)):
             return None
         newest = await newest_of(rows)
@@ -208,7 +208,7 @@ async def step(visitor: Visitor, *, name: Name, step: Name) -> StepResult:
     """Show the stored result of a step."""
     rows = CheckpointRows(visitor.store, name)
     record = await get_step(rows, step_key(rows, step), None)
-    if record is None or await WorkflowLife(visitor.store, name).has_expired(None):
+    if record is None or await WorkflowExpiry(visitor.store, name).has_expired(None):
         raise OutOfRangeError(f"workflow {name!r:.80} has no result of a step {step!r:.80}", field="step")
     return StepResult(record.done_at, kept_in(record).value, record.error)
 
@@ -230,7 +230,7 @@ def _subject(name: str) -> Subject:
     return Subject("workflow", {"name": name})
 
 
-class _OnCheckpoint(StepIn, frozen=True):
+class _OnCheckpoint(Action, frozen=True):
     name: Name
     checkpoint: Annotated[str, Meta(min_length=1, description="The id or tag of a checkpoint.")]
 
@@ -249,11 +249,11 @@ class RestoreWorkflow(_OnCheckpoint, frozen=True):
 
     @property
     def what(self) -> str:
-        """See `StepIn`."""
+        """See `Action`."""
         return f"restored checkpoint {self.checkpoint}"
 
     async def will(self, visitor: Visitor) -> str:
-        """See `StepIn`."""
+        """See `Action`."""
         opened = visitor.client.workflow(self.name)
         title = title_of((await _restore(opened, self.checkpoint)).checkpoint)
         if (worker := await opened.owner()) is not None:
@@ -268,7 +268,7 @@ class RestoreWorkflow(_OnCheckpoint, frozen=True):
         )
 
     async def do(self, visitor: Visitor) -> None:
-        """See `StepIn`."""
+        """See `Action`."""
         # A worker may have come since `will` has looked.
         async with visitor.client.workflow(self.name).claim(timeout=0) as run:
             restored = await _restore(run, self.checkpoint)
@@ -285,16 +285,16 @@ class ForkWorkflow(_OnCheckpoint, frozen=True):
 
     @property
     def what(self) -> str:
-        """See `StepIn`."""
+        """See `Action`."""
         return f"forked checkpoint {self.checkpoint} to “{self.new_name}”"
 
     @property
     def then(self) -> Subject:
-        """See `StepIn`."""
+        """See `Action`."""
         return _subject(self.new_name)
 
     async def will(self, visitor: Visitor) -> str:
-        """See `StepIn`."""
+        """See `Action`."""
         title = title_of((await _restore(visitor.client.workflow(self.name), self.checkpoint)).checkpoint)
         return (
             f"A new workflow will begin with the state of checkpoint {title}, and with the steps and events"
@@ -302,6 +302,6 @@ class ForkWorkflow(_OnCheckpoint, frozen=True):
         )
 
     async def do(self, visitor: Visitor) -> None:
-        """See `StepIn`."""
+        """See `Action`."""
         opened = visitor.client.workflow(self.name)
         await opened.fork(self.new_name, (await _restore(opened, self.checkpoint)).checkpoint.id)

@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 
 from raftstate._connect import connect, connect_async
-from raftstate.admin.backup import taking
+from raftstate.admin.backup import writer
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.layout import Chain
-from raftstate.admin.backup.places import Files, open_place
-from raftstate.admin.backup.reading import select
-from raftstate.admin.backup.taking import begin_backup
+from raftstate.admin.backup.locations import Files, open_place
+from raftstate.admin.backup.reader import select
+from raftstate.admin.backup.writer import begin_backup
 from raftstate.admin.offline.check import check
 from raftstate.admin.offline.restore import check_target, restore
 from raftstate.client import AsyncClient, KeyValue
@@ -74,7 +74,7 @@ async def client(tmp_path: Path) -> AsyncIterator[AsyncClient]:
 @pytest.fixture
 def small_parts(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Make parts so small that a few pairs fill one."""
-    monkeypatch.setattr(taking, "PART_BYTES", 1_500)
+    monkeypatch.setattr(writer, "PART_BYTES", 1_500)
 
 
 async def take(client: AsyncClient, files: Files, **options: bool) -> Chain:

@@ -14,12 +14,12 @@ from pathlib import Path
 import pytest
 
 from raftstate._connect import connect, connect_async
-from raftstate.admin.backup import taking
+from raftstate.admin.backup import writer
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.layout import Chain, Part
-from raftstate.admin.backup.places import Files, open_place
-from raftstate.admin.backup.reading import read_parts, select, verify
-from raftstate.admin.backup.taking import Backup, begin_backup
+from raftstate.admin.backup.locations import Files, open_place
+from raftstate.admin.backup.reader import read_parts, select, verify
+from raftstate.admin.backup.writer import Backup, begin_backup
 from raftstate.client import AsyncClient, AsyncLock, LeaseStatus, Put
 from raftstate.errors import (
     DataLossError,
@@ -375,7 +375,7 @@ async def test_a_second_backup_into_a_place_is_refused(
     client: AsyncClient, files: Files, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with begin_backup(client, files) as backup:
-        monkeypatch.setattr(taking, "LOCK_WAIT_S", 2.0)
+        monkeypatch.setattr(writer, "LOCK_WAIT_S", 2.0)
         with pytest.raises(FailedPreconditionError, match="another backup"):
             await take(client, files)
         await backup.take()
@@ -464,7 +464,7 @@ async def test_a_stalled_write_does_not_change_the_next_backup(
 async def test_a_change_is_rewritten_only_a_few_times_if_changes_are_stored_often(
     client: AsyncClient, files: Files, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    written, pack = [], taking.pack
+    written, pack = [], writer.pack
 
     def count(part: Part) -> bytes:
         written.append(len(part.records))
@@ -472,7 +472,7 @@ async def test_a_change_is_rewritten_only_a_few_times_if_changes_are_stored_ofte
 
     async with begin_backup(client, files) as backup:
         await backup.take()
-        monkeypatch.setattr(taking, "pack", count)
+        monkeypatch.setattr(writer, "pack", count)
         for _ in range(64):
             chain = await backup.take()  # each has a change, because the previous one has put a key
     assert sum(part.records for part in chain.changes) >= 64

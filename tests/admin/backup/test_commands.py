@@ -20,7 +20,7 @@ from raftstate._connect import connect
 from raftstate.admin.backup.bucket import open_bucket
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.layout import Chain, Part, PartNote
-from raftstate.admin.backup.places import NoRoomError, open_place
+from raftstate.admin.backup.locations import NoRoomError, open_place
 from raftstate.admin.doctor import cluster as doctor
 from raftstate.admin.doctor.finding import Verdict
 from raftstate.cli._shared.remote import ClusterOptions

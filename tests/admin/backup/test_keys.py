@@ -13,13 +13,13 @@ import pytest
 from chaos.live.released import released_command
 from raftstate._connect import connect_async
 from raftstate._util.compression import zstd
-from raftstate.admin.backup import key_file, pending, taking
+from raftstate.admin.backup import key_file, pending, writer
 from raftstate.admin.backup.catalog import Catalog
-from raftstate.admin.backup.giving_back import GivenBack, give_back
-from raftstate.admin.backup.keeping_keys import KeyKeeper
-from raftstate.admin.backup.places import Files, open_place
-from raftstate.admin.backup.reading import read_parts, select, verify
-from raftstate.admin.backup.taking import begin_backup
+from raftstate.admin.backup.key_file_writer import KeyFileWriter
+from raftstate.admin.backup.locations import Files, open_place
+from raftstate.admin.backup.reader import read_parts, select, verify
+from raftstate.admin.backup.restore_into import RestoredKeys, restore_into
+from raftstate.admin.backup.writer import begin_backup
 from raftstate.client import AsyncClient
 from raftstate.errors import DataLossError, FailedPreconditionError, StorageError
 from raftstate.protocol.wrapped_keys import PREFIX, REQUIRED
@@ -206,9 +206,9 @@ async def test_keys_that_an_earlier_release_copied_are_named_and_not_restored(
 ) -> None:
     await client.put_many([(ANN, ANNS), (BOB, BOBS)])
     with monkeypatch.context() as earlier:
-        earlier.setattr(taking.wrapped_keys, "PREFIX", b"none")
+        earlier.setattr(writer.wrapped_keys, "PREFIX", b"none")
         earlier.setattr(pending, "PREFIX", b"none")
-        earlier.setattr(KeyKeeper, "store", lambda self: asyncio.sleep(0))
+        earlier.setattr(KeyFileWriter, "store", lambda self: asyncio.sleep(0))
         old = await take(client, files)
     await client.erase(ANN, keep_other_history=True)
     told = []
@@ -229,15 +229,15 @@ async def test_keys_are_given_back_only_to_another_cluster_without_keys(
     await take(client, files)
     catalog = Catalog(files)
 
-    async def give(to: AsyncClient, prefix: bytes = b"", *, overwrite: bool = False) -> GivenBack:
-        return await give_back(to, catalog, select(catalog), prefix, overwrite=overwrite)
+    async def give(to: AsyncClient, prefix: bytes = b"", *, overwrite: bool = False) -> RestoredKeys:
+        return await restore_into(to, catalog, select(catalog), prefix, overwrite=overwrite)
 
     await client.erase(ANN, keep_other_history=True)
     await client.delete("words")
-    assert await give(client, overwrite=True) == GivenBack(written=1, leased=1, in_clear=1)
+    assert await give(client, overwrite=True) == RestoredKeys(written=1, leased=1, in_clear=1)
     assert (await client.get(ANN), (await client.get("words")).value) == (None, b"sealed")
     async with connect_async(f"embedded:{tmp_path / 'other'}") as other:
-        assert await give(other, b"w") == GivenBack(written=1, encryption_keys_left_out=3)
+        assert await give(other, b"w") == RestoredKeys(written=1, encryption_keys_left_out=3)
         await other.put(BOB, b"of another store")
         assert (await give(other)).encryption_keys_left_out == 2
         await other.delete(BOB)
@@ -276,7 +276,7 @@ async def test_a_cluster_that_lost_keys_leaves_the_key_file_alone_and_can_get_th
         with pytest.raises(FailedPreconditionError, match="would destroy keys"):
             await take(client, files)
         assert (holding(files, BOBS), select(catalog).revision) == (copies(files), chain.last)
-        await give_back(client, catalog, select(catalog), b"", overwrite=False)
+        await restore_into(client, catalog, select(catalog), b"", overwrite=False)
         assert [pair.value async for pair in client.scan(prefix=PREFIX)] == [ANNS, BOBS]
 
 

@@ -14,12 +14,12 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from raftstate.admin.backup import taking
+from raftstate.admin.backup import writer
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.layout import Chain
-from raftstate.admin.backup.places import Files, NoRoomError, open_place
-from raftstate.admin.backup.reading import Selection, read_parts, select, verify
-from raftstate.admin.backup.taking import Backup, begin_backup
+from raftstate.admin.backup.locations import Files, NoRoomError, open_place
+from raftstate.admin.backup.reader import Selection, read_parts, select, verify
+from raftstate.admin.backup.writer import Backup, begin_backup
 from raftstate.client import AsyncClient
 from raftstate.errors import OutOfRangeError, StorageError
 from tests.admin.backup.conftest import everywhere, pairs, restored, take
@@ -160,7 +160,7 @@ async def test_the_old_chain_stays_if_history_is_compacted_during_a_new_copy(
 ) -> None:
     await client.put_many((f"k{number}", b"x" * 100) for number in range(50))
     old, told = await take(client, files), []
-    monkeypatch.setattr(taking, "_needs_new_base", lambda chain: True)
+    monkeypatch.setattr(writer, "_needs_new_base", lambda chain: True)
     async with copying(client, files, "/base-00001", told.append, full=full) as task:
         revision = (await client.put("a", b"1")).revision
         await until_stored(files, revision)
@@ -192,7 +192,7 @@ async def test_the_old_chain_gets_the_changes_if_there_is_no_room_for_a_new_copy
 
     monkeypatch.setattr(files, "write", write_if_there_is_room)
     if left == "nothing":
-        monkeypatch.setattr(taking, "_needs_new_base", lambda chain: True)
+        monkeypatch.setattr(writer, "_needs_new_base", lambda chain: True)
     elif left == "a copy":
         with pytest.raises(NoRoomError):
             await take(client, files, full=True)

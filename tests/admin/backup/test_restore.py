@@ -14,9 +14,9 @@ import pytest
 
 from raftstate._connect import connect, connect_async
 from raftstate.admin.backup.catalog import Catalog
-from raftstate.admin.backup.giving_back import GivenBack, give_back
-from raftstate.admin.backup.places import Files, open_place
-from raftstate.admin.backup.reading import select, verify
+from raftstate.admin.backup.locations import Files, open_place
+from raftstate.admin.backup.reader import select, verify
+from raftstate.admin.backup.restore_into import RestoredKeys, restore_into
 from raftstate.admin.offline.restore import check_target, restore
 from raftstate.client import AsyncClient
 from raftstate.errors import (
@@ -176,9 +176,9 @@ async def test_keys_are_copied_into_a_running_cluster(client: AsyncClient, files
     await client.delete("jobs/2")
     await client.delete("other")
     catalog = Catalog(files)
-    done = await give_back(client, catalog, select(catalog), b"jobs/", overwrite=False)
-    assert done == GivenBack(written=1, present=1, leased=1)
+    done = await restore_into(client, catalog, select(catalog), b"jobs/", overwrite=False)
+    assert done == RestoredKeys(written=1, present=1, leased=1)
     assert [pair.value async for pair in client.scan(prefix="jobs/")] == [b"new", b"old", b"old"]
-    await give_back(client, catalog, select(catalog), b"jobs/", overwrite=True)
+    await restore_into(client, catalog, select(catalog), b"jobs/", overwrite=True)
     assert [pair.value async for pair in client.scan(prefix="jobs/")] == [b"old", b"old", b"old"]
     assert await client.get("other") is None

@@ -19,8 +19,8 @@ from raftstate.admin.offline.check import check
 from raftstate.admin.offline.recover import recover
 from raftstate.config.folder import settings_alone
 from raftstate.config.sources import load_settings
-from raftstate.server.app.configured import with_told_addresses
-from raftstate.server.node.members.known import noted_members
+from raftstate.server.app.parameters import with_told_addresses
+from raftstate.server.node.members.member_cache import noted_members
 from raftstate.supervisor import free_ports
 from tests.admin.offline.folders import stopped
 from tests.support.commands import Run

@@ -128,9 +128,9 @@ async def test_a_client_continues_after_all_nodes_that_it_was_given_were_replace
 
 async def test_members_that_have_left_are_no_longer_asked(cluster: FakeCluster, store: AsyncClient) -> None:
     await store.put("k", b"1")
-    links = store._links
-    assert links is not None
-    tracker = links.tracker
+    connections = store._connections
+    assert connections is not None
+    tracker = connections.tracker
     assert tracker.endpoints == store.endpoints
     tracker._given = tracker._given[:1]
     await tracker.ask(cluster.nodes[0].address, 5)

@@ -278,15 +278,15 @@ async def test_the_error_at_a_deadline_depends_on_what_is_known_of_the_write() -
     send(ledger)
     ledger.accept(refused(common_pb2.ERROR_CODE_NO_LEADER, 2), NOW)
     (unsent,) = add(ledger, 1)
-    patient = write(deadline=DEADLINE + 1)
-    ledger.add(patient)
+    extends = write(deadline=DEADLINE + 1)
+    ledger.add(extends)
     ledger.expire(DEADLINE, no_leader)
     assert [type(each.future.exception()) for each in (in_flight, refused_write, unsent)] == [
         IndefiniteError,
         NoLeaderError,
         NoLeaderError,
     ]
-    assert not patient.future.done()
+    assert not extends.future.done()
     assert ledger.next_deadline() == DEADLINE + 1
     assert sent_serials(ledger) == [3]
 
@@ -321,30 +321,30 @@ async def test_a_patient_write_times_out_only_if_the_cluster_finishes_no_others(
     ledger = Ledger()
     add(ledger, 2)
     send(ledger)
-    patient, hasty = (
-        Write(asyncio.get_running_loop().create_future(), Put("k", b""), DEADLINE, 5.0, is_patient=is_patient)
-        for is_patient in (True, False)
+    extends, hasty = (
+        Write(asyncio.get_running_loop().create_future(), Put("k", b""), DEADLINE, 5.0, extends=extends)
+        for extends in (True, False)
     )
-    ledger.add(patient)
+    ledger.add(extends)
     ledger.add(hasty)
     ledger.accept(done(1), NOW + 3)
     ledger.accept(refused(common_pb2.ERROR_CODE_NO_LEADER, 2), NOW + 4)  # finishes nothing
     ledger.expire(DEADLINE, no_leader)
     assert hasty.future.done()
-    assert not patient.future.done()
+    assert not extends.future.done()
     assert ledger.next_deadline() == NOW + 8
     batch = ledger.next_batch(SESSION, 5, DEADLINE)
     assert batch is not None
     assert batch.message.timeout_ms == 2_700
     ledger.expire(NOW + 8, no_leader)
-    assert isinstance(patient.future.exception(), IndefiniteError)
+    assert isinstance(extends.future.exception(), IndefiniteError)
 
 
 async def test_patient_writes_have_more_time_while_several_batches_are_in_flight() -> None:
     ledger = Ledger()
     for _ in range(3 * 512):
         outcome = asyncio.get_running_loop().create_future()
-        ledger.add(Write(outcome, Put("k", b""), DEADLINE, 5.0, is_patient=True))
+        ledger.add(Write(outcome, Put("k", b""), DEADLINE, 5.0, extends=True))
     batches = [send(ledger) for _ in range(3)]
     assert [batch and batch.timeout_ms for batch in batches] == [4_500, 4_500, 5_400]
     assert ledger.next_deadline() == DEADLINE + 2

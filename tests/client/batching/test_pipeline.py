@@ -137,9 +137,14 @@ async def test_a_slow_node_that_forwards_is_kept_if_the_other_would_only_forward
     async with raftstate.connect_async(cluster.url) as store:
         await store.put("k", b"1")
         [number] = cluster.batch_nodes
-        links = store._links
-        assert links is not None
-        tracker, ask, locate, looks = links.tracker, links.tracker.ask, links.tracker.locate, 0
+        connections = store._connections
+        assert connections is not None
+        tracker, ask, locate, looks = (
+            connections.tracker,
+            connections.tracker.ask,
+            connections.tracker.locate,
+            0,
+        )
         release = asyncio.Event()
 
         async def delay_one_node(address: str, timeout_s: float) -> cluster_pb2.StatusResponse:
@@ -209,12 +214,12 @@ async def test_a_silent_leader_is_not_asked_after_a_read_has_shown_a_later_term(
 ) -> None:
     await store.put("k", b"1")
     monkeypatch.setattr(pipeline, "STALL_S", 0.05)
-    assert store._links is not None
-    tracker = store._links.tracker
-    ask, patience_s = tracker.ask, []
+    assert store._connections is not None
+    tracker = store._connections.tracker
+    ask, extension_s = tracker.ask, []
 
     async def noted(address: str, timeout_s: float) -> cluster_pb2.StatusResponse:
-        patience_s.append(timeout_s)
+        extension_s.append(timeout_s)
         return await ask(address, timeout_s)
 
     async def fall_silent(node: object, batch: object) -> None:
@@ -226,7 +231,7 @@ async def test_a_silent_leader_is_not_asked_after_a_read_has_shown_a_later_term(
     cluster.faults.append(fall_silent)
     await store.put("k", b"2")
     assert cluster.batch_nodes == [0, 0, 1]
-    assert pipeline.BUSY_S not in patience_s
+    assert pipeline.BUSY_S not in extension_s
 
 
 async def test_an_idle_stream_is_ended_and_the_next_write_opens_another_to_the_same_leader(
@@ -235,18 +240,18 @@ async def test_an_idle_stream_is_ended_and_the_next_write_opens_another_to_the_s
     monkeypatch.setattr(pipeline, "STALL_S", 0.01)
     monkeypatch.setattr(pipeline, "IDLE_S", 0.05)
     await store.put("k", b"1")
-    links = store._links
-    assert links is not None
+    connections = store._connections
+    assert connections is not None
     streams: list[object] = []
-    stream = links.transport.stream
+    stream = connections.transport.stream
 
     def noted(address: str, method: Any) -> Any:
         streams.append(method)
         return stream(address, method)
 
-    monkeypatch.setattr(links.transport, "stream", noted)
+    monkeypatch.setattr(connections.transport, "stream", noted)
     forgotten: list[str] = []
-    monkeypatch.setattr(links.tracker, "forget", forgotten.append)
+    monkeypatch.setattr(connections.tracker, "forget", forgotten.append)
     async with asyncio.timeout(20):
         while not streams:
             await asyncio.sleep(0.02)
@@ -259,15 +264,15 @@ async def test_a_slow_leader_is_kept(
     cluster: FakeCluster, store: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await store.put("k", b"1")
-    links = store._links
-    assert links is not None
-    locate, looked = links.tracker.locate, asyncio.Semaphore(0)
+    connections = store._connections
+    assert connections is not None
+    locate, looked = connections.tracker.locate, asyncio.Semaphore(0)
 
     async def counted() -> str | None:
         looked.release()
         return await locate()
 
-    monkeypatch.setattr(links.tracker, "locate", counted)
+    monkeypatch.setattr(connections.tracker, "locate", counted)
     monkeypatch.setattr(pipeline, "STALL_S", 0.01)
     arrived, release = asyncio.Event(), asyncio.Event()
     cluster.faults.append(hold(arrived, release))
@@ -289,9 +294,9 @@ async def test_a_leader_that_is_too_busy_to_answer_in_time_is_kept(
     cluster: FakeCluster, store: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await store.put("k", b"1")
-    links = store._links
-    assert links is not None
-    tracker, ask, looked = links.tracker, links.tracker.ask, asyncio.Event()
+    connections = store._connections
+    assert connections is not None
+    tracker, ask, looked = connections.tracker, connections.tracker.ask, asyncio.Event()
 
     async def slowly(address: str, timeout_s: float) -> cluster_pb2.StatusResponse:
         if address == cluster.nodes[0].address:
@@ -316,9 +321,9 @@ async def test_a_busy_leader_is_checked_less_and_less_often(
     cluster: FakeCluster, store: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await store.put("k", b"1")
-    links = store._links
-    assert links is not None
-    loop, locate, looked_at = asyncio.get_running_loop(), links.tracker.locate, []
+    connections = store._connections
+    assert connections is not None
+    loop, locate, looked_at = asyncio.get_running_loop(), connections.tracker.locate, []
     arrived, release = asyncio.Event(), asyncio.Event()
 
     async def noted() -> str | None:
@@ -327,7 +332,7 @@ async def test_a_busy_leader_is_checked_less_and_less_often(
             release.set()
         return await locate()
 
-    monkeypatch.setattr(links.tracker, "locate", noted)
+    monkeypatch.setattr(connections.tracker, "locate", noted)
     monkeypatch.setattr(pipeline, "STALL_S", 0.01)
     cluster.faults.append(hold(arrived, release))
     await store.put("k", b"2")
@@ -340,9 +345,9 @@ async def test_missed_answers_of_a_leader_no_longer_count_once_it_has_continued(
     cluster: FakeCluster, store: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await store.put("k", b"1")
-    links = store._links
-    assert links is not None
-    tracker, ask = links.tracker, links.tracker.ask
+    connections = store._connections
+    assert connections is not None
+    tracker, ask = connections.tracker, connections.tracker.ask
     writes: list[asyncio.Task[raftstate.PutResult]] = []
     held = [asyncio.Event(), asyncio.Event()]
 
@@ -369,9 +374,9 @@ async def test_a_leader_that_answers_while_the_other_nodes_are_asked_is_kept(
     cluster: FakeCluster, store: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await store.put("k", b"1")
-    links = store._links
-    assert links is not None
-    tracker, ask, locate = links.tracker, links.tracker.ask, links.tracker.locate
+    connections = store._connections
+    assert connections is not None
+    tracker, ask, locate = connections.tracker, connections.tracker.ask, connections.tracker.locate
     refused, arrived = asyncio.Event(), asyncio.Event()
     releases = [asyncio.Event(), asyncio.Event()]
     writes: list[asyncio.Task[raftstate.PutResult]] = []
@@ -409,9 +414,9 @@ async def test_a_silent_leader_is_left_as_soon_as_another_one_is_elected(
     cluster: FakeCluster, store: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await store.put("k", b"1")
-    links = store._links
-    assert links is not None
-    tracker, ask = links.tracker, links.tracker.ask
+    connections = store._connections
+    assert connections is not None
+    tracker, ask = connections.tracker, connections.tracker.ask
 
     async def stay_silent(address: str, timeout_s: float) -> cluster_pb2.StatusResponse:
         if address != cluster.nodes[0].address:
@@ -455,8 +460,8 @@ async def test_a_client_can_write_again_after_its_task_was_cancelled_from_outsid
     task.cancel()
     with pytest.raises(IndefiniteError, match="cancelled from outside"):
         await write
-    assert store._links is not None
-    store._links.pipeline._expire()  # the timer does this at the write's deadline
+    assert store._connections is not None
+    store._connections.pipeline._expire()  # the timer does this at the write's deadline
     await store.put("k", b"2")
     assert cluster.executed == [(b"k", b"2")]
 

@@ -106,8 +106,8 @@ async def test_range_takes_ends_prefix_limit_and_count(store: raftstate.AsyncCli
     assert await keys(prefix="b") == every[1:4]
     limited = await store.range(limit=2)
     assert (len(limited), limited.more, limited.count, limited.revision) == (2, True, 5, 6)
-    uncounted = await store.range(limit=2, skip_count=True)
-    assert (uncounted.kvs, uncounted.more, uncounted.count) == (limited.kvs, True, 0)
+    untracked = await store.range(limit=2, skip_count=True)
+    assert (untracked.kvs, untracked.more, untracked.count) == (limited.kvs, True, 0)
     counted = await store.range(count_only=True)
     assert (list(counted), counted.count) == ([], 5)
 
@@ -299,10 +299,10 @@ async def test_the_wait_for_a_turn_does_not_count_while_other_reads_are_answered
     store: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await store.put("k", b"v")
-    links, loop = store._connected(), asyncio.get_running_loop()
-    monkeypatch.setattr(links.reads, "_turns", asyncio.Semaphore(1))
+    connections, loop = store._connected(), asyncio.get_running_loop()
+    monkeypatch.setattr(connections.reads, "_turns", asyncio.Semaphore(1))
     asked: asyncio.Queue[asyncio.Event] = asyncio.Queue()
-    unary, now_s, later_s = links.transport.unary, loop.time, 0.0
+    unary, now_s, later_s = connections.transport.unary, loop.time, 0.0
 
     async def answer_later(address: str, method: object, *arguments: Any) -> Any:
         if method is GET:
@@ -311,7 +311,7 @@ async def test_the_wait_for_a_turn_does_not_count_while_other_reads_are_answered
             await answer.wait()
         return await unary(address, method, *arguments)
 
-    monkeypatch.setattr(links.transport, "unary", answer_later)
+    monkeypatch.setattr(connections.transport, "unary", answer_later)
     monkeypatch.setattr(loop, "time", lambda: now_s() + later_s)
     gets = asyncio.gather(*(store.get("k") for _ in range(4)))
     for _ in range(4):

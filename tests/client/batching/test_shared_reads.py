@@ -61,7 +61,7 @@ async def test_reads_that_have_timed_out_take_no_room(
 async def test_each_read_ends_at_its_own_time(cluster: FakeCluster) -> None:
     cluster.nodes[0].freeze()
     transport, request = SharedReads(Channels()), kv_pb2.GetRequest(key=b"k")
-    patient, second, first = (
+    extends, second, first = (
         asyncio.create_task(transport.unary(cluster.nodes[0].address, GET, request, timeout_s))
         for timeout_s in (60, 0.2, 0.05)
     )
@@ -69,7 +69,7 @@ async def test_each_read_ends_at_its_own_time(cluster: FakeCluster) -> None:
         with pytest.raises(RpcFailure, match=f"no answer within {waited} s"):
             await asyncio.wait_for(read, 30)
     cluster.nodes[0].thaw()
-    assert not (await patient).HasField("kv")
+    assert not (await extends).HasField("kv")
     await transport.close()
 
 

@@ -184,7 +184,7 @@ async def test_a_forked_child_without_free_descriptors_still_forgets_everything_
     stream = transport.stream(ADDRESS, ECHO)
     await stream.write(kv_pb2.GetRequest(key=b"a"))
     monkeypatch.setattr(os, "open", fail)
-    transport._forget_parent()
+    transport._reset_after_fork()
     assert await stream.read() == kv_pb2.GetRequest(key=b"a")
 
 

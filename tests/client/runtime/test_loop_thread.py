@@ -59,7 +59,7 @@ async def test_closing_a_client_ends_its_own_calls_and_not_those_of_others(clust
 async def test_closing_a_client_does_not_wait_for_an_interrupted_call_of_another(
     kind: str, cluster: FakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(loop_thread, "WIND_UP_S", 3_600)
+    monkeypatch.setattr(loop_thread, "DRAIN_S", 3_600)
     url = cluster.url if kind == "cluster" else f"embedded:{tmp_path / 's'}"
     interrupted, may_end = threading.Event(), threading.Event()
 

@@ -21,7 +21,7 @@ from raftstate.errors import InvalidArgumentError, OutOfRangeError
 from raftstate.models.base import scan, ttl
 from raftstate.models.base.tuples import pack, unpack
 from raftstate.models.maintenance import langgraph_expiry
-from raftstate.models.maintenance.langgraph_expiry import ThreadLife
+from raftstate.models.maintenance.langgraph_expiry import ThreadExpiry
 from raftstate.models.maintenance.upkeep import upkeep
 from raftstate.protocol.operations import Put
 from tests.models.memory_store import MemoryStore, StoppedError
@@ -183,7 +183,7 @@ async def expired(clock: Clock, count: int) -> Store:
         await workflow.checkpoint(number, events=[{"type": "old"}])
         await chat.append("old", id=f"{number}")
         await store.put(pack(("graph", "t", "c", "", number)), b"old")
-    await store.txn().then(Put(HEAD, b"old"), ThreadLife(store, "t").stamp(60_000)).commit()
+    await store.txn().then(Put(HEAD, b"old"), ThreadExpiry(store, "t").stamp(60_000)).commit()
     clock.tick(60)
     return store
 

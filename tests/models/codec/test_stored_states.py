@@ -229,7 +229,7 @@ async def test_every_flipped_bit_of_a_stored_state_is_detected() -> None:
     await workflow.checkpoint({"text": "a" * 40, "n": [1, 2, 4]})
     genuine = dict(store.rows)
     for key, row in genuine.items():
-        payload = msgspec.msgpack.decode(row.value, type=checkpoints.Record).payload
+        payload = msgspec.msgpack.decode(row.value, type=checkpoints.CheckpointRecord).payload
         start = row.value.index(payload)
         for bit in range(8 * start, 8 * (start + len(payload))):
             damaged = bytearray(row.value)

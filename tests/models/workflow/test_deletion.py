@@ -88,7 +88,7 @@ async def test_keys_are_deleted_a_thousand_at_a_time() -> None:
         await store.put(b"%05d" % number, b"")
     await store.put(b"x", b"")
     before = store.revision
-    assert await scan.delete_in_portions(store, b"0", b"1", None)
+    assert await scan.delete_in_batches(store, b"0", b"1", None)
     assert ([*store.rows], store.revision - before) == ([b"x"], 3)
 
 

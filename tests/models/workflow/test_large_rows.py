@@ -93,14 +93,14 @@ def test_a_missing_piece_is_damage(store: raftstate.Client) -> None:
 def test_a_worker_that_loses_its_claim_after_the_pieces_saves_nothing(
     store: raftstate.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    intact = chunks.Draft.intact
+    intact = chunks.ChunkWriter.intact
 
-    async def lose_the_claim(draft: chunks.Draft) -> Any:
+    async def lose_the_claim(draft: chunks.ChunkWriter) -> Any:
         await store._async.delete(pack(("workflow", "w", "owner")))
         return await intact(draft)
 
     with store.workflow("w").claim(ttl=120) as run, monkeypatch.context() as patch:
-        patch.setattr(chunks.Draft, "intact", lose_the_claim)
+        patch.setattr(chunks.ChunkWriter, "intact", lose_the_claim)
         with pytest.raises(ConflictError, match="claim"):
             run.checkpoint(LARGE)
     assert (store.workflow("w").list(), len(piece_keys(store))) == ([], 4)

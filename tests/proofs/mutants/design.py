@@ -159,7 +159,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "a forked child goes on using its parent's session and serials",
         Edit(
             "raftstate/client/runtime/fork.py",
-            "    for owner in list(_living):\n        owner._forget_parent()\n",
+            "    for owner in list(_living):\n        owner._reset_after_fork()\n",
             "    _living.clear()\n",
         ),
         caught_by="test_a_child_forked_in_a_coroutine_shares_no_links_and_can_t_open_a_channel",

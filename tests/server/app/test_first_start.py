@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from raftstate.config.settings import ClusterConfig, MemberConfig, NodeSettings
-from raftstate.server.app.opening import get_place
+from raftstate.server.app.startup import get_place
 from raftstate.server.app.stores import Stores, is_waiting, make_data, open_directory
 from raftstate.server.node.members.founding import begin, read_founding
 from raftstate.server.node.startup import LogLostError

@@ -11,7 +11,7 @@ import pytest
 
 from raftstate.config.settings import NodeSettings
 from raftstate.errors import FailedPreconditionError
-from raftstate.server.app.opening import get_place
+from raftstate.server.app.startup import get_place
 from raftstate.server.app.stores import Stores, is_waiting, open_directory
 from raftstate.server.node.members.founding import begin, hear, read_founding
 from raftstate.server.node.peers.frames import Hello, Reason, Welcome

@@ -9,13 +9,13 @@ from raftstate.server.machine import limits
 from raftstate.server.machine.commands import budget
 from raftstate.server.machine.digest import SumChanges
 from raftstate.server.machine.rows.hot_rows import META_KEY
-from raftstate.server.machine.rows.layout import Change, ChangeKind, change_key, milestone_key, read_change
+from raftstate.server.machine.rows.layout import ChangeKind, KeyChange, change_key, milestone_key, read_change
 from raftstate.server.machine.rows.tables import Table
 from raftstate.server.machine.types import Answer, Code, Fault, KeyValue
 from tests.server.machine.rig import Rig, delete, grant, op_delete, put, txn
 
 
-def change_at(rig: Rig, revision: int, sub: int = 0) -> Change:
+def change_at(rig: Rig, revision: int, sub: int = 0) -> KeyChange:
     row_key = change_key(revision, sub)
     row = rig.tables.get(Table.CHANGES, row_key)
     assert row is not None
@@ -109,11 +109,11 @@ def test_a_change_links_to_the_previous_one_and_a_deletion_ends_the_chain() -> N
         change_at(rig, 6),
     ]
     assert [change._replace(checksum=0) for change in chain] == [
-        Change(ChangeKind.PUT, b"a", b"1", 2, 1, 0, 0, 0, 0),
-        Change(ChangeKind.PUT, b"a", b"2", 2, 2, 0, 2, 0, 0),
-        Change(ChangeKind.DELETE, b"a", b"", 0, 0, 0, 4, 0, 0),
-        Change(ChangeKind.DELETE, b"b", b"", 0, 0, 0, 3, 0, 0),
-        Change(ChangeKind.PUT, b"a", b"3", 6, 1, 0, 0, 0, 0),
+        KeyChange(ChangeKind.PUT, b"a", b"1", 2, 1, 0, 0, 0, 0),
+        KeyChange(ChangeKind.PUT, b"a", b"2", 2, 2, 0, 2, 0, 0),
+        KeyChange(ChangeKind.DELETE, b"a", b"", 0, 0, 0, 4, 0, 0),
+        KeyChange(ChangeKind.DELETE, b"b", b"", 0, 0, 0, 3, 0, 0),
+        KeyChange(ChangeKind.PUT, b"a", b"3", 6, 1, 0, 0, 0, 0),
     ]
 
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, NoReturn
 
 from raftstate.errors import ClosedError, InvalidArgumentError, OutOfRangeError, ResourceExhaustedError
 from raftstate.server.machine.history import changes_from, key_value, previous_pair
-from raftstate.server.machine.rows.layout import Change, ChangeKind
+from raftstate.server.machine.rows.layout import ChangeKind, KeyChange
 from raftstate.server.machine.types import KeyValue
 from raftstate.server.node.service import WatchEnd, WatchEvent, WatchNews, WatchSpec
 
@@ -121,7 +121,7 @@ class FakeWatches:
             and not (spec.no_put if change.kind is ChangeKind.PUT else spec.no_delete)
         ]
 
-    def _event(self, spec: WatchSpec, revision: int, change: Change) -> WatchEvent:
+    def _event(self, spec: WatchSpec, revision: int, change: KeyChange) -> WatchEvent:
         previous = None
         if spec.prev_kv:
             previous = previous_pair(self._node.tables, revision, change, self._node.compacted_revision)

@@ -28,7 +28,7 @@ from raftstate.server.machine.users import OPERATIONS, OWNER
 from raftstate.server.node.service import ReadConsistency
 from raftstate.server.rpc.access import hash_of
 from raftstate.server.rpc.methods import methods_of
-from raftstate.server.rpc.needs import COMMANDS, METHODS
+from raftstate.server.rpc.required_rights import COMMANDS, METHODS
 from tests.server.rpc.conftest import Served
 from tests.server.rpc.fake_node import FakeNode
 from tests.server.rpc.guarded import KEY, RIGHTS, SECRET, Guarded, changing, token_of

@@ -14,7 +14,7 @@ from raftstate.config.owner_token import owner_token, read_owner_token
 from raftstate.errors import DataLossError, FailedPreconditionError
 from raftstate.server.machine.types import Member
 from raftstate.server.node.members.founding import begin, read_founding, write_founding
-from raftstate.server.node.members.known import note_members, noted_members
+from raftstate.server.node.members.member_cache import note_members, noted_members
 from raftstate.server.storage.directory import (
     GIVEN_UP,
     DataDirectory,

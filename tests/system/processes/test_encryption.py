@@ -15,8 +15,8 @@ from pathlib import Path
 import pytest
 
 import raftstate
-from raftstate.admin.backup.places import open_place
-from raftstate.encryption import managing, moving
+from raftstate.admin.backup.locations import open_place
+from raftstate.encryption import managing, migration
 from raftstate.encryption.key_rows import KEYS, Wrapped, decode
 from raftstate.encryption.keyring import new_master_key
 from raftstate.supervisor import LocalCluster
@@ -118,7 +118,7 @@ def test_a_move_under_load_leaves_no_text_in_any_file(cluster):
 
             writers = asyncio.gather(*map(write, range(4)))
             try:
-                _, index = await moving.move(admin, lambda _: None)
+                _, index = await migration.move(admin, lambda _: None)
                 await managing.rotate(admin.encryption, "second", lambda _: None)
             finally:
                 is_over = True
@@ -246,7 +246,7 @@ def test_an_etcd_is_encrypted_and_moved_but_forgets_nobody(tmp_path):
         fill(plain, "his", BOB, only_old=True)
         his = seen(plain, "his", BOB)
         store._run(managing.init(store._async.encryption))
-        store._run(moving.move(store._async, lambda _: None))
+        store._run(migration.move(store._async, lambda _: None))
         add_without_owner(store, "hers", fill(store, "hers", ANN))
         assert all(seen(store, "hers", ANN).values())
         assert seen(store, "his", BOB) == his

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Iterator, Mapping
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
-from raftstate._util.sync_wrapper import Run, SyncFace, SyncIterator, blocking, opening
+from raftstate._util.sync_wrapper import Run, SyncIterator, SyncWrapper, blocking, opening
 
 if TYPE_CHECKING:
     from raftstate.models import Agent, AgentStats, AsyncAgent
@@ -92,7 +92,7 @@ def _agents(inner: AsyncIterator[AsyncAgent], run: Run) -> Iterator[Agent]:
 A_co = TypeVar("A_co", bound=AgentCalls, covariant=True)
 
 
-class SyncAgentCalls(SyncFace[A_co]):
+class SyncAgentCalls(SyncWrapper[A_co]):
     """The same for threads."""
 
     agent = opening(AgentCalls.agent, _agent)

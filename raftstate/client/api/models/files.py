@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 from datetime import timedelta
 from typing import IO, TYPE_CHECKING, Any, Literal, TypeVar, cast, overload
 
-from raftstate._util.sync_wrapper import Run, SyncFace, SyncIterator, blocking, opening
+from raftstate._util.sync_wrapper import Run, SyncIterator, SyncWrapper, blocking, opening
 
 if TYPE_CHECKING:
     from raftstate.models import AsyncFileReader, AsyncFileWriter, AsyncFollower, FileInfo, Follower
@@ -119,7 +119,7 @@ def _follower(inner: AsyncFollower, run: Run) -> Follower:
 F_co = TypeVar("F_co", bound=FileCalls, covariant=True)
 
 
-class SyncFileCalls(SyncFace[F_co]):
+class SyncFileCalls(SyncWrapper[F_co]):
     """The same for threads."""
 
     def file(

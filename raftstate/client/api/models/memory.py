@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Callable
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
-from raftstate._util.sync_wrapper import Run, SyncFace, SyncIterator, opening
+from raftstate._util.sync_wrapper import Run, SyncIterator, SyncWrapper, opening
 
 if TYPE_CHECKING:
     from raftstate.models import AsyncMemory, Memory
@@ -62,7 +62,7 @@ def _memory(inner: AsyncMemory, run: Run) -> Memory:
 M_co = TypeVar("M_co", bound=MemoryCalls, covariant=True)
 
 
-class SyncMemoryCalls(SyncFace[M_co]):
+class SyncMemoryCalls(SyncWrapper[M_co]):
     """The same for threads."""
 
     memory = opening(MemoryCalls.memory, _memory)

@@ -91,11 +91,11 @@ class ModelCalls(AgentCalls, FileCalls, MemoryCalls):
         """
         from raftstate.models import AsyncWorkflow
         from raftstate.models.base.ttl import keep_ms_of
-        from raftstate.models.workflow.expiry import WorkflowLife, owned_workflow
+        from raftstate.models.workflow.expiry import WorkflowExpiry, owned_workflow
 
         store = owned_workflow(cast("Store", self), name, owner)
-        life = WorkflowLife(store, name, keep_ms_of(keep))
-        return AsyncWorkflow(store, name, migrations=migrations, on_checkpoint=on_checkpoint, life=life)
+        expiry = WorkflowExpiry(store, name, keep_ms_of(keep))
+        return AsyncWorkflow(store, name, migrations=migrations, on_checkpoint=on_checkpoint, expiry=expiry)
 
     def session(
         self,

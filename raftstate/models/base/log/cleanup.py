@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Sequence
 
 from raftstate.models.base.change import Change, commit
-from raftstate.models.base.log.rows import Head, Span
+from raftstate.models.base.log.rows import LogHead, Span
 from raftstate.models.base.store import Row, Store
 from raftstate.models.base.tuples import unpack
 from raftstate.protocol.compare import where
@@ -16,7 +16,7 @@ _DELETED_AT_ONCE, _DELETED_TOGETHER = 50, 1_000
 """Entries that are deleted in one transaction, and in transactions that are under way together."""
 
 
-async def delete_entries(store: Store, head: Head, span: Span, timeout: float | None) -> None:
+async def delete_entries(store: Store, head: LogHead, span: Span, timeout: float | None) -> None:
     """Delete entries together with their ids. Others may do the same at the same time, and an id may be
     used again once its entry is gone.
     """

@@ -6,13 +6,13 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
 
-from raftstate.models.base.follow import AsyncFollower, Found, News, numbers_in, position_of
-from raftstate.models.base.log.log import Entry, Log
-from raftstate.models.base.log.rows import Head
+from raftstate.models.base.follow import AsyncFollower, FoundUpdate, News, numbers_in, position_of
+from raftstate.models.base.log.log import Log, LogEntry
+from raftstate.models.base.log.rows import LogHead
 from raftstate.models.base.store import Store
 
 PAGE = 100
-DELETED = News([Found("0", "deleted")], more=True)
+DELETED = News([FoundUpdate("0", "deleted")], more=True)
 """The reader's position belongs to something that is gone. It goes on with whatever gets the same name."""
 
 
@@ -21,14 +21,14 @@ def mark_of(branch: bytes) -> int:
     return int.from_bytes(branch[:4]) + 1
 
 
-def is_gone(head: Head | None, position: int, mark: int) -> bool:
+def is_gone(head: LogHead | None, position: int, mark: int) -> bool:
     """Return whether a reader has seen another log than this one. `mark` 0: unknown."""
     if head is None:
         return bool(position or mark)
     return position > head.length or mark not in (0, mark_of(head.branch))
 
 
-async def entries_after(log: Log, head: Head, position: int) -> tuple[list[Entry], bool]:
+async def entries_after(log: Log, head: LogHead, position: int) -> tuple[list[LogEntry], bool]:
     """Return the next entries that the log still has, and whether there are more."""
     first = max(position + 1, head.first)
     while True:
@@ -44,7 +44,7 @@ def follow_log(
     log: Log,
     after: str | int | None,
     kind: str,
-    shown: Callable[[Entry], Any],
+    shown: Callable[[LogEntry], Any],
     has_expired: Callable[[], Awaitable[bool]],
     owner: str | None = None,
 ) -> AsyncFollower:
@@ -69,7 +69,9 @@ def follow_log(
             return News()
         entries, more = await entries_after(log, head, position)
         mark = mark_of(head.branch)
-        return News([Found(f"{each.position}-{mark}", kind, partial(shown, each)) for each in entries], more)
+        return News(
+            [FoundUpdate(f"{each.position}-{mark}", kind, partial(shown, each)) for each in entries], more
+        )
 
     position = position_of(after, partial(numbers_in, count=2))
     return AsyncFollower(store, [log.head_key], look, position, owner)

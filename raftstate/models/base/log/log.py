@@ -29,7 +29,7 @@ from raftstate.errors import ConflictError, DataLossError, InvalidArgumentError,
 from raftstate.models.base.arguments import name_component
 from raftstate.models.base.change import Change, claim_ended, commit
 from raftstate.models.base.log.cleanup import delete_entries
-from raftstate.models.base.log.rows import OPEN, Head, overlap, unread
+from raftstate.models.base.log.rows import OPEN, LogHead, overlap, unread
 from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Row, Store, encryption_of
 from raftstate.models.base.tuples import Element, pack, prefix_range, unpack
@@ -52,7 +52,7 @@ _BACK_FIRST, _BACK_BYTES = 8, 256 << 10
 """For reading backwards: the number of entries in the first page, and roughly the size of later pages."""
 
 
-class Entry(NamedTuple):
+class LogEntry(NamedTuple):
     """An entry of a log. `key` and `revision` are those of its row in the store. `is_new`: whether the append
     that returned it has stored it. `created`: the create revision. `owner`: known if the row was read.
     """
@@ -77,14 +77,14 @@ class Append(NamedTuple):
     change: Change
     length: int
     begins: bool
-    entries: tuple[Entry, ...]
-    head: Head
+    entries: tuple[LogEntry, ...]
+    head: LogHead
 
 
 class Seen(NamedTuple):
     """A log's head as it was read. `revision` 0: the log does not exist."""
 
-    head: Head | None
+    head: LogHead | None
     revision: int
 
 
@@ -111,7 +111,7 @@ class Log:
         place: tuple[Element, ...],
         *,
         label: bytes = b"",
-        check: Callable[[Head], None] = lambda _: None,
+        check: Callable[[LogHead], None] = lambda _: None,
         what: str = "the log",
         unit: str = "entry",
     ) -> None:
@@ -134,7 +134,7 @@ class Log:
         beside: Callable[[Append], Awaitable[Change]] | None = None,
         refresh: Callable[[], Awaitable[bool]] | None = None,
         timeout: float | None = None,
-    ) -> tuple[Entry, ...]:
+    ) -> tuple[LogEntry, ...]:
         """Add entries at the end in one step. Return them in the given order.
 
         Args:
@@ -190,7 +190,7 @@ class Log:
         seen, self._seen = self._seen, None
         is_fresh = seen is None
         seen = seen or fresh or await self._look(timeout)
-        head = seen.head or Head(self._label, 1, 0, token_bytes(8))
+        head = seen.head or LogHead(self._label, 1, 0, token_bytes(8))
         asked = [id for id, _ in items if id is not None]
         entries = await self._find(asked, head, head.branches if is_fresh else head.past, timeout)
         # If nothing has changed, the next attempt has the same compares, which tells `commit` why it fails.
@@ -202,7 +202,7 @@ class Log:
         for id, (_, data) in zip(ids, items, strict=True):
             if id not in entries:
                 length += 1
-                entries[id] = Entry(id, length, data, self._entry_key(head, head.branch, length, id), 0)
+                entries[id] = LogEntry(id, length, data, self._entry_key(head, head.branch, length, id), 0)
                 place = Put(self._id_key(head, head.branch, id), msgspec.msgpack.encode(length))
                 change += Change((), (place, self._put(entries[id])))
         longer = msgspec.structs.replace(head, length=length)
@@ -219,7 +219,7 @@ class Log:
                 change += Change((), (Put(*head.reads()),))
         return Append(change, head.length, seen.head is None, tuple(entries[id] for id in ids), longer)
 
-    def appended(self, append: Append, revision: int) -> tuple[Entry, ...]:
+    def appended(self, append: Append, revision: int) -> tuple[LogEntry, ...]:
         """Return the appended entries, in the given order.
 
         Args:
@@ -233,7 +233,7 @@ class Log:
             for entry in append.entries
         )
 
-    def prepare_rewrite(self, entry: Entry, data: bytes) -> Change:
+    def prepare_rewrite(self, entry: LogEntry, data: bytes) -> Change:
         """Return the change that replaces an entry's data, if nobody has changed it since it was read. All
         forks that share the entry see the new data.
         """
@@ -250,24 +250,24 @@ class Log:
         reads = () if label == seen.head.label else (Put(*head.reads()),)
         return Change((self.unmoved(seen),), (Put(self.head_key, msgspec.msgpack.encode(head)), *reads))
 
-    async def head(self, *, revision: int | None = None, timeout: float | None = None) -> Head | None:
+    async def head(self, *, revision: int | None = None, timeout: float | None = None) -> LogHead | None:
         """Return the log's head, at a revision of the store or now; None: the log does not exist."""
         return self._checked(await self.stored(timeout, revision)).head
 
-    async def head_now(self, *, timeout: float | None = None) -> tuple[Head | None, int]:
+    async def head_now(self, *, timeout: float | None = None) -> tuple[LogHead | None, int]:
         """Return the log's head, and the store's revision at which it was read."""
         rows = await self._store.range(
             self.head_key, self.head_key + b"\x00", limit=1, skip_count=True, timeout=timeout
         )
         head = None
         for row in rows.kvs:
-            head = self._decode(row, Head, "the head")
+            head = self._decode(row, LogHead, "the head")
             self._check(head)
         return head, rows.revision
 
     async def page(
         self, *, after: int = 0, before: int | None = None, limit: int, timeout: float | None = None
-    ) -> list[Entry]:
+    ) -> list[LogEntry]:
         """Return up to `limit` entries between two positions, in order: the first ones after `after`, or with
         `before`, the last ones before that.
         """
@@ -290,10 +290,10 @@ class Log:
                 continue  # the log has changed meanwhile, or was deleted
 
     async def _fill(
-        self, head: Head, after: int, before: int | None, limit: int, timeout: float | None
-    ) -> list[Entry]:
+        self, head: LogHead, after: int, before: int | None, limit: int, timeout: float | None
+    ) -> list[LogEntry]:
         """Return a page of a fork from which a forgotten owner's entries are missing."""
-        found: list[Entry] = []
+        found: list[LogEntry] = []
         spans = [*head.spans(after + 1, OPEN if before is None else before - 1)]
         for _, first, last in spans if before is None else reversed(spans):
             if (left := limit - len(found)) and before is None:
@@ -303,8 +303,8 @@ class Log:
         return found
 
     async def backwards(
-        self, head: Head | None = None, *, timeout: float | None = None
-    ) -> AsyncGenerator[Entry]:
+        self, head: LogHead | None = None, *, timeout: float | None = None
+    ) -> AsyncGenerator[LogEntry]:
         """Yield the entries from last to first. Pages are limited by size.
 
         Args:
@@ -325,7 +325,7 @@ class Log:
             size_bytes = 1 + sum(len(entry.data) for entry in page)
             limit = max(1, min(4 * limit, (len(page) or limit) * _BACK_BYTES // size_bytes))
 
-    async def find(self, id: str, *, timeout: float | None = None) -> Entry | None:
+    async def find(self, id: str, *, timeout: float | None = None) -> LogEntry | None:
         """Return the entry with this id, or None."""
         head = await self.head(timeout=timeout)
         entries = {} if head is None else await self._find([id], head, head.branches, timeout)
@@ -337,7 +337,7 @@ class Log:
         fork: Log,
         position: int,
         *,
-        beside: Callable[[Head], Change] = lambda _: Change(),
+        beside: Callable[[LogHead], Change] = lambda _: Change(),
         timeout: float | None = None,
     ) -> Change:
         """Return the change that creates another log, beginning with this one's entries up to a position.
@@ -352,7 +352,7 @@ class Log:
         if head is None or not head.first <= position <= head.length:
             there = "it is empty" if head is None else f"it has {head.first} to {head.length}"
             raise OutOfRangeError(f"{self._what} has no {self._unit} {position}: {there}", field="after")
-        made = Head(fork._label, head.first, position, token_bytes(8), head.past_until(position))
+        made = LogHead(fork._label, head.first, position, token_bytes(8), head.past_until(position))
         seen = await fork.stored(timeout)
         if seen.head is not None:
             if seen.head.past == made.past:
@@ -424,7 +424,7 @@ class Log:
         labels: set[bytes] = set()
         start, end = prefix_range((*self._place, "left"))
         async for note in scan(self._store, start, end, timeout=timeout):
-            left = self._decode(note, Head, "a note")
+            left = self._decode(note, LogHead, "a note")
             readers = await self._readers(left, timeout)
             for part in (part for span in left.spans() for part in unread(span, readers)):
                 await delete_entries(self._store, left, part, timeout)
@@ -447,18 +447,18 @@ class Log:
         row = await self._store.get(self.head_key, revision=revision, timeout=timeout)
         if row is None:
             return Seen(None, 0)
-        return Seen(self._decode(row, Head, "the head"), row.mod_revision)
+        return Seen(self._decode(row, LogHead, "the head"), row.mod_revision)
 
     def unmoved(self, seen: Seen) -> Any:
         """Return a compare that holds while the head is as it was read."""
         return where(self.head_key).mod_revision == seen.revision
 
-    async def read(self, head: Head, first: int, last: int, timeout: float | None) -> list[Entry]:
+    async def read(self, head: LogHead, first: int, last: int, timeout: float | None) -> list[LogEntry]:
         """Return all entries at these positions. A fork lacks those of forgotten owners.
 
         Raises ConflictError if the log no longer reads them.
         """
-        found: list[Entry] = []
+        found: list[LogEntry] = []
         for span in head.spans(first, last):
             rows = scan(self._store, *head.interval(span), timeout=timeout)
             found += [self._entry(row) async for row in rows]
@@ -476,11 +476,11 @@ class Log:
         raise ConflictError(f"{self._what} was deleted while it was read")
 
     async def _find(
-        self, ids: Iterable[str], head: Head, branches: Iterable[tuple[bytes, int]], timeout: float | None
-    ) -> dict[str, Entry]:
+        self, ids: Iterable[str], head: LogHead, branches: Iterable[tuple[bytes, int]], timeout: float | None
+    ) -> dict[str, LogEntry]:
         """Return the entries with these ids, from these branches up to their last positions."""
 
-        async def find(id: str, branch: bytes, last: int) -> Entry | None:
+        async def find(id: str, branch: bytes, last: int) -> LogEntry | None:
             row = await self._store.get(self._id_key(head, branch, id), timeout=timeout)
             position = (
                 None if row is None else self._decode(row, int, f"the place of {self._unit} {id!r:.80}")
@@ -493,17 +493,17 @@ class Log:
         found = await asyncio.gather(*(find(id, *branch) for branch in branches for id in ids))
         return {entry.id: entry for entry in found if entry is not None}
 
-    async def _readers(self, head: Head, timeout: float | None) -> list[Head]:
+    async def _readers(self, head: LogHead, timeout: float | None) -> list[LogHead]:
         """Return the heads of all logs of a family, at one revision."""
         start, end = prefix_range(("log", head.branches[0][0], "reads"))
         while True:
             try:
                 rows = scan(self._store, start, end, at_once=True, timeout=timeout)
-                return [self._decode(row, Head, "what a fork reads") async for row in rows]
+                return [self._decode(row, LogHead, "what a fork reads") async for row in rows]
             except OutOfRangeError:
                 continue  # the first page's revision was compacted meanwhile
 
-    def _put(self, entry: Entry) -> Any:
+    def _put(self, entry: LogEntry) -> Any:
         if len(entry.data) > ENTRY_BYTES_MAX:
             raise InvalidArgumentError(
                 f"this {self._unit} takes {len(entry.data):,} bytes; the limit is {ENTRY_BYTES_MAX:,}. Keep"
@@ -511,18 +511,18 @@ class Log:
             )
         return Put(entry.key, msgspec.msgpack.encode(_Row(entry.id, entry.data)))
 
-    def _entry(self, row: Row) -> Entry:
+    def _entry(self, row: Row) -> LogEntry:
         position = unpack(row.key)[-2]
         assert isinstance(position, int)
         entry = self._decode(row, _Row, f"{self._unit} {position}")
-        return Entry(
+        return LogEntry(
             entry.id, position, entry.data, row.key, row.mod_revision, False, row.create_revision, row.owner
         )
 
-    def _entry_key(self, head: Head, branch: bytes, position: int, id: str) -> bytes:
+    def _entry_key(self, head: LogHead, branch: bytes, position: int, id: str) -> bytes:
         return head.key("entry", branch, position, name_component(id, self._unit, ID_BYTES_MAX, field="id"))
 
-    def _id_key(self, head: Head, branch: bytes, id: str) -> bytes:
+    def _id_key(self, head: LogHead, branch: bytes, id: str) -> bytes:
         return head.key("id", branch, name_component(id, self._unit, ID_BYTES_MAX, field="id"))
 
     def _decode(self, row: Row, kind: type[T], what: str) -> T:

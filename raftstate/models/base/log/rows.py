@@ -21,7 +21,7 @@ class Span(NamedTuple):
     last: int
 
 
-class Head(msgspec.Struct, array_like=True, frozen=True, tag=1):
+class LogHead(msgspec.Struct, array_like=True, frozen=True, tag=1):
     """The description of what a log reads.
 
     `label`: see `Log`. `first`, `length`: the positions of its first and last entry. `branch`:
@@ -74,7 +74,7 @@ class Head(msgspec.Struct, array_like=True, frozen=True, tag=1):
         )
 
 
-def unread(span: Span, readers: Iterable[Head]) -> Iterator[Span]:
+def unread(span: Span, readers: Iterable[LogHead]) -> Iterator[Span]:
     """Yield the parts of a span that none of these readers reads."""
     read = sorted(each for reader in readers for each in reader.spans() if each.branch == span.branch)
     begin = span.first
@@ -86,6 +86,6 @@ def unread(span: Span, readers: Iterable[Head]) -> Iterator[Span]:
         yield Span(span.branch, begin, span.last)
 
 
-def overlap(one: Head, other: Head) -> bool:
+def overlap(one: LogHead, other: LogHead) -> bool:
     """Return whether two logs share an entry."""
     return any(list(unread(span, [other])) != [span] for span in one.spans())

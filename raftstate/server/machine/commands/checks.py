@@ -349,7 +349,9 @@ _OPERATION_CHECKS: dict[str, Callable[[Any], Fault | None]] = {
     "lease_renew": _check_lease_id,
     "erase": _check_erase,
 }
-"""Keyed by the field name in `Command.op`; a test checks that none is missing. New ones go into `too_new`."""
+"""Keyed by the field name in `Command.op`; a test checks that none is missing. New ones go into
+`version_gate`.
+"""
 
 
 def _check_interval(key: bytes, range_end: bytes) -> Fault | None:

@@ -20,7 +20,7 @@ from raftstate.server.machine.commands.batch import (
 )
 from raftstate.server.machine.commands.checks import check_batch, check_ttl, parse_batch
 from raftstate.server.machine.commands.step import Step
-from raftstate.server.machine.commands.too_new import too_new
+from raftstate.server.machine.commands.version_gate import too_new
 from raftstate.server.machine.keyspace import Keyspace
 from raftstate.server.machine.leases import Asking, Leases
 from raftstate.server.machine.limits import SESSION_TTL_MS_DEFAULT, SESSIONS_MAX

@@ -79,7 +79,7 @@ class ChangeKind(IntEnum):
     """A put whose value was erased; see `erasing`. From machine version 6 on."""
 
 
-class Change(NamedTuple):
+class KeyChange(NamedTuple):
     """A row of CHANGES. A deletion has no value, create revision, version or lease. A change of kind NOTHING
     has no key either.
 
@@ -169,13 +169,13 @@ _KINDS = {int(kind): kind for kind in ChangeKind}
 """Calling the enum is slow, and each get needs a kind."""
 
 
-def read_change(row_key: bytes, row: bytes) -> Change:
+def read_change(row_key: bytes, row: bytes) -> KeyChange:
     """Decode a row of CHANGES. Raises `DataLossError`."""
     body = unseal(Table.CHANGES, row_key, row)
     kind, key_bytes, create, version, lease, previous_revision, previous_sub = CHANGE_HEADER.unpack_from(body)
     value_at = CHANGE_HEADER.size + key_bytes
     key, value, own = body[CHANGE_HEADER.size : value_at], body[value_at:], CHECKSUM.unpack_from(row)[0]
-    return Change(_KINDS[kind], key, value, create, version, lease, previous_revision, previous_sub, own)
+    return KeyChange(_KINDS[kind], key, value, create, version, lease, previous_revision, previous_sub, own)
 
 
 def read_change_key(row_key: bytes) -> tuple[int, int]:
@@ -205,14 +205,14 @@ def verified_head(row: bytes) -> tuple[ChangeHead, bytes]:
     return head, row[_CHANGE_KEY_AT : _CHANGE_KEY_AT + head[2]]
 
 
-def read_live_change(tables: ReadTables, key: bytes, live: IndexRow) -> Change:
+def read_live_change(tables: ReadTables, key: bytes, live: IndexRow) -> KeyChange:
     """Return the change that the index names for `key`.
 
     Raises `DataLossError` if it is missing, damaged, or not the change that the index row belongs to.
     """
     (own, kind, _, *numbers), value = read_live_value(tables, key, live)
     create, version, lease, previous_revision, previous_sub = numbers
-    return Change(_KINDS[kind], key, value, create, version, lease, previous_revision, previous_sub, own)
+    return KeyChange(_KINDS[kind], key, value, create, version, lease, previous_revision, previous_sub, own)
 
 
 def read_live_value(tables: ReadTables, key: bytes, live: IndexRow) -> tuple[ChangeHead, bytes]:

@@ -29,7 +29,7 @@ from raftstate.server.node.consensus.replication import LogAges
 from raftstate.server.node.consensus.requests import Request, Requests, last_stamp
 from raftstate.server.node.consensus.upkeep import Upkeep
 from raftstate.server.node.environment import Timing, World
-from raftstate.server.node.fitness import Fitness
+from raftstate.server.node.health import Health
 from raftstate.server.node.peers.frames import FrameError
 from raftstate.server.node.peers.messages import (
     Forward,
@@ -88,7 +88,7 @@ class Driver:
         now_ns = world.clock.monotonic_ns()
         self.lease_clock = LeaseClock(now_ns, machine.lease_clock_ms)
         self.parts: list[DriverPart] = []
-        self.fitness = Fitness(self._fitness_changed)
+        self.fitness = Health(self._fitness_changed)
         """The problems that keep this node from leading or from serving its data."""
         self.leadership = Leadership(self)
         self.requests = Requests(self)

@@ -159,7 +159,7 @@ class _Limit:
         return self.holds
 
 
-class Judge:
+class SpacePolicy:
     """Decides what a node may do, from measurements alone. It uses neither clock nor disk."""
 
     def __init__(self, settings: DiskSettings) -> None:
@@ -262,7 +262,7 @@ class DiskWatch(DriverPart):
         self._reserve = reserve
         self._clock = driver.world.clock
         self._path = path
-        self._judge = Judge(settings)
+        self._judge = SpacePolicy(settings)
         self._readers = OldReaders(self._clock.monotonic_ns)
         self._thread = Workers("raftstate-disk")
         self._timer: Timer | None = None

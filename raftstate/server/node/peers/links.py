@@ -28,7 +28,7 @@ from raftstate._util.address import join_address, split_address
 from raftstate._util.logs import get_logger
 from raftstate._util.port_check import listen_error
 from raftstate._util.tls import fault_of, name_of, names_host
-from raftstate._util.tls_listener import Door, Security
+from raftstate._util.tls_listener import Acceptor, Security
 from raftstate.server.machine.types import Birth
 from raftstate.server.node.peers.frames import (
     FRAME_BYTES_MAX,
@@ -171,7 +171,7 @@ class PeerLinks:
         self._outbound: dict[tuple[int, Channel], asyncio.Transport] = {}
         self._inbound: set[_Inbound] = set()
         self._dialers: dict[tuple[int, Channel], asyncio.Task[None]] = {}
-        self._server: asyncio.Server | Door | None = None
+        self._server: asyncio.Server | Acceptor | None = None
         self._reached_plainly: set[int] = set()
         """Peers that could not be reached with TLS, although this node uses it."""
         self._closed_for: dict[str, str] = {}

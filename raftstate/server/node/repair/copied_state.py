@@ -7,7 +7,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 from raftstate._util.logs import get_logger
-from raftstate._util.threads import aside
+from raftstate._util.threads import to_thread
 from raftstate.errors import RaftstateError
 from raftstate.server.node.environment import PreparedState
 from raftstate.server.node.files.state_swap import REPAIR, StateRebuilder
@@ -69,7 +69,7 @@ class NodeRepair:
 
         async def mark() -> None:
             try:
-                await aside(self._state.distrust, reason)
+                await to_thread(self._state.distrust, reason)
             except RaftstateError as error:
                 log.error("distrust of the state not recorded on disk", reason=reason, error=str(error))
 

@@ -34,7 +34,7 @@ SEND_POINTS_MAX = 256
 """The most digests in one message. That is several times what a busy second produces."""
 
 
-class Trail:
+class DigestHistory:
     """A limited number of points (index, digest), in ascending order. The oldest points are dropped."""
 
     def __init__(self, points_max: int) -> None:
@@ -68,7 +68,7 @@ class Trail:
         return set(self._digests)
 
 
-class Odd(NamedTuple):
+class Divergence(NamedTuple):
     """A majority of the voters agrees on another digest than this node's at `log_index`."""
 
     log_index: int
@@ -99,14 +99,14 @@ class DigestExchange:
         send: Callable[[int, Digests], bool],
         peers: Callable[[], Sequence[int]],
         conf_state: Callable[[], ConfState],
-        on_odd: Callable[[Odd], None],
+        on_odd: Callable[[Divergence], None],
     ) -> None:
         self._node_id = node_id
         self._send = send
         self._peers = peers
         self._conf_state = conf_state
         self._on_odd = on_odd
-        self._theirs: dict[int, Trail] = {}
+        self._theirs: dict[int, DigestHistory] = {}
         self._lives: dict[int, int] = {}
         self._told: dict[int, int] = {}
         """For each peer, the last index whose digest was sent to it."""
@@ -115,8 +115,8 @@ class DigestExchange:
     def replaced(self, life: int) -> None:
         """Drop this node's digests, because its state was replaced. `life`: a new random number."""
         self._life = life
-        self._own = Trail(POINTS_MAX)
-        self._recent = Trail(RECENT_INDEXES)
+        self._own = DigestHistory(POINTS_MAX)
+        self._recent = DigestHistory(RECENT_INDEXES)
         self._compared: dict[int, _Compared] = {}
         self._told.clear()
         self.agreed_index = 0
@@ -144,7 +144,7 @@ class DigestExchange:
         """Note the digests that a peer has sent, and compare them with this node's."""
         if self._lives.get(sender) != digests.life:
             self._lives[sender] = digests.life
-            self._theirs[sender] = Trail(POINTS_MAX)
+            self._theirs[sender] = DigestHistory(POINTS_MAX)
             self._compared.pop(sender, None)
             self._told.pop(sender, None)  # it may have restarted, and lost this node's digests
         trail = self._theirs[sender]
@@ -220,7 +220,7 @@ class DigestExchange:
             self.agreed_index = max(self.agreed_index, index)
         elif not self._is_odd:
             self._is_odd = True
-            self._on_odd(Odd(index, majority[1]))
+            self._on_odd(Divergence(index, majority[1]))
 
     def _at(self, index: int) -> int | None:
         own = self._own.get(index)

@@ -29,7 +29,7 @@ from raftstate.server.node.consensus.driver_part import DriverPart
 from raftstate.server.node.environment import PreparedState, Timer
 from raftstate.server.node.peers.messages import Digests, RepairChunk, RepairOffer, RepairPull, RepairRequest
 from raftstate.server.node.repair.copied_state import NodeRepair
-from raftstate.server.node.repair.digests import DigestExchange, Odd
+from raftstate.server.node.repair.digests import DigestExchange, Divergence
 from raftstate.server.node.repair.state_copies import RepairFetch, RepairSource
 from raftstate.server.node.snapshots.download import NoCopyError
 
@@ -161,7 +161,7 @@ class Integrity(DriverPart):
             self._fetch.cancel("a snapshot was installed meanwhile")
             self._tell_operators()
 
-    def _odd(self, odd: Odd) -> None:
+    def _odd(self, odd: Divergence) -> None:
         majority = "/".join(map(str, sorted(odd.majority)))
         self._majority = odd.majority
         if self._rebuilt:

@@ -19,7 +19,7 @@ import itertools
 from collections.abc import Callable, Mapping, Sequence
 
 from raftstate._util.logs import get_logger
-from raftstate._util.threads import aside
+from raftstate._util.threads import to_thread
 from raftstate.errors import DataLossError, RaftstateError
 from raftstate.server.node.clock import LoopClock
 from raftstate.server.node.environment import GoneError, PreparedState, SnapshotBuild
@@ -130,7 +130,7 @@ async def fetch_state(
         prepared.opened.close()
         prepared.opened.generation.make_current()
 
-    await aside(make_current)
+    await to_thread(make_current)
 
 
 async def _until_fetched(

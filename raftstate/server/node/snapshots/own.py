@@ -15,7 +15,7 @@ from collections.abc import Callable
 from raftstate._util.logs import get_logger
 from raftstate.errors import RaftstateError
 from raftstate.server.node.environment import SnapshotFile, World
-from raftstate.server.node.fitness import Fitness
+from raftstate.server.node.health import Health
 from raftstate.server.node.snapshots.upload import Upload
 from raftstate.server.raft.errors import SnapshotTemporarilyUnavailable
 from raftstate.server.raft.types import Snapshot, SnapshotMetadata
@@ -65,7 +65,7 @@ class OwnSnapshots:
     def __init__(
         self,
         world: World,
-        fitness: Fitness,
+        fitness: Health,
         *,
         applied_index: Callable[[], int],
         log_boundary: Callable[[], int],

@@ -18,7 +18,7 @@ from raftstate._util.histogram import Histogram
 from raftstate._util.logs import get_logger
 from raftstate.errors import DataLossError, InvariantError, RaftstateError
 from raftstate.server.node.environment import PreparedState, World
-from raftstate.server.node.fitness import Fitness
+from raftstate.server.node.health import Health
 from raftstate.server.node.peers.messages import (
     SnapshotChunk,
     SnapshotFinished,
@@ -75,7 +75,7 @@ class SnapshotReceiver:
         self,
         raw: RawNode,
         world: World,
-        fitness: Fitness,
+        fitness: Health,
         cluster_id: int,
         step: Callable[[Message], None],
     ) -> None:

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Any
 
 from raftstate.server.node.environment import World
-from raftstate.server.node.fitness import Fitness
+from raftstate.server.node.health import Health
 from raftstate.server.node.peers.messages import (
     SnapshotChunk,
     SnapshotFinished,
@@ -40,7 +40,7 @@ class Snapshots:
         self,
         raw: RawNode,
         world: World,
-        fitness: Fitness,
+        fitness: Health,
         *,
         cluster_id: int,
         applied_index: Callable[[], int],

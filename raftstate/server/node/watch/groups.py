@@ -24,7 +24,7 @@ from raftstate.server.node.environment import Clock, Timer
 from raftstate.server.node.service import WatchEnd, WatchSpec
 from raftstate.server.node.watch.match import Intervals
 from raftstate.server.node.watch.pending import Group, PendingMemory, Stream, WatchLimits
-from raftstate.server.node.watch.scan import Found, Position, Slice, SliceLimits, read_slice
+from raftstate.server.node.watch.scan import MatchedChange, Position, Slice, SliceLimits, read_slice
 from raftstate.server.node.watch.waiting import Later, Waiting, finder
 
 PROGRESS_NS = 5_000_000_000
@@ -264,7 +264,7 @@ class Groups:
 
     # -- room
 
-    def _give(self, group: Group, found: Found[Group]) -> None:
+    def _give(self, group: Group, found: MatchedChange[Group]) -> None:
         """Add an event to those that a group holds. If there is no room, the group reads it again later."""
         held = found.full if group.kind.prev_kv else found.plain
         if held is None:

@@ -13,7 +13,7 @@ from typing import Generic, NamedTuple, Protocol, TypeVar
 from raftstate.errors import DataLossError
 from raftstate.server.machine.history import changes_from, key_value, previous_pair
 from raftstate.server.machine.rows.hot_rows import Meta
-from raftstate.server.machine.rows.layout import Change, ChangeKind
+from raftstate.server.machine.rows.layout import ChangeKind, KeyChange
 from raftstate.server.machine.rows.tables import ReadTables
 from raftstate.server.machine.types import KeyValue
 from raftstate.server.node.service import WatchEvent, WatchSpec
@@ -52,7 +52,7 @@ class Held:
         self.size_bytes = size
 
 
-class Found(NamedTuple, Generic[W]):
+class MatchedChange(NamedTuple, Generic[W]):
     """A change that somebody wants."""
 
     position: Position
@@ -88,7 +88,7 @@ class Slice(Generic[W]):
 
     position: Position
     """The next change to read."""
-    found: list[Found[W]] = field(default_factory=list)
+    found: list[MatchedChange[W]] = field(default_factory=list)
     at_end: bool = False
     """Whether the slice has everything that was asked for."""
     error: DataLossError | None = None
@@ -159,8 +159,8 @@ def read_slice(
 
 
 def _found(
-    tables: ReadTables, meta: Meta, position: Position, change: Change, matching: list[W]
-) -> Found[W] | None:
+    tables: ReadTables, meta: Meta, position: Position, change: KeyChange, matching: list[W]
+) -> MatchedChange[W] | None:
     if not matching or change.kind is _ERASED:
         return None
     if change.kind == _DELETE:
@@ -178,10 +178,10 @@ def _found(
             full = Held(_event(position[0], change, previous))
         except DataLossError as error:
             full = error
-    return Found(position, wanted_by, plain, full)
+    return MatchedChange(position, wanted_by, plain, full)
 
 
-def _event(revision: int, change: Change, previous: KeyValue | None) -> WatchEvent:
+def _event(revision: int, change: KeyChange, previous: KeyValue | None) -> WatchEvent:
     if change.kind == _DELETE:
         return WatchEvent(True, KeyValue(change.key, b"", 0, revision, 0, 0), previous)
     return WatchEvent(False, key_value(change, revision), previous)

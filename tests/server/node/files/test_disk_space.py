@@ -12,10 +12,10 @@ from raftstate.server.node.consensus.write_gate import Admitted, Gate, Writes
 from raftstate.server.node.files.disk_space import (
     OLD_READER_NS,
     DiskSettings,
-    Judge,
     Limits,
     Measured,
     OldReaders,
+    SpacePolicy,
     Verdict,
     reserve_bytes_for,
 )
@@ -58,7 +58,7 @@ def test_limits_follow_the_sizes_of_the_disk_and_the_maps_unless_they_are_set() 
 
 @pytest.mark.case(51)
 def test_a_floor_applies_below_its_limit_and_ends_a_quarter_above_it() -> None:
-    judge = Judge(DiskSettings(soft_floor_bytes=1000 * MB, hard_floor_bytes=100 * MB))
+    judge = SpacePolicy(DiskSettings(soft_floor_bytes=1000 * MB, hard_floor_bytes=100 * MB))
     assert judge.judge(measured(1000 * MB)) == {}
     assert writes(judge.judge(measured(1000 * MB - 1))) == {"disk": Writes.FREEING}
     assert writes(judge.judge(measured(1249 * MB))) == {"disk": Writes.FREEING}
@@ -77,22 +77,22 @@ def test_a_floor_applies_below_its_limit_and_ends_a_quarter_above_it() -> None:
 
 
 def test_free_pages_count_as_room_only_as_far_as_both_files_have_them() -> None:
-    judge = Judge(DiskSettings(soft_floor_bytes=100 * MB, hard_floor_bytes=0))
+    judge = SpacePolicy(DiskSettings(soft_floor_bytes=100 * MB, hard_floor_bytes=0))
     log, state = Space(MB, 60 * MB, 16 * GB), Space(MB, 90 * MB, 64 * GB)
     assert judge.judge(measured(40 * MB, log=log, state=state)) == {}
     assert judge.judge(measured(39 * MB, log=log, state=state)) != {}
     stuck = Measured(FileSystem(GB, 99 * MB), log, state, old_reader="process 5 reads")
-    judge = Judge(DiskSettings(soft_floor_bytes=100 * MB, hard_floor_bytes=0))
+    judge = SpacePolicy(DiskSettings(soft_floor_bytes=100 * MB, hard_floor_bytes=0))
     assert judge.judge(stuck) != {}
 
 
 def test_a_floor_of_zero_never_applies() -> None:
-    judge = Judge(DiskSettings(soft_floor_bytes=0, hard_floor_bytes=0))
+    judge = SpacePolicy(DiskSettings(soft_floor_bytes=0, hard_floor_bytes=0))
     assert judge.judge(measured(0)) == {}
 
 
 def test_the_quota_counts_only_the_rows_of_the_state() -> None:
-    judge = Judge(DiskSettings(0, 0, quota_bytes=320 * MB))
+    judge = SpacePolicy(DiskSettings(0, 0, quota_bytes=320 * MB))
     assert judge.judge(measured(GB, state=Space(320 * MB - 1, GB, 64 * GB))) == {}
     over = judge.judge(measured(GB, state=Space(320 * MB, 0, 64 * GB)))
     assert writes(over) == {"quota": Writes.FREEING}
@@ -102,7 +102,7 @@ def test_the_quota_counts_only_the_rows_of_the_state() -> None:
 
 
 def test_puts_are_refused_before_the_map_of_state_or_log_is_full() -> None:
-    judge = Judge(DiskSettings(0, 0))
+    judge = SpacePolicy(DiskSettings(0, 0))
     map_bytes = 64 * MB
     most = map_bytes - map_bytes // 8
     full = judge.judge(measured(GB, log=Space(most, 0, map_bytes), state=Space(most, 0, map_bytes)))
@@ -115,7 +115,7 @@ def test_puts_are_refused_before_the_map_of_state_or_log_is_full() -> None:
 @pytest.mark.case(52)
 @pytest.mark.parametrize("full", [("the log", None), (None, "the state")])
 def test_after_a_write_that_found_no_room_only_reads_go_on(full: tuple[str | None, str | None]) -> None:
-    judge = Judge(DiskSettings(0, 0))
+    judge = SpacePolicy(DiskSettings(0, 0))
     found = judge.judge(Measured(FileSystem(GB, GB), Space(0, 0, GB), Space(0, 0, GB), *full))
     assert found["disk"].writes is Writes.NONE
     assert not found["disk"].may_lead

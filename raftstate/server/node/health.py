@@ -23,7 +23,7 @@ class Limit(NamedTuple):
     """Whether the node may take writes from clients."""
 
 
-class Fitness:
+class Health:
     """Whether a node may lead and serve reads, judging by its current problems.
 
     Only the driver's thread may use this. `on_changed` is called at each change.

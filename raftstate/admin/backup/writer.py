@@ -20,23 +20,23 @@ from typing import NamedTuple
 
 import msgspec
 
-from raftstate._util.threads import aside
+from raftstate._util.threads import to_thread
 from raftstate.admin.backup.catalog import Catalog
-from raftstate.admin.backup.keeping_keys import KeyKeeper
+from raftstate.admin.backup.key_file_writer import KeyFileWriter
 from raftstate.admin.backup.layout import (
+    BackupRecord,
     Chain,
     Moment,
     Part,
     PartNote,
     PlaceNote,
-    Record,
     base_name,
     changes_name,
     pack,
 )
-from raftstate.admin.backup.noting import note_success
+from raftstate.admin.backup.locations import Files, NoRoomError, run_to_end
 from raftstate.admin.backup.pending import SETTLE_S, PendingChanges, memory_bytes, to_record
-from raftstate.admin.backup.places import Files, NoRoomError, run_to_end
+from raftstate.admin.backup.status_notes import note_success
 from raftstate.admin.backup.times import Times, latest
 from raftstate.client import AsyncClient, AsyncLock
 from raftstate.client.connection.url import require_nodes
@@ -68,7 +68,7 @@ history.
 LOCK_TTL_S = 10.0
 """When a backup is killed, its place stays locked for this time."""
 LOCK_WAIT_S = 3 * LOCK_TTL_S
-PATIENCE_S = 30.0
+RETRY_S = 30.0
 """Once a cluster has answered, a backup waits at least this long for each answer. Nobody waits for a backup,
 and a cluster that is overloaded needs it most.
 """
@@ -114,7 +114,7 @@ class Backup:
         self._cluster_id = place.cluster_id
         self._tell = tell
         self._progress = progress
-        self._keys = KeyKeeper(client, catalog.files, place, lock.token, self._confirm_lock)
+        self._keys = KeyFileWriter(client, catalog.files, place, lock.token, self._confirm_lock)
         self._ttls: dict[int, int] = {}
         """The times to live of leases, in ms, by their ids."""
         self._is_provisional = False
@@ -160,7 +160,7 @@ class Backup:
                 raise type(error)(why) from error
             self._tell(f"{why}. Until a new full copy succeeds, changes are added to the old one")
             await self._make_room()
-            chain = (await aside(self._catalog.chains))[-1]  # read again, because it has got more changes
+            chain = (await to_thread(self._catalog.chains))[-1]  # read again, because it has got more changes
         return await self._add_restore_point(chain)
 
     async def follow(self, chain: Chain, *, for_s: float, store_s: float) -> Chain:
@@ -238,7 +238,7 @@ class Backup:
 
         Raises `FailedPreconditionError` if the place holds later revisions than the cluster.
         """
-        chains, begun = await aside(self._catalog.chains), await aside(self._catalog.begun)
+        chains, begun = await to_thread(self._catalog.chains), await to_thread(self._catalog.begun)
         chain, writer = chains[-1] if chains else None, self._lock.token
         if chain is not None and (chain.last > revision or chain.writer > writer):
             raise FailedPreconditionError(
@@ -252,8 +252,8 @@ class Backup:
         if begun is not None and begun.writer != writer:
             begun = msgspec.structs.replace(begun, writer=writer)
             await self._save_begun(begun)
-        await self._remove(await aside(self._catalog.unreferenced, begun))
-        lost = await aside(self._catalog.incomplete_parts, chain) if chain is not None else []
+        await self._remove(await to_thread(self._catalog.unreferenced, begun))
+        lost = await to_thread(self._catalog.incomplete_parts, chain) if chain is not None else []
         if lost:
             self._tell(
                 f"{self._catalog.files.name}/{lost[0]} is missing or truncated; everything is copied again"
@@ -289,8 +289,8 @@ class Backup:
 
         If there is a finished chain, also remove an unfinished copy. Storing changes is more important.
         """
-        begun = None if await aside(self._catalog.chains) else await aside(self._catalog.begun)
-        paths = await aside(self._catalog.unreferenced, begun)
+        begun = None if await to_thread(self._catalog.chains) else await to_thread(self._catalog.begun)
+        paths = await to_thread(self._catalog.unreferenced, begun)
         await self._remove(paths)
         return bool(paths)
 
@@ -346,9 +346,9 @@ class Backup:
 
     async def _take_base(self, revision: int, time_ms: int) -> Chain:
         """Continue an unfinished copy, or else copy all pairs as of a revision that existed at a time."""
-        begun = await aside(self._catalog.begun)
+        begun = await to_thread(self._catalog.begun)
         if begun is not None and self._keys.are_in_parts_of(begun):
-            await self._remove(await aside(self._catalog.files.list, begun.folder))
+            await self._remove(await to_thread(self._catalog.files.list, begun.folder))
         elif begun is not None:
             try:
                 # Read its changes again, because a part of them may be damaged. If the cluster still has the
@@ -359,7 +359,7 @@ class Backup:
                     f"the unfinished copy of revision {begun.base_revision:,} is too old to be continued; a"
                     " new one begins"
                 )
-                await self._remove(await aside(self._catalog.files.list, begun.folder))
+                await self._remove(await to_thread(self._catalog.files.list, begun.folder))
         return await self._continue_base(
             Chain(
                 cluster_id=self._cluster_id,
@@ -395,9 +395,9 @@ class Backup:
         await self._save(chain)
         return chain
 
-    async def _read_pairs(self, start: bytes, revision: int, page: int) -> list[Record]:
+    async def _read_pairs(self, start: bytes, revision: int, page: int) -> list[BackupRecord]:
         """Read pairs from a key on, until they fill a part."""
-        records: list[Record] = []
+        records: list[BackupRecord] = []
         size = 0
         scan = self._client.scan(start or None, revision=revision, page_size=page, consistency="session")
         async for pair in scan:
@@ -448,7 +448,7 @@ class Backup:
         while kept and (earlier_size := memory_bytes(kept[-1].content_bytes, kept[-1].records)) < 2 * size:
             if earlier_size + size > PART_BYTES:
                 break
-            earlier = await aside(self._catalog.read, chain, kept[-1])
+            earlier = await to_thread(self._catalog.read, chain, kept[-1])
             records, moments = [*earlier.records, *records], [*earlier.times, *moments]
             ttls = earlier.leases | ttls
             first = kept[-1].first
@@ -487,7 +487,7 @@ class Backup:
 
         return await run_to_end(write)
 
-    async def _ttls_of(self, records: Iterable[Record]) -> dict[int, int]:
+    async def _ttls_of(self, records: Iterable[BackupRecord]) -> dict[int, int]:
         """Return the times to live, in ms, of the leases that records name. Leases that ended before this
         could read them are left out.
         """
@@ -523,13 +523,13 @@ async def begin_backup(
     """
     require_nodes(client.endpoints, "support these backups; use `etcdctl snapshot save`")
     nodes = [node for node in await client.status() if not node.error]
-    client.timeout_s = max(client.timeout_s, PATIENCE_S)
+    client.timeout_s = max(client.timeout_s, RETRY_S)
     followers = [node for node in nodes if node.role != "leader"]
     if followers:
         with suppress(InvalidArgumentError):  # the node has just been removed; then any other node will do
             client.read_from(max(followers, key=lambda node: node.applied_index).endpoint)
     catalog = Catalog(files, tell)
-    place = await aside(catalog.claim, nodes[0].cluster_id)
+    place = await to_thread(catalog.claim, nodes[0].cluster_id)
     lock = client.lock(PREFIX + f"lock/{place.id}".encode(), ttl=LOCK_TTL_S)
     try:
         await lock.acquire(LOCK_WAIT_S)

@@ -10,9 +10,9 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from raftstate.admin.backup import places
+from raftstate.admin.backup import locations
 from raftstate.admin.backup.catalog import Catalog
-from raftstate.admin.backup.places import NoRoomError, open_place
+from raftstate.admin.backup.locations import NoRoomError, open_place
 from raftstate.errors import StorageError
 
 
@@ -37,7 +37,7 @@ def test_a_full_disk_raises_no_room_error(tmp_path: Path, monkeypatch: pytest.Mo
     def fail(descriptor: int) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr(places, "sync_file", fail)
+    monkeypatch.setattr(locations, "sync_file", fail)
     with pytest.raises(NoRoomError, match=r"can't write .*a/part: No space left on device"):
         open_place(str(tmp_path)).write("a/part", b"")
     assert not list(tmp_path.glob("*/*"))

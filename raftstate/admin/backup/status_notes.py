@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 
 from raftstate.admin.backup.layout import Moment
-from raftstate.admin.backup.places import place_name
+from raftstate.admin.backup.locations import place_name
 from raftstate.client import AsyncClient
 from raftstate.client.connection.url import require_nodes
 from raftstate.errors import RaftstateError

@@ -20,8 +20,8 @@ from raftstate.client.connection.url import parse_url
 from raftstate.errors import UnauthenticatedError
 from raftstate.models.base.store import Store
 from raftstate.protocol.types import RightStatus
-from raftstate.ui.pulse import EVERY_S, Pulse
 from raftstate.ui.spans import Span, overlap, span_of
+from raftstate.ui.status_poller import EVERY_S, StatusPoller
 
 LOGIN_S = 12 * 3_600
 _LOGINS_MAX = 10_000
@@ -35,7 +35,7 @@ class Visitor:
     def __init__(self, client: AsyncClient, url: str | None) -> None:
         self.client = client
         self.store = cast(Store, client)
-        self.pulse = Pulse(client, guesses=not url)
+        self.pulse = StatusPoller(client, guesses=not url)
         self.has_tls = bool(certificates_for(parse_url(url)))
         self.used_at = time.monotonic()
         self.kept: dict[Callable[..., Awaitable[Any]], tuple[float, Any]] = {}

@@ -71,7 +71,7 @@ async def move(client: EncryptingClient, tell: Callable[[Progress], None]) -> tu
 
 
 async def _enter(keys: Keys, phase: Phase) -> None:
-    while (known := await keys.look(None)).root.phase != phase:
+    while (known := await keys.refresh(None)).root.phase != phase:
         await keys.replace_root(known, replace(known.root, phase=phase))
 
 

@@ -1,10 +1,10 @@
 from __future__ import annotations
 
-from raftstate.server.node.fitness import Fitness
+from raftstate.server.node.health import Health
 
 
 def test_a_node_may_lead_and_serve_reads_only_if_every_limit_allows_it() -> None:
-    fitness = Fitness(lambda: None)
+    fitness = Health(lambda: None)
     assert (fitness.may_lead, fitness.may_read, fitness.alarms) == (True, True, ())
     fitness.limit("disk", "the disk is full; free some", may_lead=False)
     fitness.limit("state", "the state is odd; it is rebuilt", may_lead=False, may_read=False)
@@ -19,7 +19,7 @@ def test_a_node_may_lead_and_serve_reads_only_if_every_limit_allows_it() -> None
 
 def test_observers_hear_only_of_changes() -> None:
     told: list[tuple[str, ...]] = []
-    fitness = Fitness(lambda: told.append(fitness.alarms))
+    fitness = Health(lambda: told.append(fitness.alarms))
     fitness.lift("disk")
     fitness.limit("disk", "90 % full")
     fitness.limit("disk", "90 % full")

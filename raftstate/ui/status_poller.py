@@ -33,7 +33,7 @@ class Sample(msgspec.Struct, frozen=True):
     lag: int | None
 
 
-class Pulse:
+class StatusPoller:
     """The status of a cluster, as one client sees it. `guesses`: nobody has named the nodes' addresses."""
 
     def __init__(self, store: AsyncClient, *, guesses: bool) -> None:

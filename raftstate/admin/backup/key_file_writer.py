@@ -7,18 +7,18 @@ from collections.abc import Awaitable, Callable
 
 import msgspec
 
-from raftstate._util.threads import aside
+from raftstate._util.threads import to_thread
 from raftstate.admin.backup.key_file import KeyFile, has_key_file, newest_key_file, write_key_file
-from raftstate.admin.backup.layout import FORMAT_WITH_KEYS, Chain, PlaceNote, Record
+from raftstate.admin.backup.layout import FORMAT_WITH_KEYS, BackupRecord, Chain, PlaceNote
+from raftstate.admin.backup.locations import Files, run_to_end
 from raftstate.admin.backup.pending import to_record
-from raftstate.admin.backup.places import Files, run_to_end
 from raftstate.client import AsyncClient
 from raftstate.errors import FailedPreconditionError
 from raftstate.protocol.backup_note import KEYS_PREFIX
 from raftstate.protocol.wrapped_keys import PREFIX
 
 
-class KeyKeeper:
+class KeyFileWriter:
     """Writes the key file for one holder of a place's lock.
 
     Args:
@@ -53,7 +53,7 @@ class KeyKeeper:
         async with self._one_at_a_time:
             scan = self._client.scan(prefix=PREFIX)
             records = [to_record(pair) async for pair in scan]
-            if not records and not await aside(has_key_file, self._files):
+            if not records and not await to_thread(has_key_file, self._files):
                 return
             assert scan.revision is not None
             await self._check_history(records)
@@ -64,11 +64,11 @@ class KeyKeeper:
             self._revision = content.revision
             self._first_created = min((record.create_revision for record in records), default=None)
 
-    async def _check_history(self, records: list[Record]) -> None:
+    async def _check_history(self, records: list[BackupRecord]) -> None:
         """Refuse to drop keys that the cluster has not deleted, but lost."""
         if self._revision and await has_had_keys(self._client, self._place.id, self._revision):
             return
-        old = await aside(newest_key_file, self._files, self._place.cluster_id)
+        old = await to_thread(newest_key_file, self._files, self._place.cluster_id)
         if old is None or await has_had_keys(self._client, self._place.id, old.revision):
             return
         present = {record.key: record for record in records}

@@ -16,12 +16,12 @@ from raftstate._util.address import is_loopback, split_address
 from raftstate._util.logs import get_logger
 from raftstate.config.settings import NodeSettings
 from raftstate.errors import StorageError
-from raftstate.server.app.configured import with_told_addresses
 from raftstate.server.app.node import Node
-from raftstate.server.app.opening import open_stores
+from raftstate.server.app.parameters import with_told_addresses
 from raftstate.server.app.security import warn_if_open
+from raftstate.server.app.startup import open_stores
 from raftstate.server.node.environment import GoneError
-from raftstate.server.node.members.known import noted_members
+from raftstate.server.node.members.member_cache import noted_members
 from raftstate.server.storage.files import is_full
 from raftstate.server.storage.log.renewal import must_copy
 

@@ -10,13 +10,13 @@ import msgspec
 from msgspec import Meta
 
 from raftstate.errors import ConflictError, InvalidArgumentError
+from raftstate.ui.logins import Visitor
 from raftstate.ui.spans import Span
 from raftstate.ui.views.notes import Note, Subject, noted
-from raftstate.ui.visitors import Visitor
 
 
 class Input(NamedTuple):
-    """A field of a `StepIn` that a person types after reading the sentence."""
+    """A field of a `Action` that a person types after reading the sentence."""
 
     field: str
     label: str
@@ -40,7 +40,7 @@ Ticket = Annotated[
 """The id of the note, and a hash of the sentence."""
 
 
-class StepIn(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class Action(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A change that a person makes. Its fields are its arguments."""
 
     why: Annotated[str, Meta(max_length=500, description="The reason, for the note.")] = ""

@@ -18,7 +18,7 @@ from typing import Any, Protocol, TypeVar
 
 from raftstate._util.fsync import sync_file, sync_folder
 from raftstate._util.permissions import make_folder, opener, require_access
-from raftstate._util.threads import aside
+from raftstate._util.threads import to_thread
 from raftstate.errors import ConfigError, FailedPreconditionError, StorageError
 
 T = TypeVar("T")
@@ -99,7 +99,7 @@ async def run_to_end(function: Callable[..., T], *args: Any) -> T:
 
     A cancelled backup releases its lock. No write may still be running then.
     """
-    writing = aside(function, *args)
+    writing = to_thread(function, *args)
     try:
         return await asyncio.shield(writing)
     except asyncio.CancelledError:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from raftstate.server.machine.types import Member
-from raftstate.server.node.members.known import FILE, note_members, noted_members
+from raftstate.server.node.members.member_cache import FILE, note_members, noted_members
 
 MEMBERS = [Member(1, 2, "n1", "h1:1", "h1:2"), Member(4, 1, "n4", "h4:1", "h4:2")]
 

@@ -5,7 +5,7 @@ import logging
 import pytest
 
 from chaos.sim.world.members import MemberCluster
-from raftstate.server.node.consensus.leader_news import LeaderNews
+from raftstate.server.node.consensus.leader_logging import LeaderLogging
 
 
 def test_a_node_logs_a_transfer_of_leadership_and_how_long_there_is_no_leader(
@@ -14,7 +14,7 @@ def test_a_node_logs_a_transfer_of_leadership_and_how_long_there_is_no_leader(
     caplog.set_level(logging.INFO, "raftstate.node.consensus.leader_news")
     cluster = MemberCluster(3, 1)
     for node in cluster.nodes.values():
-        LeaderNews(node.driver)
+        LeaderLogging(node.driver)
     leader = cluster.elect()
     heir = next(node for node in cluster.nodes.values() if node is not leader)
     cluster.run_for(0.2)

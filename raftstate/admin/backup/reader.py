@@ -12,7 +12,7 @@ import msgspec
 
 from raftstate.admin.backup.catalog import PLACE_LOST, Catalog
 from raftstate.admin.backup.key_file import KeyFile, check_key_file, read_key_file
-from raftstate.admin.backup.layout import Chain, Moment, Part, PartNote, Record
+from raftstate.admin.backup.layout import BackupRecord, Chain, Moment, Part, PartNote
 from raftstate.errors import DataLossError, OutOfRangeError
 from raftstate.protocol.wrapped_keys import PREFIX
 
@@ -175,7 +175,7 @@ def read_parts(
         yield Part(records, part.leases, part.times)
 
 
-def _check_base(chain: Chain, note: PartNote, records: Sequence[Record], previous: bytes) -> bytes:
+def _check_base(chain: Chain, note: PartNote, records: Sequence[BackupRecord], previous: bytes) -> bytes:
     """Check that the pairs of a part are sorted by key and follow the previous key. Return the last key."""
     for record in records:
         if record.key <= previous or not 0 < record.mod_revision <= chain.base_revision:
@@ -184,7 +184,7 @@ def _check_base(chain: Chain, note: PartNote, records: Sequence[Record], previou
     return previous
 
 
-def _check_changes(chain: Chain, note: PartNote, records: Sequence[Record], done: int) -> None:
+def _check_changes(chain: Chain, note: PartNote, records: Sequence[BackupRecord], done: int) -> None:
     """Check that the changes of a part are in order, and begin after `done`, the last revision before it."""
     at = note.first
     if note.first != done + 1:
@@ -206,7 +206,7 @@ def verify(catalog: Catalog) -> tuple[list[Chain], list[str]]:
     problems: list[str] = []
     catalog = Catalog(catalog.files, problems.append)
     try:
-        catalog.place()  # if there is no backup, raise before `reading` writes to the place
+        catalog.place()  # if there is no backup, raise before `reader` writes to the place
     except DataLossError as error:
         problems.append(f"{error.message}. {PLACE_LOST}")
     with catalog.reading():

@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 from raftstate.admin.backup.catalog import Catalog
-from raftstate.admin.backup.giving_back import give_back
-from raftstate.admin.backup.layout import Chain, Moment, Part, PartNote, PlaceNote, Record, pack, unseal
-from raftstate.admin.backup.places import open_place
-from raftstate.admin.backup.reading import Selection, select, verify
+from raftstate.admin.backup.layout import BackupRecord, Chain, Moment, Part, PartNote, PlaceNote, pack, unseal
+from raftstate.admin.backup.locations import open_place
+from raftstate.admin.backup.reader import Selection, select, verify
+from raftstate.admin.backup.restore_into import restore_into
 from raftstate.errors import DataLossError, OutOfRangeError, StorageError
 
 
@@ -27,7 +27,7 @@ def catalog(tmp_path: Path) -> Catalog:
 
 def stored(
     catalog: Catalog,
-    records: list[Record],
+    records: list[BackupRecord],
     last: int,
     time_ms: int = 0,
     times: Sequence[Moment] = (),
@@ -48,8 +48,8 @@ def stored(
     )
 
 
-def changes(first: int, last: int) -> list[Record]:
-    return [Record(b"a", b"", first, revision, 1) for revision in range(first, last + 1)]
+def changes(first: int, last: int) -> list[BackupRecord]:
+    return [BackupRecord(b"a", b"", first, revision, 1) for revision in range(first, last + 1)]
 
 
 def test_a_time_selects_the_last_revision_known_to_have_existed_then(
@@ -210,15 +210,15 @@ class Counted:
 async def test_copying_keys_into_a_cluster_needs_little_memory(catalog: Catalog) -> None:
     parts, keys = 40, 1_000
     base = tuple(
-        stored(catalog, [Record(b"%02d/%05d" % (part, key), b"", 10, 10, 1) for key in range(keys)], 10)
+        stored(catalog, [BackupRecord(b"%02d/%05d" % (part, key), b"", 10, 10, 1) for key in range(keys)], 10)
         for part in range(parts)
     )
-    later = stored(catalog, [Record(b"00/00000", b"", 0, 11, 0)], 11)
+    later = stored(catalog, [BackupRecord(b"00/00000", b"", 0, 11, 0)], 11)
     catalog.save(Chain(cluster_id=7, writer=1, base_revision=10, base_time_ms=0, base=base, changes=(later,)))
     client = Counted()
     tracemalloc.start()
     try:
-        await give_back(client, catalog, select(catalog), b"", overwrite=True)
+        await restore_into(client, catalog, select(catalog), b"", overwrite=True)
         _, peak_bytes = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()

@@ -19,14 +19,14 @@ from raftstate._util.permissions import opener
 from raftstate._util.threads import Workers
 from raftstate.config.settings import NodeSettings
 from raftstate.errors import FailedPreconditionError
-from raftstate.server.app.configured import peer_addresses
+from raftstate.server.app.parameters import peer_addresses
 from raftstate.server.app.ports import waiting_probes
 from raftstate.server.app.security import port_security
 from raftstate.server.app.stores import StateLostError, Stores, is_waiting, make_data, open_directory
 from raftstate.server.machine.types import MACHINE_VERSION, Member
 from raftstate.server.node.members.first_start import Founders, GrownError, ReplacedError, ask_for_place
 from raftstate.server.node.members.founding import begin, read_founding, write_founding
-from raftstate.server.node.members.known import note_members, noted_birth, noted_members
+from raftstate.server.node.members.member_cache import note_members, noted_birth, noted_members
 from raftstate.server.node.peers.links import LocalPeer
 from raftstate.server.node.peers.messages import Announce
 from raftstate.server.node.repair.lost_state import fetch_state

@@ -7,9 +7,9 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
 from raftstate.admin.backup.catalog import Catalog
-from raftstate.admin.backup.keeping_keys import has_had_keys
-from raftstate.admin.backup.layout import Record
-from raftstate.admin.backup.reading import Selection, read_parts
+from raftstate.admin.backup.key_file_writer import has_had_keys
+from raftstate.admin.backup.layout import BackupRecord
+from raftstate.admin.backup.reader import Selection, read_parts
 from raftstate.client import AsyncClient, Put, where
 from raftstate.encryption.key_rows import KEYS, SWEPT
 from raftstate.encryption.sealing import ID, is_sealed
@@ -22,7 +22,7 @@ _BATCH_BYTES = 8 << 20
 
 
 @dataclass(slots=True)
-class GivenBack:
+class RestoredKeys:
     """Counts of keys: `written`, skipped because they are `present` in the cluster or were `leased`.
 
     `encryption_keys_left_out`: the rows of the key file that another cluster did not get. For an encrypted
@@ -37,9 +37,9 @@ class GivenBack:
     in_clear: int = 0
 
 
-async def give_back(
+async def restore_into(
     client: AsyncClient, catalog: Catalog, selection: Selection, prefix: bytes, *, overwrite: bool
-) -> GivenBack:
+) -> RestoredKeys:
     """Write the keys with a prefix to the cluster, with the values that they had at a revision.
 
     Keys with a lease are skipped: their owners are gone, or have put them again. Keys in which the cluster
@@ -65,7 +65,7 @@ async def give_back(
             for record in part.records
             if record.mod_revision > selection.chain.base_revision and record.key.startswith(prefix)
         }
-    done = GivenBack()
+    done = RestoredKeys()
     await _give_keys(client, selection, prefix, done)
     is_encrypted = await _is_encrypted(client)
     for part in read_parts(catalog, selection):
@@ -87,7 +87,7 @@ async def _is_encrypted(client: AsyncClient) -> bool:
         return False  # users of a plain store have no reason to have this right
 
 
-async def _give_keys(client: AsyncClient, selection: Selection, prefix: bytes, done: GivenBack) -> None:
+async def _give_keys(client: AsyncClient, selection: Selection, prefix: bytes, done: RestoredKeys) -> None:
     """Copy the key file's rows, if the prefix covers them, into a cluster that lost them or never had them.
 
     It must have no other keys. Otherwise they could bring back a key that was forgotten since, or mix the
@@ -113,8 +113,8 @@ async def _give_keys(client: AsyncClient, selection: Selection, prefix: bytes, d
         await _write(client, records, done, overwrite=False, is_encrypted=False)
 
 
-def _batches(records: Iterable[Record]) -> Iterator[list[Record]]:
-    batch: list[Record] = []
+def _batches(records: Iterable[BackupRecord]) -> Iterator[list[BackupRecord]]:
+    batch: list[BackupRecord] = []
     size = 0
     for record in records:
         batch.append(record)
@@ -127,9 +127,14 @@ def _batches(records: Iterable[Record]) -> Iterator[list[Record]]:
 
 
 async def _write(
-    client: AsyncClient, records: Sequence[Record], done: GivenBack, *, overwrite: bool, is_encrypted: bool
+    client: AsyncClient,
+    records: Sequence[BackupRecord],
+    done: RestoredKeys,
+    *,
+    overwrite: bool,
+    is_encrypted: bool,
 ) -> None:
-    async def write(record: Record) -> None:
+    async def write(record: BackupRecord) -> None:
         needs = _needed_key(record) if is_encrypted else None
         try:
             if overwrite:
@@ -150,7 +155,7 @@ async def _write(
     await asyncio.gather(*map(write, free))
 
 
-def _needed_key(record: Record) -> bytes | None:
+def _needed_key(record: BackupRecord) -> bytes | None:
     """Return the key that a put into an encrypted store needs.
 
     A sealed value needs its own. So no row of a forgotten owner comes back behind the sweep, where readers

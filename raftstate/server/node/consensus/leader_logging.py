@@ -15,7 +15,7 @@ come after twice that time, and so on, at most `TELL_S_MAX` apart.
 """
 
 
-class LeaderNews(DriverPart):
+class LeaderLogging(DriverPart):
     """Checks at each tick, and at each change of the leader."""
 
     def __init__(self, driver: Driver) -> None:
