@@ -28,7 +28,7 @@ from bench.systems import OURS, PEERS, UnavailableError, parse_peers, system
 
 HELP = "compare raftstate with other systems"
 SEED = 20_250_101
-RETRY_S = 60.0
+TIMEOUT_S = 60.0
 """A system that takes this much longer than planned counts as stuck."""
 
 
@@ -106,17 +106,17 @@ async def _measure_system(
         async with system(name).start(Path(scratch)) as store:
             results = {}
             try:
-                async with asyncio.timeout(RETRY_S):
+                async with asyncio.timeout(TIMEOUT_S):
                     await prefill(store, keys, SEED)
                 for case in cases:
-                    async with asyncio.timeout(seconds + RETRY_S):
+                    async with asyncio.timeout(seconds + TIMEOUT_S):
                         results[case] = await run_closed(
                             store, case.workload, keys, case.concurrency, seconds, SEED
                         )
             except TimeoutError:
                 done = ", ".join(f"{case.workload} x {case.concurrency}" for case in results) or "nothing"
                 raise UnavailableError(
-                    f"{name} left requests without an answer for {RETRY_S:g} s; measured before: {done}"
+                    f"{name} left requests without an answer for {TIMEOUT_S:g} s; measured before: {done}"
                 ) from None
             return store.settings, results
 

@@ -43,7 +43,7 @@ IDLE_S = 0.05
 LOOKS = 201
 POLL_S = 0.005
 SECONDS_PER_JOB_MAX = 0.05
-RETRY_S = 60.0
+TIMEOUT_S = 60.0
 """A run that takes this much longer than `SECONDS_PER_JOB_MAX` allows counts as stuck."""
 
 
@@ -96,7 +96,7 @@ def run(args: argparse.Namespace) -> dict[str, Any]:
 
 async def measure_system(name: str, server: Server, args: argparse.Namespace) -> dict[str, float]:
     """Return the figures of one run. Raises `UnavailableError` if it is stuck."""
-    limit_s = RETRY_S + args.jobs * SECONDS_PER_JOB_MAX
+    limit_s = TIMEOUT_S + args.jobs * SECONDS_PER_JOB_MAX
     try:
         async with asyncio.timeout(limit_s), system(name).connect(server.address, args.callers) as queue:
             # The last job makes its worker speak up. Asking the server all the time would slow it.

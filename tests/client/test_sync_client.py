@@ -16,7 +16,7 @@ import raftstate
 from raftstate.client.batching import pipeline
 from tests.client.fake_cluster import FakeCluster, hold
 
-RETRY_S = 30
+TIMEOUT_S = 30
 """How long (s) the end of a session may take here. The product allows half a second, which can be too little
 on a busy machine."""
 
@@ -84,7 +84,7 @@ def test_an_unused_client_starts_no_thread() -> None:
 async def test_a_client_that_is_garbage_collected_ends_its_thread(
     cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pipeline, "CLOSE_SESSION_S", RETRY_S)
+    monkeypatch.setattr(pipeline, "CLOSE_SESSION_S", TIMEOUT_S)
 
     def use() -> None:
         store = raftstate.connect(cluster.url)
@@ -103,8 +103,8 @@ async def test_a_client_that_is_garbage_collected_ends_its_thread(
 async def test_a_process_ends_cleanly_with_or_without_close(cluster: FakeCluster, end: str) -> None:
     script = (
         "import sys, raftstate; from raftstate.client import pipeline;"
-        f"pipeline.CLOSE_SESSION_S = {RETRY_S};"
-        f"store = raftstate.connect(sys.argv[1], timeout={RETRY_S}); store.put('k', b'1'); {end}"
+        f"pipeline.CLOSE_SESSION_S = {TIMEOUT_S};"
+        f"store = raftstate.connect(sys.argv[1], timeout={TIMEOUT_S}); store.put('k', b'1'); {end}"
     )
     done = await asyncio.to_thread(run, script, cluster.url)
     assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
@@ -160,9 +160,9 @@ async def main():
         try:
             fork.about_to_open_channel()
         except raftstate.FailedPreconditionError:
-            os._exit(2 if client._links is links else 0)
+            os._exit(2 if client._connections is links else 0)
         os._exit(1)
-    print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]), client._links is links)
+    print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]), client._connections is links)
     await client.close()
 
 asyncio.run(main())

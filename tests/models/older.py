@@ -40,7 +40,7 @@ class _Unaware(WorkflowExpiry):
 
 
 def older_workflow(store: Any, name: str) -> AsyncWorkflow:
-    return AsyncWorkflow(store, name, life=_Unaware(store, name))
+    return AsyncWorkflow(store, name, expiry=_Unaware(store, name))
 
 
 class OlderConversation:

@@ -16,7 +16,7 @@ from selenium.webdriver.common.by import By
 from selenium.webdriver.remote.webelement import WebElement
 from selenium.webdriver.support.wait import WebDriverWait
 
-from tests.ui.serving import RETRY_S
+from tests.ui.serving import TIMEOUT_S
 
 MISSING = [name for name in ("chromium", "chromedriver") if shutil.which(name) is None]
 _OPTIONS = (
@@ -54,7 +54,7 @@ class Browser:
         return self.driver.execute_script(f"return {expression}", *arguments)
 
     def until(self, holds: Callable[[], Any], what: str) -> Any:
-        wait = WebDriverWait(self.driver, RETRY_S, 0.1, [StaleElementReferenceException])
+        wait = WebDriverWait(self.driver, TIMEOUT_S, 0.1, [StaleElementReferenceException])
         return wait.until(lambda _: holds(), what)
 
     def text(self, selector: str = "body") -> str:

@@ -7,7 +7,7 @@ import pytest
 import raftstate
 from raftstate.supervisor import LocalCluster
 from tests.ui import shop
-from tests.ui.serving import RETRY_S, serving
+from tests.ui.serving import TIMEOUT_S, serving
 
 
 @pytest.fixture(scope="module")
@@ -20,11 +20,11 @@ def cluster(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def store(cluster):
-    with raftstate.connect(cluster.url, timeout=RETRY_S) as store:
+    with raftstate.connect(cluster.url, timeout=TIMEOUT_S) as store:
         yield store
 
 
 @pytest.fixture(scope="module")
 def server(cluster):
-    with serving(cluster.url, "--timeout", RETRY_S) as server:
+    with serving(cluster.url, "--timeout", TIMEOUT_S) as server:
         yield server

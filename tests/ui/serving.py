@@ -18,7 +18,7 @@ from urllib.parse import urlencode, urlsplit
 import raftstate
 from raftstate.supervisor import LocalCluster
 
-RETRY_S = 60
+TIMEOUT_S = 60
 
 
 class Answer(NamedTuple):
@@ -46,7 +46,7 @@ class Server(NamedTuple):
     def opened(self, path: str, body: bytes | None = None, /, **query: Any) -> Iterator[HTTPResponse]:
         where, more = urlsplit(self.url).netloc, {"context": self.tls} if self.tls else {}
         kind = HTTPSConnection if self.tls else HTTPConnection
-        with closing(kind(where, timeout=RETRY_S, **more)) as connection:
+        with closing(kind(where, timeout=TIMEOUT_S, **more)) as connection:
             whole = f"{path}?{urlencode(query)}" if query else path
             connection.request("GET" if body is None else "POST", whole, body, self.headers)
             with connection.getresponse() as response:
@@ -64,7 +64,7 @@ class Server(NamedTuple):
 
     def home(self) -> Any:
         """Return Home once it has all its figures. It does not wait for a store that is slow."""
-        deadline = time.monotonic() + RETRY_S
+        deadline = time.monotonic() + TIMEOUT_S
         while (home := self.get("home"))["contents"]["queues"] is None:
             assert time.monotonic() < deadline, home
             time.sleep(0.1)
@@ -83,7 +83,7 @@ class Server(NamedTuple):
             for line in response:
                 name, _, value = line.decode().rstrip("\n").partition(": ")
                 beats = beats + 1 if name == ":" else beats
-                assert beats < RETRY_S / 5, "no event has come"
+                assert beats < TIMEOUT_S / 5, "no event has come"
                 if name in ("id", "event", "data"):
                     event[name] = json.loads(value) if name == "data" else value
                 elif not name and event:
@@ -121,7 +121,7 @@ def serving(url: str, *options: object, token: str = "") -> Iterator[Server]:
         finally:
             process.terminate()
             try:
-                code = process.wait(RETRY_S)
+                code = process.wait(TIMEOUT_S)
             finally:
                 process.kill()
                 log.seek(0)
@@ -133,7 +133,7 @@ def close(cluster: LocalCluster, **rights: list[str]) -> dict[str, str]:
     """Add a user for each list of rights, and the administrator alice. Return their tokens."""
     node = cluster.nodes[0]
     owner = (node.data / "data" / "owner-token").read_text().strip()
-    with raftstate.connect(node.endpoint, token=owner, timeout=RETRY_S) as root:
+    with raftstate.connect(node.endpoint, token=owner, timeout=TIMEOUT_S) as root:
         for name, its in rights.items():
             root.set_role(name, its)
         return {name: root.add_user(name, [name]) for name in rights} | {

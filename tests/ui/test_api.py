@@ -16,7 +16,7 @@ from raftstate.supervisor import LocalCluster
 from raftstate.ui.routes import FOLLOWS, STEPS, VIEWS, WRITES
 from tests.support.etcd_server import EtcdServer, needs_etcd
 from tests.ui import shop
-from tests.ui.serving import RETRY_S, serving
+from tests.ui.serving import TIMEOUT_S, serving
 
 pytestmark = pytest.mark.processes
 
@@ -370,7 +370,7 @@ def test_the_pages_work_on_other_stores(kind, tmp_path):
     with EtcdServer(tmp_path) if kind == "etcd" else nullcontext() as etcd:
         url = etcd.url if etcd else f"embedded:{tmp_path / 'store'}"
         shop.fill(url)
-        with serving(url, "--timeout", RETRY_S) as server:
+        with serving(url, "--timeout", TIMEOUT_S) as server:
             assert {server.ask(path).status for path in shop.pages(server).values()} == {200}
             assert server.home()["verdict"] == "note"
             with server.events("/live/job", queue="mail", id="receipt-1042") as events:

@@ -13,7 +13,7 @@ from raftstate.ui.formats import link
 from raftstate.ui.views.lists import LOOKS_MAX
 from tests.ui import shop
 from tests.ui.browser import MISSING, chromium
-from tests.ui.serving import RETRY_S, close, serving
+from tests.ui.serving import TIMEOUT_S, close, serving
 
 pytestmark = [
     pytest.mark.processes,
@@ -66,7 +66,7 @@ def browser(_chromium):
 
 @pytest.fixture(scope="module")
 def server(cluster):
-    with serving(cluster.url, "--timeout", RETRY_S, "--app", EXAMPLES) as server:
+    with serving(cluster.url, "--timeout", TIMEOUT_S, "--app", EXAMPLES) as server:
         yield server
 
 
@@ -358,7 +358,7 @@ def test_a_filter_says_that_it_has_looked_at_only_a_part(browser, server, store)
 def test_open_pages_go_on_when_the_leader_is_killed(browser, tmp_path):
     with LocalCluster(tmp_path, nodes=3, port=0) as cluster:
         leader = cluster.wait_for_leader()
-        with serving(cluster.url) as server, raftstate.connect(cluster.url, timeout=RETRY_S) as store:
+        with serving(cluster.url) as server, raftstate.connect(cluster.url, timeout=TIMEOUT_S) as store:
             browser.open(server.url)
             browser.js("window.same = true")
             browser.sees(f"3 of 3 nodes answer, and {leader} leads")

@@ -20,7 +20,7 @@ from raftstate.models.base.tuples import pack
 from raftstate.supervisor import LocalCluster
 from raftstate.ui.routes import VIEWS
 from tests.ui import shop
-from tests.ui.serving import RETRY_S, serving
+from tests.ui.serving import TIMEOUT_S, serving
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
@@ -53,7 +53,7 @@ def test_every_link_works_whatever_things_are_called(tmp_path):
             store.conversation(name, owner=name).append(data, id=name, pending=True)
             store.memory(name).add("tea")
             store.put(b"\xff" + short.encode(), b"\xff")
-    with serving(url, "--timeout", RETRY_S) as server:
+    with serving(url, "--timeout", TIMEOUT_S) as server:
         seen, to_visit = set(), {"/"}
         while to_visit:
             seen.add(path := to_visit.pop())
@@ -79,7 +79,7 @@ def test_a_list_names_the_rows_that_it_can_t_read_and_shows_the_rest(tmp_path):
         ]:
             store.put_many((pair.key, b"\xc1") for pair in store.range(prefix=pack(thing)))
         store.put(pack(("agent", "by", None, None, 1, "a")), b"\xc1")
-    with serving(url, "--timeout", RETRY_S) as server:
+    with serving(url, "--timeout", TIMEOUT_S) as server:
         for path, rest in {
             "/workflows": "invoices/march",
             "/queues": "thumbnails",
@@ -156,7 +156,7 @@ def test_a_stream_outlasts_an_outage_and_the_server_ends_tidily_in_one(tmp_path)
                 with server.events(path) as events:
                     assert [(each["event"], each["data"]["status"]) for each in events] == [("failure", 503)]
         with ExitStack() as stack:
-            with serving(cluster.url, "--timeout", RETRY_S) as server:
+            with serving(cluster.url, "--timeout", TIMEOUT_S) as server:
                 waiting = stack.enter_context(closing(HTTPConnection(urlsplit(server.url).netloc)))
                 waiting.request("GET", "/workflows")
                 assert server.ask("/static/ui.css").status == 200
@@ -165,7 +165,7 @@ def test_a_stream_outlasts_an_outage_and_the_server_ends_tidily_in_one(tmp_path)
 
 def test_readers_who_leave_leave_no_watch_behind(server, store):
     def until(holds):
-        deadline = time.monotonic() + RETRY_S
+        deadline = time.monotonic() + TIMEOUT_S
         while not holds(count := store.status()[0].watches):
             assert time.monotonic() < deadline, count
             time.sleep(0.05)
@@ -181,7 +181,7 @@ def test_readers_who_leave_leave_no_watch_behind(server, store):
 
 
 def test_an_interrupt_ends_the_server_while_pages_are_open(cluster):
-    with ExitStack() as stack, serving(cluster.url, "--timeout", RETRY_S) as server:
+    with ExitStack() as stack, serving(cluster.url, "--timeout", TIMEOUT_S) as server:
         streams = [stack.enter_context(server.opened(path)) for path in (*STREAMS, "/live/home")]
         os.kill(server.pid, signal.SIGINT)
         for each in streams:
@@ -211,11 +211,11 @@ def encrypted(tmp_path_factory):
 def test_without_the_master_key_the_pages_say_that_it_is_missing(encrypted, monkeypatch):
     url, key = encrypted
     monkeypatch.setenv(KEYS_VARIABLE, key)
-    with serving(url, "--timeout", RETRY_S) as server:
+    with serving(url, "--timeout", TIMEOUT_S) as server:
         paths = shop.pages(server)
         assert {server.ask(path).status for path in paths.values()} == {200}
     monkeypatch.delenv(KEYS_VARIABLE)
-    with serving(url, "--timeout", RETRY_S) as server:
+    with serving(url, "--timeout", TIMEOUT_S) as server:
         assert server.ask("/keys").status == 200
         with server.events("/live/home") as events:
             assert any("Something is wrong" in it["data"] and KEYS_VARIABLE in it["data"] for it in events)
@@ -228,7 +228,7 @@ def test_without_the_master_key_the_pages_say_that_it_is_missing(encrypted, monk
 def test_a_forget_takes_the_notes_about_a_person_s_things_and_reaches_open_pages(encrypted, monkeypatch):
     url, key = encrypted
     monkeypatch.setenv(KEYS_VARIABLE, key)
-    with serving(url, "--timeout", RETRY_S) as server, raftstate.connect(url, timeout=RETRY_S) as store:
+    with serving(url, "--timeout", TIMEOUT_S) as server, raftstate.connect(url, timeout=TIMEOUT_S) as store:
         store.conversation("c", owner="di").append("hello")
         store.agent("a", states={"on": {"go": "on"}}, owner="di").declare()
         store.workflow("w", owner="di").checkpoint(1, tag="first")
@@ -257,8 +257,8 @@ def test_open_pages_watch_at_the_leader_because_a_follower_would_keep_asking_it(
         leader = cluster.wait_for_leader()
         follower = next(node for node in cluster.nodes if node.name != leader)
         with (
-            serving(follower.endpoint, "--timeout", RETRY_S) as server,
-            raftstate.connect(cluster.url, timeout=RETRY_S) as store,
+            serving(follower.endpoint, "--timeout", TIMEOUT_S) as server,
+            raftstate.connect(cluster.url, timeout=TIMEOUT_S) as store,
         ):
             assert server.ask("/keys").status == 200
             with server.events("/api/follow/keys") as events:

@@ -12,7 +12,7 @@ import raftstate
 from raftstate.cli.run import ui
 from raftstate.supervisor import LocalCluster
 from tests.ui import shop
-from tests.ui.serving import RETRY_S, close, serving
+from tests.ui.serving import TIMEOUT_S, close, serving
 
 pytestmark = pytest.mark.processes
 
@@ -29,7 +29,7 @@ def tokens(cluster, store):
 @pytest.fixture(scope="module")
 def server(cluster, tokens):
     """Its own token is an administrator's, which nobody may get."""
-    with serving(cluster.url, "--login", "--timeout", RETRY_S, token=tokens["alice"]) as server:
+    with serving(cluster.url, "--login", "--timeout", TIMEOUT_S, token=tokens["alice"]) as server:
         yield server
 
 
@@ -133,7 +133,7 @@ def test_nobody_steps_in_without_a_note_under_their_name(server, tokens):
 
 
 def test_streams_end_with_the_login_and_with_the_user(cluster, server, tokens):
-    with raftstate.connect(cluster.url, token=tokens["alice"], timeout=RETRY_S) as root:
+    with raftstate.connect(cluster.url, token=tokens["alice"], timeout=TIMEOUT_S) as root:
         visitor = logged_in(server, tokens["leaving"])
         with visitor.events("/api/follow/keys", prefix="late") as events:
             assert next(events)["data"]["kind"] == "start"
@@ -148,7 +148,7 @@ def test_streams_end_with_the_login_and_with_the_user(cluster, server, tokens):
 @pytest.mark.slow
 @pytest.mark.parametrize("path", ["/api/follow/keys", "/live/keys"])
 def test_a_stream_ends_with_the_right_to_its_keys(cluster, server, tokens, path):
-    with raftstate.connect(cluster.url, token=tokens["alice"], timeout=RETRY_S) as root:
+    with raftstate.connect(cluster.url, token=tokens["alice"], timeout=TIMEOUT_S) as root:
         root.set_role(name := f"narrowed{len(path)}", ["r narrow/"])
         with bearing(server, root.add_user(name, [name])).events(path, prefix="narrow/") as events:
             next(events)

@@ -68,7 +68,7 @@ history.
 LOCK_TTL_S = 10.0
 """When a backup is killed, its place stays locked for this time."""
 LOCK_WAIT_S = 3 * LOCK_TTL_S
-RETRY_S = 30.0
+TIMEOUT_S = 30.0
 """Once a cluster has answered, a backup waits at least this long for each answer. Nobody waits for a backup,
 and a cluster that is overloaded needs it most.
 """
@@ -523,7 +523,7 @@ async def begin_backup(
     """
     require_nodes(client.endpoints, "support these backups; use `etcdctl snapshot save`")
     nodes = [node for node in await client.status() if not node.error]
-    client.timeout_s = max(client.timeout_s, RETRY_S)
+    client.timeout_s = max(client.timeout_s, TIMEOUT_S)
     followers = [node for node in nodes if node.role != "leader"]
     if followers:
         with suppress(InvalidArgumentError):  # the node has just been removed; then any other node will do

@@ -90,8 +90,8 @@ class Write:
     __slots__ = (
         "batch",
         "deadline",
-        "future",
         "extends",
+        "future",
         "lost",
         "operation",
         "refusal",

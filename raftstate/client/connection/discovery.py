@@ -9,7 +9,7 @@ process is down, the connection is refused at once.
 
 Without a majority, the client waits for all addresses. Then it trusts a cluster of several members, because a
 lost disk can't create one, and its nodes may not know the URL's addresses or may have moved away from most of
-them. It trusts a cluster of one only after asking the others again for a while (`RETRY_S`).
+them. It trusts a cluster of one only after asking the others again for a while (`CONFIRM_S`).
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from raftstate.pb.v1 import cluster_pb2
 
 MOMENT_S = 0.1
 """A running node has answered by then, unless it is distant or busy."""
-RETRY_S = 2.0
+CONFIRM_S = 2.0
 """A restarting node has answered by then, and calls still have some of their timeout left (5 s by
 default).
 """
@@ -44,7 +44,7 @@ class Discovery:
         self._endpoints = endpoints
         self._strangers = strangers
         # Nobody has named the default addresses, so those without a node don't count as missing.
-        self._patience_s = 0.0 if endpoints == endpoints_of(URL_DEFAULT) else RETRY_S
+        self._confirm_s = 0.0 if endpoints == endpoints_of(URL_DEFAULT) else CONFIRM_S
         self._doubted_since = -math.inf
         self._doubted_at = -math.inf
 
@@ -105,10 +105,10 @@ class Discovery:
         """Whether a single node has been doubted for long enough, by a round of questions that began then."""
         if not replies:
             return False
-        if began - self._doubted_at > RETRY_S:  # nobody has asked the others meanwhile
+        if began - self._doubted_at > CONFIRM_S:  # nobody has asked the others meanwhile
             self._doubted_since = began
         self._doubted_at = asyncio.get_running_loop().time()
-        return self._doubted_at - self._doubted_since >= self._patience_s
+        return self._doubted_at - self._doubted_since >= self._confirm_s
 
 
 def check_one_cluster(clusters: Mapping[str, int]) -> None:

@@ -116,7 +116,7 @@ async def test_a_client_whose_given_cluster_is_not_at_the_url_gets_an_error_at_o
 async def test_one_node_that_names_the_others_is_enough(
     cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(discovery, "RETRY_S", 1e9)
+    monkeypatch.setattr(discovery, "CONFIRM_S", 1e9)
     for node in cluster.nodes[1:]:
         await node.stop()
     async with raftstate.connect_async(cluster.url) as store:
@@ -131,7 +131,7 @@ async def test_a_cluster_of_one_is_used_only_after_the_other_addresses_had_time_
         await node.stop()
     url = f"{cluster.nodes[0].address},{cluster.nodes[1].address},{other.url}"
     with monkeypatch.context() as patient:
-        patient.setattr(discovery, "RETRY_S", 1e9)
+        patient.setattr(discovery, "CONFIRM_S", 1e9)
         async with raftstate.connect_async(url, timeout=0.3) as store:
             with pytest.raises(NoLeaderError, match="the only node that answers, and may be a new cluster"):
                 await store.put("k", b"1")
@@ -141,7 +141,7 @@ async def test_a_cluster_of_one_is_used_only_after_the_other_addresses_had_time_
             await cluster.nodes[0].start()
             with pytest.raises(WrongClusterError):
                 await store.put("k", b"1", timeout=5)
-    monkeypatch.setattr(discovery, "RETRY_S", 0.1)
+    monkeypatch.setattr(discovery, "CONFIRM_S", 0.1)
     await cluster.nodes[0].stop()
     async with raftstate.connect_async(url) as store:
         assert await store.get("k") is None
@@ -174,7 +174,7 @@ async def test_a_cluster_of_several_nodes_is_used_even_at_addresses_that_it_does
 ) -> None:
     """This happens when ports are forwarded, or when the cluster has moved away from most addresses of the
     URL."""
-    monkeypatch.setattr(discovery, "RETRY_S", 1e9)
+    monkeypatch.setattr(discovery, "CONFIRM_S", 1e9)
     async with FakeCluster(told_address="127.0.0.1:1") as cluster:
         for node in cluster.nodes[alive:]:
             await node.stop()

@@ -147,7 +147,7 @@ def test_doctor_says_who_may_use_a_cluster(
     user = authority.issue("user")
 
     def findings(address: str) -> dict[str, Verdict]:
-        return {each.check: each.verdict for each in doctor.look(address, 10, must_run=True, tls=user)}
+        return {each.check: each.verdict for each in doctor.diagnose(address, 10, must_run=True, tls=user)}
 
     with serve(tls=str(node), tls_optional=optional) as address:
         found = findings(address)
