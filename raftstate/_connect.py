@@ -15,9 +15,10 @@ from typing import Any, Literal
 from raftstate._util.tls import TLS_VARIABLE, Certificates
 from raftstate.client.async_client import AsyncClient
 from raftstate.client.connection.connections import to_nodes
+from raftstate.client.connection.engine import EMBEDDED, ETCD, Engine, engine_of
 from raftstate.client.connection.token import NO_TOKEN, Token, token_from
 from raftstate.client.connection.transport import Transport
-from raftstate.client.connection.url import EMBEDDED, ETCD, StoreUrl, parse_url
+from raftstate.client.connection.url import StoreUrl, parse_url
 from raftstate.client.sync_client import Client
 from raftstate.encryption.keyring import KEYS_FILE_VARIABLE, KEYS_VARIABLE, Keyring
 from raftstate.errors import InvalidArgumentError
@@ -39,7 +40,7 @@ def connect(
     """
     parsed = parse_url(url, cluster)
     make_async, open_store = _maker(keys), None
-    if parsed.endpoints[0].startswith(EMBEDDED):
+    if engine_of(parsed.endpoints) is EMBEDDED:
         from raftstate.engines.embedded import open_node
 
         open_store = partial(open_node, parsed.endpoints[0])
@@ -128,13 +129,16 @@ def certificates_for(parsed: StoreUrl) -> str:
     return parsed.tls or os.environ.get(TLS_VARIABLE, "")
 
 
-def _token_for(endpoint: str, given: str | None) -> Token:
-    """Return the token for the nodes of a URL. Other stores know none."""
-    if not endpoint.startswith((EMBEDDED, ETCD)):
+def _token_for(engine: Engine, given: str | None) -> Token:
+    """Return the token for a store, if it has users."""
+    if engine.has("users"):
         return token_from(given)
     if given is not None:
-        is_embedded = endpoint.startswith(EMBEDDED)
-        what = "an embedded store belongs to its program" if is_embedded else "an etcd has users of its own"
+        what = (
+            "an embedded store belongs to its program"
+            if engine is EMBEDDED
+            else "an etcd has users of its own"
+        )
         raise InvalidArgumentError(f"{what}; leave out token=", field="token")
     return NO_TOKEN
 
@@ -143,20 +147,20 @@ def _transport(
     parsed: StoreUrl, tls: str | os.PathLike[str] | None, given_token: str | None
 ) -> Callable[[], Transport]:
     """Return a function that makes the transport to a store. Raises the errors of `connect_async`."""
-    endpoint = parsed.endpoints[0]
-    token = _token_for(endpoint, given_token)
-    if endpoint.startswith(EMBEDDED):
+    engine = engine_of(parsed.endpoints)
+    token = _token_for(engine, given_token)
+    if engine is EMBEDDED:
         if tls:
             raise InvalidArgumentError(
                 "a store in a directory is reached without TLS; leave out tls=", field="tls"
             )
         from raftstate.engines.embedded import EmbeddedTransport
 
-        return partial(EmbeddedTransport, endpoint)
+        return partial(EmbeddedTransport, parsed.endpoints[0])
     if tls is None:
         tls = certificates_for(parsed)
     certificates = Certificates(Path(tls).expanduser()) if tls else None
-    if endpoint.startswith(ETCD):
+    if engine is ETCD:
         from raftstate.engines.etcd import EtcdTransport
 
         return partial(EtcdTransport, certificates)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Awaitable, Callable
 from itertools import count
-from typing import TYPE_CHECKING, TypeVar, cast
+from typing import TYPE_CHECKING, TypeVar
 
 from raftstate.client.api.kv import KvCalls
 from raftstate.client.api.members import MemberCalls
@@ -13,8 +13,8 @@ from raftstate.client.api.models.models import ModelCalls
 from raftstate.client.api.nodes import NodeCalls
 from raftstate.client.api.times import TimeCalls
 from raftstate.client.api.users import UserCalls
+from raftstate.client.connection.engine import require_nodes
 from raftstate.client.connection.methods import LEASES
-from raftstate.client.connection.url import require_nodes
 from raftstate.client.coordination.election import AsyncElection
 from raftstate.client.coordination.lease import AsyncLease
 from raftstate.client.coordination.lock import AsyncLock
@@ -32,7 +32,7 @@ from raftstate.protocol.sealed import NO_KEYS
 from raftstate.protocol.types import ForgetResult, LeaseStatus
 
 if TYPE_CHECKING:
-    from raftstate.models.base.store import Store
+    pass
 
 T = TypeVar("T")
 
@@ -55,6 +55,14 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
 
     `transport` creates the transport for its messages; `raftstate._connect` chooses it by the URL.
     """
+
+    is_one_commit = False
+    """For the models: this is not the store of a function of `together`."""
+
+    @property
+    def outside(self) -> AsyncClient:
+        """For the models: the client behind this store, which is the client itself."""
+        return self
 
     # ---- leases
 
@@ -288,4 +296,4 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
         """
         from raftstate.models.maintenance.upkeep import upkeep
 
-        return await upkeep(cast("Store", self), timeout)
+        return await upkeep(self, timeout)

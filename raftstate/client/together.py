@@ -81,6 +81,7 @@ class AsyncTogether(ModelCalls):
     def __init__(self, client: AsyncClient, timeout: float | None) -> None:
         self._client = client
         self.encryption = client.encryption
+        self.timeout_s = client.timeout_s
         self._timeout = timeout
         self._revision = 0
         self._steps = 0

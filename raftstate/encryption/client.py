@@ -12,8 +12,8 @@ from typing import Any, TypeVar
 from raftstate.client.api.kv import PORTION, KvCalls
 from raftstate.client.async_client import AsyncClient
 from raftstate.client.connection.connections import Connections, to_nodes
+from raftstate.client.connection.engine import require_nodes
 from raftstate.client.connection.transport import Transport
-from raftstate.client.connection.url import require_nodes
 from raftstate.client.txn import TxnCommand
 from raftstate.client.watch.watch import AsyncWatch
 from raftstate.encryption import comparing, forgetting, reading, writing

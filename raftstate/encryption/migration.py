@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from itertools import groupby
-from typing import NamedTuple, cast
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -25,7 +25,6 @@ from raftstate.encryption.keys import Keys, is_unsealed
 from raftstate.encryption.sealing import is_sealed
 from raftstate.errors import InvalidArgumentError, LeaseNotFoundError
 from raftstate.models.base.middleware import send
-from raftstate.models.base.store import Store
 from raftstate.models.maintenance.encrypt_rows import Mover
 from raftstate.protocol.operations import Put
 from raftstate.protocol.types import KeyValue
@@ -60,7 +59,7 @@ async def move(client: EncryptingClient, tell: Callable[[Progress], None]) -> tu
         done = Progress(0, 0, 0, 0)
         while True:
             before = done.written
-            done = await _one_pass(client, Mover(cast(Store, client), lock.held()), done, tell)
+            done = await _one_pass(client, Mover(client, lock.held()), done, tell)
             if done.written == before and not done.waiting:
                 break
             if done.written == before:
@@ -85,7 +84,7 @@ async def _one_pass(
             if change is None or not change.operations:
                 return None if change is None else False
             try:
-                return (await send(cast(Store, client), change, None)).succeeded or None
+                return (await send(client, change, None)).succeeded or None
             except LeaseNotFoundError:
                 return None
             except InvalidArgumentError as error:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import pkgutil
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, cast
+from typing import Any
 
 from asgiref.sync import sync_to_async
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
@@ -15,7 +15,6 @@ from msgspec.structs import replace
 from raftstate.errors import InvalidArgumentError
 from raftstate.integrations.django_client import client
 from raftstate.models.base import records
-from raftstate.models.base.store import Store
 from raftstate.models.codec import codec
 from raftstate.models.maintenance.cache_rows import CacheEntry, CacheRows
 
@@ -136,7 +135,7 @@ class RaftCache(BaseCache):
     def _for_each(self, call: Callable[..., Any], arguments: list[tuple[Any, ...]]) -> list[Any]:
         """Make calls of `CacheRows` at the same time, so that they travel together."""
         store = client(self._url)
-        rows = CacheRows(cast(Store, store._async))
+        rows = CacheRows(store._async)
 
         async def call_all() -> list[Any]:
             return await asyncio.gather(*(call(rows, *each) for each in arguments))

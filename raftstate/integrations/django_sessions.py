@@ -6,14 +6,13 @@ owner. As with Django's own engines, only a save moves the deadline.
 
 from __future__ import annotations
 
-from typing import Any, cast
+from typing import Any
 
 from asgiref.sync import sync_to_async
 from django.contrib.sessions.backends.base import CreateError, SessionBase, UpdateError
 from django.contrib.sessions.exceptions import SessionInterrupted
 
 from raftstate.integrations.django_client import client
-from raftstate.models.base.store import Store
 from raftstate.models.web_session.contents import Contents
 from raftstate.models.web_session.request import SessionRequest
 from raftstate.models.web_session.rows import SessionRows
@@ -47,7 +46,7 @@ class _Values(Contents):
 
 
 def _rows() -> SessionRows:
-    return SessionRows(cast(Store, client()._async), None)
+    return SessionRows(client()._async, None)
 
 
 class SessionStore(SessionBase):

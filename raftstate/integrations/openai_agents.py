@@ -29,7 +29,7 @@ import raftstate
 from raftstate.errors import DataLossError, InvalidArgumentError
 from raftstate.integrations._shared.batches import parts
 from raftstate.integrations._shared.clients import for_threads
-from raftstate.integrations._shared.retry import patient, retry_s
+from raftstate.integrations._shared.retry import RetryingStore, retry_s
 from raftstate.models.base.arguments import name_component
 from raftstate.models.base.ownership import owned
 from raftstate.models.base.scan import scan
@@ -66,7 +66,7 @@ class RaftSession:
         self._prefix = ("openai session", name)
         self._client = for_threads(store)
         self._store = owned(
-            patient(store._async), prefix_range(self._prefix), owner, what=f"session {session_id!r}"
+            RetryingStore(store._async), prefix_range(self._prefix), owner, what=f"session {session_id!r}"
         )
         self.session_id = session_id
         self.session_settings: SessionSettings | None = (

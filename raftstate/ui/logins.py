@@ -12,13 +12,12 @@ import secrets
 import socket
 import time
 from collections.abc import Awaitable, Callable
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
 from raftstate._connect import certificates_for, connect_async
 from raftstate.client import AsyncClient
 from raftstate.client.connection.url import parse_url
 from raftstate.errors import UnauthenticatedError
-from raftstate.models.base.store import Store
 from raftstate.protocol.types import RightStatus
 from raftstate.ui.spans import Span, overlap, span_of
 from raftstate.ui.status_poller import EVERY_S, StatusPoller
@@ -34,7 +33,7 @@ class Visitor:
 
     def __init__(self, client: AsyncClient, url: str | None) -> None:
         self.client = client
-        self.store = cast(Store, client)
+        self.store = client
         self.pulse = StatusPoller(client, guesses=not url)
         self.has_tls = bool(certificates_for(parse_url(url)))
         self.used_at = time.monotonic()

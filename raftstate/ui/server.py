@@ -14,7 +14,8 @@ import uvicorn
 from raftstate._util.address import is_loopback, join_address
 from raftstate._util.port_check import listen_error
 from raftstate.admin.doctor.access import is_open
-from raftstate.client.connection.url import EMBEDDED, ETCD, endpoints_of
+from raftstate.client.connection.engine import engine_of
+from raftstate.client.connection.url import endpoints_of
 from raftstate.errors import ConfigError, FailedPreconditionError
 from raftstate.ui import pages
 from raftstate.ui.app import Site
@@ -53,7 +54,7 @@ def check(settings: Settings) -> None:
         )
     if not settings.must_log_in:
         return
-    if endpoints_of(settings.url)[0].startswith((EMBEDDED, ETCD)):
+    if not engine_of(endpoints_of(settings.url)).has("users"):
         raise FailedPreconditionError(
             "this store has no users of raftstate, so nobody can log in. Leave out --host and --login"
         )

@@ -10,14 +10,13 @@ import pytest
 import raftstate
 from raftstate.errors import InvalidArgumentError
 from raftstate.integrations._shared.clients import for_asyncio, for_threads
-from raftstate.integrations._shared.retry import patient
 
 
 def test_a_wrong_client_is_refused_with_advice_how_to_get_the_right_one(
     store: raftstate.Client, async_store: raftstate.AsyncClient
 ) -> None:
     assert for_threads(store) is store
-    assert for_asyncio(async_store) == patient(async_store)
+    assert for_asyncio(async_store).outside is async_store
     for wrong, what in ((async_store, "AsyncClient"), ("embedded:state", "str"), (None, "NoneType")):
         with pytest.raises(InvalidArgumentError, match=rf"as raftstate\.connect returns it; got {what}$"):
             for_threads(wrong)  # type: ignore[arg-type]

@@ -9,7 +9,7 @@ import pytest
 import raftstate
 from raftstate.errors import DeadlineError, NoLeaderError
 from raftstate.integrations._shared import retry
-from raftstate.integrations._shared.retry import Patient, retry_s
+from raftstate.integrations._shared.retry import RetryingStore, retry_s
 
 
 class Silent:
@@ -28,14 +28,15 @@ class Silent:
     async def put(self, key: bytes, value: bytes, *, timeout: float | None) -> None:
         self.timeouts.append(timeout)
 
-    range = erase = watch = lease = None
-    """These tests don't call them."""
+    timeout_s, encryption, outside = 60, None, None
 
     def txn(self) -> Silent:
         return self
 
-    def then(self, *operations: Any) -> None:
-        pass
+    def then(self, *operations: Any) -> Silent:
+        return self
+
+    when = otherwise = then
 
     async def commit(self, *, timeout: float | None) -> None:
         self.timeouts.append(timeout)
@@ -44,29 +45,30 @@ class Silent:
 async def test_a_read_is_repeated_with_the_usual_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(retry, "_PAUSE_S", 0)
     store = Silent(DeadlineError("late"), NoLeaderError("none"))
-    assert await Patient(store, 60).get(b"k") == "found"
+    assert await RetryingStore(store).get(b"k") == "found"
     assert store.timeouts == [None] * 3
 
 
 @pytest.mark.parametrize(("wait_s", "timeout"), [(0, None), (60, 1.0)])
 async def test_a_read_fails_when_the_time_is_over(wait_s: float, timeout: float | None) -> None:
     store = Silent(DeadlineError("late"))
+    store.timeout_s = wait_s
     with pytest.raises(DeadlineError, match="late"):
-        await Patient(store, wait_s).get(b"k", timeout=timeout)
+        await RetryingStore(store).get(b"k", timeout=timeout)
 
 
 async def test_other_errors_of_a_read_are_raised_at_once() -> None:
     with pytest.raises(raftstate.DataLossError, match="damaged"):
-        await Patient(Silent(raftstate.DataLossError("damaged")), 60).get(b"k")
+        await RetryingStore(Silent(raftstate.DataLossError("damaged"))).get(b"k")
 
 
 async def test_a_write_is_sent_once_with_more_time_unless_it_has_a_timeout() -> None:
     store = Silent()
-    patient = Patient(store, 60)
-    await patient.put(b"k", b"v")
-    await patient.put(b"k", b"v", timeout=1)
-    await patient.txn().then().commit()
-    await patient.txn().then().commit(timeout=2)
+    retrying = RetryingStore(store)
+    await retrying.put(b"k", b"v")
+    await retrying.put(b"k", b"v", timeout=1)
+    await retrying.txn().then().commit()
+    await retrying.txn().then().commit(timeout=2)
     assert store.timeouts == [60, 1, 60, 2]
 
 

@@ -40,7 +40,10 @@ class MemoryStore:
     - `turns`: returns how often the next request yields to the event loop.
     """
 
+    timeout_s, encryption, is_one_commit = 10.0, None, False
+
     def __init__(self, page_max: int = 1_000, operations_max: int = 1_024) -> None:
+        self.outside = self
         self.rows: dict[bytes, KeyValue] = {}
         self.revision = 1
         self.gets = 0

@@ -7,7 +7,7 @@ import time
 from raftstate.admin.backup.layout import Moment
 from raftstate.admin.backup.locations import place_name
 from raftstate.client import AsyncClient
-from raftstate.client.connection.url import require_nodes
+from raftstate.client.connection.engine import require_nodes
 from raftstate.errors import RaftstateError
 from raftstate.protocol.backup_note import LAST_KEY, FailedBackup, LastBackup, encode, failed_key
 

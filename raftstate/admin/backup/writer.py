@@ -39,7 +39,7 @@ from raftstate.admin.backup.pending import SETTLE_S, PendingChanges, memory_byte
 from raftstate.admin.backup.status_notes import note_success
 from raftstate.admin.backup.times import Times, latest
 from raftstate.client import AsyncClient, AsyncLock
-from raftstate.client.connection.url import require_nodes
+from raftstate.client.connection.engine import require_nodes
 from raftstate.errors import (
     DataLossError,
     DeadlineError,

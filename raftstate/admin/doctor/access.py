@@ -10,7 +10,8 @@ from raftstate._connect import certificates_for, connect
 from raftstate._util.address import is_loopback, split_address
 from raftstate.admin.doctor.finding import Finding, note, ok, warning
 from raftstate.client import NodeStatus
-from raftstate.client.connection.url import EMBEDDED, ETCD, parse_url
+from raftstate.client.connection.engine import engine_of
+from raftstate.client.connection.url import parse_url
 from raftstate.config.settings import NodeSettings
 from raftstate.errors import UnauthenticatedError
 from raftstate.protocol.backup_note import LAST_KEY
@@ -29,8 +30,8 @@ def diagnose(
 ) -> Iterator[Finding]:
     """Yield findings about a running cluster. `nodes`: their answers. `url`, `tls`: see `connect`."""
     parsed = parse_url(url)
-    if parsed.endpoints[0].startswith((EMBEDDED, ETCD)):
-        return  # these have no users
+    if not engine_of(parsed.endpoints).has("users"):
+        return
     has_tls = tls is not None or bool(certificates_for(parsed))
     members = {member.client_address for node in nodes for member in node.members}
     yield judge_users(is_open(url, timeout_s, tls), members, has_tls)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 from dataclasses import dataclass
-from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -13,7 +12,8 @@ from raftstate._connect import connect
 from raftstate._util.permissions import entries
 from raftstate.cli._shared.common import JsonOption, print_json, print_table, print_text
 from raftstate.client import Client
-from raftstate.client.connection.url import EMBEDDED, endpoints_of
+from raftstate.client.connection.engine import engine_of
+from raftstate.client.connection.url import endpoints_of, folder_of
 from raftstate.protocol.limits import TIMEOUT_S_DEFAULT, TIMEOUT_S_MAX
 
 if TYPE_CHECKING:
@@ -48,9 +48,9 @@ class ClusterOptions:
 
     def client(self) -> Client:
         """Return a client of the cluster, to be used in `with`."""
-        endpoint = endpoints_of(self.url)[0]
-        folder = Path(endpoint.removeprefix(EMBEDDED).partition("?")[0])
-        begins = endpoint.startswith(EMBEDDED) and not (os.path.isdir(folder) and entries(folder))
+        endpoints = endpoints_of(self.url)
+        folder, _ = folder_of(endpoints[0])
+        begins = engine_of(endpoints).has("folder") and not (os.path.isdir(folder) and entries(folder))
         client = connect(self.url, timeout=self.timeout)
         if begins:
             # Say it on stderr: otherwise a mistyped directory looks like a store without the requested key.

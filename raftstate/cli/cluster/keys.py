@@ -7,7 +7,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime
-from typing import Annotated, cast
+from typing import Annotated
 
 import msgspec
 import typer
@@ -26,12 +26,11 @@ from raftstate.cli._shared.common import (
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.cli.cluster.erase import members_after_erase
 from raftstate.client import Client
-from raftstate.client.connection.url import ETCD
+from raftstate.client.connection.engine import engine_of
 from raftstate.encryption import managing, migration
 from raftstate.encryption.client import EncryptingClient
 from raftstate.encryption.keyring import Keyring, new_master_key
 from raftstate.models.base.arguments import owner_component
-from raftstate.models.base.store import Store
 from raftstate.models.base.tuples import pack
 from raftstate.models.memory.rows import KIND as MEMORY
 from raftstate.protocol.escapes import escaped
@@ -111,7 +110,7 @@ def init(options: ClusterOptions, move: bool = False, wait: bool = False) -> Non
         written, index = client._run(migration.move(inner, progress))
         fields: dict[str, object] = {"phase": "encrypted", "written": written, "index": index}
         text = f"wrote {written:,} rows; {_NEXT['encrypted']}. Earlier backups still hold values in clear"
-        if client.endpoints[0].startswith(ETCD):
+        if not engine_of(client.endpoints).has("nodes"):
             options.tell(fields, f"{text}, and so does the etcd until you compact and defragment it")
         else:
             _tell_with_members(options, client, fields, text, index, wait)
@@ -125,7 +124,7 @@ def add(options: ClusterOptions, owner: Annotated[str, typer.Argument(show_defau
     """
     with _with_keys(options) as (client, inner):
         key = client._run(inner.encryption.owner(checked_owner(owner), None))
-        right = "rw " + escaped(pack((MEMORY, owner_component(owner, MEMORY, cast(Store, inner)))))
+        right = "rw " + escaped(pack((MEMORY, owner_component(owner, MEMORY, inner))))
     options.tell(
         {"id": key.key_id.hex(), "memory_right": right},
         f"{owner!r} has the key {key.key_id.hex()}. The right to the owner's memories: {shlex.quote(right)}",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, cast
+from typing import Annotated
 
 import typer
 from rich.text import Text
@@ -11,7 +11,6 @@ from raftstate._util.sync_wrapper import SyncIterator
 from raftstate.cli._shared.common import group, new_table, print_json, print_table, printable
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.errors import InvalidArgumentError, OutOfRangeError
-from raftstate.models.base.store import Store
 from raftstate.models.web_session.rows import HANDLE_LENGTH, SessionRows, has_letters
 from raftstate.models.web_session.web_session import time_of
 
@@ -29,7 +28,7 @@ def list_sessions(options: ClusterOptions, owner: OwnerOption = None) -> None:
     """
     table = new_table("session", "owner", "created (UTC)", "used", "expires")
     with options.client() as client:
-        rows = SessionRows(cast(Store, client._async), None)
+        rows = SessionRows(client._async, None)
         for record in SyncIterator(rows.living(owner), client._run):
             times = {
                 "created_at": time_of(record.created_ms),
@@ -67,7 +66,7 @@ def end(
             field="handle",
         )
     with options.client() as client:
-        rows = SessionRows(cast(Store, client._async), None)
+        rows = SessionRows(client._async, None)
         handles = [handle] if handle else [each.id for each in SyncIterator(rows.living(owner), client._run)]
         ended = [each for each in handles if client._run(rows.end(each))]
     if handle and not ended:

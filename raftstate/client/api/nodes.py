@@ -8,10 +8,11 @@ from typing import Literal
 
 from raftstate.client.api.base import STATUS_S_MAX, BaseClient
 from raftstate.client.connection.discovery import check_one_cluster
+from raftstate.client.connection.engine import engine_of, require_nodes
 from raftstate.client.connection.errors import RpcFailure
 from raftstate.client.connection.leader import LeaderTracker, stranger
 from raftstate.client.connection.methods import DEFRAGMENT, TRANSFER_LEADER
-from raftstate.client.connection.url import EMBEDDED, endpoints_of, require_nodes
+from raftstate.client.connection.url import endpoints_of
 from raftstate.errors import InvalidArgumentError, NoLeaderError
 from raftstate.pb.v1 import cluster_pb2
 from raftstate.protocol import limits
@@ -61,9 +62,9 @@ class NodeCalls(BaseClient):
         """
         timeout_s = self._timeout_s(timeout)
         asked = self.endpoints if endpoint is None else endpoints_of(endpoint)
-        if (
-            asked[0].startswith(EMBEDDED) or self.endpoints[0].startswith(EMBEDDED)
-        ) and asked != self.endpoints:
+        if asked != self.endpoints and not all(
+            engine_of(each).has("addresses") for each in (asked, self.endpoints)
+        ):
             raise InvalidArgumentError(
                 f"this client can't ask {endpoint!r}: an embedded store has only one node; leave out"
                 " endpoint",

@@ -5,8 +5,8 @@ from __future__ import annotations
 from datetime import datetime
 
 from raftstate.client.api.base import BaseClient
+from raftstate.client.connection.engine import require_nodes
 from raftstate.client.connection.methods import REVISION_AT
-from raftstate.client.connection.url import require_nodes
 from raftstate.errors import InvalidArgumentError
 from raftstate.pb.v1 import kv_pb2
 from raftstate.protocol.limits import TIME_S_MAX

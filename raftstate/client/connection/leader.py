@@ -27,10 +27,11 @@ from collections.abc import Callable, Iterable
 import grpc
 
 from raftstate.client.connection.discovery import MOMENT_S, Discovery
+from raftstate.client.connection.engine import engine_of
 from raftstate.client.connection.errors import RpcFailure, TlsFailure
 from raftstate.client.connection.methods import STATUS
 from raftstate.client.connection.transport import Transport
-from raftstate.client.connection.url import EMBEDDED, URL_DEFAULT
+from raftstate.client.connection.url import URL_DEFAULT
 from raftstate.errors import ConfigError, NoLeaderError, RaftstateError, WrongClusterError
 from raftstate.pb.v1 import cluster_pb2, common_pb2
 
@@ -171,7 +172,7 @@ class LeaderTracker:
 
     def learn_members(self, members: Iterable[cluster_pb2.Member], header: common_pb2.ResponseHeader) -> None:
         """Learn the members' addresses from a reply, unless a later state has already told them."""
-        if header.applied_index < self._learned_index or self._given[0].startswith(EMBEDDED):
+        if header.applied_index < self._learned_index or not engine_of(self._given).has("addresses"):
             return
         addresses = dict.fromkeys(member.client_address for member in members if member.client_address)
         if addresses:

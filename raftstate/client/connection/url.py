@@ -8,20 +8,17 @@ from __future__ import annotations
 
 import os
 import re
+from pathlib import Path
 from typing import NamedTuple
 from urllib.parse import unquote
 
 from raftstate._util.address import split_address
-from raftstate.errors import ConfigError, InvalidArgumentError, UnimplementedError
+from raftstate.client.connection.engine import EMBEDDED, ETCD
+from raftstate.errors import ConfigError, InvalidArgumentError
 
 ENVIRONMENT_VARIABLE = "RAFTSTATE_URL"
 URL_DEFAULT = "raftstate://127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003"
 """The nodes of `raftstate dev`."""
-
-EMBEDDED = "embedded:"
-"""The scheme for a node within the process."""
-ETCD = "etcd://"
-"""The scheme for an etcd. Each of its endpoints keeps it."""
 
 _SCHEME = "raftstate://"
 _FORM = (
@@ -72,17 +69,17 @@ def parse_url(url: str | None, cluster: str | int | None = None) -> StoreUrl:
     if url is None:
         url = os.environ.get(ENVIRONMENT_VARIABLE) or URL_DEFAULT
         source = f"URL (from the environment variable {ENVIRONMENT_VARIABLE})"
-    is_etcd = url[: len(ETCD)].lower() == ETCD
+    is_etcd = url[: len(ETCD.scheme)].lower() == ETCD.scheme
     id_end = _ETCD_ID_END if is_etcd else _CLUSTER_ID_END
     given_id = 0 if cluster is None else _cluster_id(cluster, id_end)
     _refuse_secret(url, source)
-    if url.startswith(EMBEDDED):
+    if url.startswith(EMBEDDED.scheme):
         if given_id:
             raise InvalidArgumentError(
                 f"{source} {url!r} names a store by its directory; leave out cluster=", field="cluster"
             )
         return StoreUrl((_embedded(url, source),), 0)
-    scheme = ETCD if is_etcd else _SCHEME
+    scheme = ETCD.scheme if is_etcd else _SCHEME
     rest = url[len(scheme) :] if url[: len(scheme)].lower() == scheme else url
     if "://" in rest:
         raise ConfigError(f"{source} {url!r} has an unknown scheme; {_FORM}", field="url")
@@ -95,7 +92,7 @@ def parse_url(url: str | None, cluster: str | int | None = None) -> StoreUrl:
     except (ConfigError, InvalidArgumentError) as error:
         raise ConfigError(f"{source} {url!r}: {error.message}; {_FORM}", field="url") from None
     if is_etcd:
-        endpoints = [ETCD + endpoint for endpoint in endpoints]
+        endpoints = [ETCD.scheme + endpoint for endpoint in endpoints]
     if url_id and given_id not in (0, url_id):
         raise InvalidArgumentError(
             f"{source} {url!r} names another cluster than cluster={cluster!r}; give one of them",
@@ -106,7 +103,7 @@ def parse_url(url: str | None, cluster: str | int | None = None) -> StoreUrl:
 
 def _refuse_secret(url: str, source: str) -> None:
     """Raise `ConfigError` for a URL that seems to hold a token, without repeating it."""
-    if not url.startswith(EMBEDDED) and ("@" in url or _SECRET.search(url)):
+    if not url.startswith(EMBEDDED.scheme) and ("@" in url or _SECRET.search(url)):
         raise ConfigError(
             f"{source} holds a token or password; URLs end up in logs, so leave it out, and give it by"
             " RAFTSTATE_TOKEN, RAFTSTATE_TOKEN_FILE or connect(token=...)",
@@ -114,12 +111,10 @@ def _refuse_secret(url: str, source: str) -> None:
         )
 
 
-def require_nodes(endpoints: tuple[str, ...], what: str) -> None:
-    """Raise `UnimplementedError` if the store is an etcd. `what`: the feature that only raftstate's nodes
-    have.
-    """
-    if endpoints[0].startswith(ETCD):
-        raise UnimplementedError(f"this store is an etcd, and only nodes of raftstate {what}")
+def folder_of(endpoint: str) -> tuple[Path, str | None]:
+    """Return the folder in an embedded store's endpoint, and the address to listen at, if any."""
+    directory, _, query = endpoint.removeprefix(EMBEDDED.scheme).partition("?")
+    return Path(directory), query.removeprefix("listen=") or None
 
 
 def endpoints_of(url: str | None) -> tuple[str, ...]:
@@ -158,7 +153,7 @@ def _cluster_id(cluster: str | int, end: int) -> int:
 
 
 def _embedded(url: str, source: str) -> str:
-    directory, asked, query = url.removeprefix(EMBEDDED).partition("?")
+    directory, asked, query = url.removeprefix(EMBEDDED.scheme).partition("?")
     name, _, listen = query.partition("=")
     if any(part.startswith("cluster=") for part in query.split("&")):
         raise ConfigError(f"{source} {url!r} names a store by its directory; leave out cluster=", field="url")
@@ -174,4 +169,4 @@ def _embedded(url: str, source: str) -> str:
         except ConfigError as error:
             raise ConfigError(f"{source} {url!r}: {error.message}", field="url") from None
     path = os.path.realpath(os.path.expanduser(directory))
-    return EMBEDDED + path + (f"?listen={listen}" if asked else "")
+    return EMBEDDED.scheme + path + (f"?listen={listen}" if asked else "")

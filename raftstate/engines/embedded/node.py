@@ -14,7 +14,7 @@ from raftstate._util.exit_cleanup import at_end
 from raftstate._util.logs import get_logger
 from raftstate._util.loop_calls import Call, CallQueue, Outcome
 from raftstate._util.threads import OwnThread
-from raftstate.client.connection.url import EMBEDDED, endpoints_of
+from raftstate.client.connection.url import endpoints_of, folder_of
 from raftstate.config.folder import settings_alone
 from raftstate.errors import ClosedError, FailedPreconditionError, RaftstateError, StorageError
 from raftstate.server.app import Node, Restarts, Stores, either
@@ -105,9 +105,7 @@ def _share(folder: Path, listen: str | None) -> EmbeddedNode:
 
 
 def _parse(url: str) -> tuple[Path, str | None]:
-    [endpoint] = endpoints_of(url)
-    directory, _, query = endpoint.removeprefix(EMBEDDED).partition("?")
-    return Path(directory), query.removeprefix("listen=") or None
+    return folder_of(endpoints_of(url)[0])
 
 
 class EmbeddedNode:

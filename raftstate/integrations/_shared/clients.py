@@ -9,7 +9,7 @@ from typing import Any, Self, TypeVar
 import raftstate
 from raftstate._util.loop_calls import Call
 from raftstate.errors import InvalidArgumentError
-from raftstate.integrations._shared.retry import patient
+from raftstate.integrations._shared.retry import RetryingStore
 from raftstate.models.base.store import Store
 
 T = TypeVar("T")
@@ -26,7 +26,7 @@ def for_asyncio(store: raftstate.AsyncClient) -> Store:
     threads, or no client.
     """
     _check(store, raftstate.Client, "a client for asyncio, as raftstate.connect_async returns it")
-    return patient(store)
+    return RetryingStore(store)
 
 
 def _check(store: object, other: type, wanted: str) -> None:

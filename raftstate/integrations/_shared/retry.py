@@ -1,22 +1,18 @@
-"""Waits for a silent store, so that it does not end an agent's run whose answers are paid for.
-
-The client sends a write again until it is answered, and the write is applied once. So it only needs a longer
-timeout. A read is repeated instead: with a longer timeout, the client would ask another node later.
-"""
+"""Retries during an outage, so that an expensive agent run doesn't fail."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine
-from dataclasses import dataclass
-from typing import Any, ParamSpec, Self, TypeVar, cast
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, Literal, TypeVar
 
-from raftstate.client import AsyncClient
 from raftstate.errors import DeadlineError, NoLeaderError
-from raftstate.models.base.store import Encryption, Store, Txn, encryption_of
+from raftstate.models.base.change import Change
+from raftstate.models.base.middleware import MiddlewareStore, send
+from raftstate.models.base.store import Committed, Encryption, Row, Store
 from raftstate.protocol.limits import TIMEOUT_S_DEFAULT
+from raftstate.protocol.types import PutResult, RangeResult
 
-P = ParamSpec("P")
 T = TypeVar("T")
 
 RETRY_S = 60.0
@@ -33,86 +29,69 @@ def retry_s(client_timeout_s: float) -> float:
     return client_timeout_s if client_timeout_s < TIMEOUT_S_DEFAULT else max(client_timeout_s, RETRY_S)
 
 
-def patient(client: AsyncClient) -> Store:
-    """Return a client as a `Store` that waits while it is silent."""
-    return Patient(cast(Store, client), retry_s(client.timeout_s))
+class RetryingStore(MiddlewareStore):
+    """A `Store` whose calls go on for `retry_s`, unless they have a timeout of their own."""
+
+    def __init__(self, store: Store) -> None:
+        super().__init__(store, self._commit)
+        self._retry_s = retry_s(store.timeout_s)
+        self.encryption = store.encryption and _RetryingKeys(store.encryption, self)
+
+    async def get(self, key: bytes, /, **named: Any) -> Row | None:
+        """See `Store.get`."""
+        return await self.read(self.inner.get, key, **named)
+
+    async def range(self, start: bytes, end: bytes, /, **named: Any) -> RangeResult:
+        """See `Store.range`."""
+        return await self.read(self.inner.range, start, end, **named)
+
+    async def put(self, key: bytes, value: bytes, /, *, timeout: float | None = None) -> PutResult:
+        """See `Store.put`."""
+        return await self.inner.put(key, value, timeout=self.write_timeout(timeout))
+
+    async def erase(self, key: bytes, /, *, timeout: float | None = None) -> object:
+        """See `Store.erase`."""
+        return await self.inner.erase(key, timeout=self.write_timeout(timeout))
+
+    async def _commit(self, change: Change, otherwise: Sequence[Any], timeout: float | None) -> Committed:
+        return await send(self.inner, change, self.write_timeout(timeout), otherwise)
+
+    def write_timeout(self, timeout: float | None) -> float:
+        """Return the timeout for a write. Only the client can send a write again without doubling it."""
+        return self._retry_s if timeout is None else timeout
+
+    async def read(self, call: Callable[..., Awaitable[T]], *arguments: Any, **named: Any) -> T:
+        """Make a call that changes nothing, and repeat it while no node answers."""
+        now = asyncio.get_running_loop().time
+        end = now() + self._retry_s
+        while True:
+            try:
+                return await call(*arguments, **named)
+            except (DeadlineError, NoLeaderError):
+                if named.get("timeout") is not None or now() + _PAUSE_S >= end:
+                    raise
+            await asyncio.sleep(_PAUSE_S)
 
 
-@dataclass
-class Patient:
-    """A `Store` whose calls wait for up to `wait_s` seconds, unless they have a timeout of their own."""
-
-    store: Store
-    wait_s: float
-
-    def __post_init__(self) -> None:
-        self.get, self.range = self._repeating(self.store.get), self._repeating(self.store.range)
-        self.put, self.erase = self._waiting(self.store.put), self._waiting(self.store.erase)
-        self.watch, self.lease = self.store.watch, self.store.lease
-        keys = encryption_of(self.store)
-        self.encryption = None if keys is None else _PatientKeys(keys, self)
-
-    def txn(self) -> Txn:
-        """See `Store.txn`."""
-        return _PatientTxn(self.store.txn(), self)
-
-    def _repeating(self, read: Callable[P, Awaitable[T]]) -> Callable[P, Coroutine[Any, Any, T]]:
-        async def call(*args: P.args, **kwargs: P.kwargs) -> T:
-            now = asyncio.get_running_loop().time
-            end = now() + self.wait_s
-            while True:
-                try:
-                    return await read(*args, **kwargs)
-                except (DeadlineError, NoLeaderError):
-                    if kwargs.get("timeout") is not None or now() + _PAUSE_S >= end:
-                        raise
-                await asyncio.sleep(_PAUSE_S)
-
-        return call
-
-    def _waiting(self, write: Callable[P, Awaitable[T]]) -> Callable[P, Coroutine[Any, Any, T]]:
-        async def call(*args: P.args, **kwargs: P.kwargs) -> T:
-            if kwargs.get("timeout") is None:
-                kwargs["timeout"] = self.wait_s
-            return await write(*args, **kwargs)
-
-        return call
-
-
-class _PatientKeys:
+class _RetryingKeys:
     """A client's `Encryption`. Models ask it before they write, and it asks the store now and then."""
 
-    def __init__(self, keys: Encryption, store: Patient) -> None:
+    def __init__(self, keys: Encryption, store: RetryingStore) -> None:
         self._keys = keys
         self._store = store
 
-    async def phase(self, timeout: float | None) -> str:
-        return await self._store._repeating(self._keys.phase)(timeout=timeout)
+    async def phase(self, timeout: float | None) -> Literal["announced", "moving", "encrypted"]:
+        return await self._store.read(self._keys.phase, timeout=timeout)
 
     async def owner(self, name: str | None, timeout: float | None, *, returns: bool = True) -> str:
-        return await self._store._waiting(self._keys.owner)(name, timeout=timeout, returns=returns)
+        return await self._keys.owner(name, self._store.write_timeout(timeout), returns=returns)
 
     async def hash_key(self, owner: str | None, timeout: float | None) -> bytes:
-        return await self._store._waiting(self._keys.hash_key)(owner, timeout=timeout)
+        return await self._keys.hash_key(owner, self._store.write_timeout(timeout))
 
-    def __getattr__(self, name: str) -> Any:
-        """Pass on the rest, which sends nothing."""
-        return getattr(self._keys, name)
+    def hashed(self, owner: str) -> bytes | None:
+        return self._keys.hashed(owner)
 
-
-class _PatientTxn:
-    def __init__(self, txn: Txn, store: Patient) -> None:
-        self._txn = txn
-        self.commit = store._waiting(txn.commit)
-
-    def when(self, *compares: Any) -> Self:
-        self._txn.when(*compares)
-        return self
-
-    def then(self, *operations: Any) -> Self:
-        self._txn.then(*operations)
-        return self
-
-    def otherwise(self, *operations: Any) -> Self:
-        self._txn.otherwise(*operations)
-        return self
+    @property
+    def has_forgotten(self) -> bool:
+        return self._keys.has_forgotten

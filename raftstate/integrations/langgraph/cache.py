@@ -16,7 +16,7 @@ from langgraph.cache.base import BaseCache
 from raftstate.client import Client
 from raftstate.integrations._shared.clients import WithClient
 from raftstate.integrations._shared.expiry import sweep
-from raftstate.integrations._shared.retry import patient
+from raftstate.integrations._shared.retry import RetryingStore
 from raftstate.integrations.langgraph.values import pack_leaf, unpack_tree
 from raftstate.models.base.scan import delete_in_batches
 from raftstate.models.base.store import Row
@@ -54,7 +54,7 @@ class RaftCache(WithClient, BaseCache):
     ) -> None:
         super().__init__(serde=serde)
         self._open(store)
-        self._store = patient(self.client._async)
+        self._store = RetryingStore(self.client._async)
         self._now = now
 
     def get(self, keys: Sequence[Key]) -> dict[Key, Any]:

@@ -35,7 +35,7 @@ from raftstate.errors import DataLossError, InvalidArgumentError
 from raftstate.integrations._shared.batches import parts
 from raftstate.integrations._shared.clients import WithClient
 from raftstate.integrations._shared.expiry import Sweeper, sweep
-from raftstate.integrations._shared.retry import patient
+from raftstate.integrations._shared.retry import RetryingStore
 from raftstate.models.base.change import unmoved
 from raftstate.models.base.scan import scan
 from raftstate.models.base.search import NUMBER_BYTES, matches_all, nearest, packed
@@ -106,7 +106,7 @@ class RaftStore(WithClient, BaseStore):
         self._fields = _fields_to_search(index or {})
         self._open(store)
         self.ttl_config = ttl
-        self._store = patient(self.client._async)
+        self._store = RetryingStore(self.client._async)
         self._now = now
         self._sweeper: Sweeper | None = None
 

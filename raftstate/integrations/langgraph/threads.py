@@ -20,7 +20,7 @@ import raftstate
 from raftstate.client import AsyncClient
 from raftstate.errors import ConflictError, InvalidArgumentError
 from raftstate.integrations._shared.batches import parts
-from raftstate.integrations._shared.retry import patient
+from raftstate.integrations._shared.retry import RetryingStore
 from raftstate.integrations.langgraph.reading import Reader
 from raftstate.integrations.langgraph.rows import (
     CHECKPOINT,
@@ -46,7 +46,7 @@ from raftstate.integrations.langgraph.values import PART_BYTES, Pieces, Splitter
 from raftstate.models.base.chain import Link, Loaded, checksum, pack
 from raftstate.models.base.delta import in_thread
 from raftstate.models.base.ownership import OwnedThings, Prefix, hash_key
-from raftstate.models.base.store import Store, encryption_of
+from raftstate.models.base.store import Store
 from raftstate.models.maintenance.langgraph_expiry import HEAD, KIND, ThreadExpiry, digest, run_keys
 
 NO_TASK = "00000000-0000-0000-0000-000000000000"
@@ -197,7 +197,7 @@ class Threads(Reader):
     """
 
     def __init__(self, client: AsyncClient, keep_ms: int | None = None) -> None:
-        super().__init__(patient(client))
+        super().__init__(RetryingStore(client))
         self._things = OwnedThings(self.store, "thread")
         self._keep_ms = keep_ms
         self.unfinished = unfinished_of(client)
@@ -238,7 +238,7 @@ class Threads(Reader):
 
     def _named(self, place: Namespace, owner: str | None) -> tuple[Prefix, str | None]:
         """Return the arguments for `OwnedThings`. Without keys, a config's `owner` is the program's own."""
-        return (KIND, place.thread), None if encryption_of(self.store) is None else owner
+        return (KIND, place.thread), None if self.store.encryption is None else owner
 
     def stamp(self, thread: str) -> list[raftstate.Put]:
         """Return what lets the time to keep a thread begin anew, to go with a write."""

@@ -23,7 +23,7 @@ from starlette.responses import PlainTextResponse
 
 import raftstate
 from raftstate.client import AsyncClient
-from raftstate.client.connection.url import EMBEDDED, ETCD
+from raftstate.client.connection.engine import engine_of
 from raftstate.errors import InvalidArgumentError, RaftstateError, UnauthenticatedError
 from raftstate.integrations.mcp.tools import INSTRUCTIONS, Tools
 from raftstate.models import AsyncMemory
@@ -148,6 +148,6 @@ async def _on_thread(embed: Callable[..., Any], texts: list[str]) -> Any:
 
 async def _user_of(client: AsyncClient) -> str:
     """Return the name of a client's user; empty: the store has no users. Raises `UnauthenticatedError`."""
-    if client.endpoints[0].startswith((EMBEDDED, ETCD)):
+    if not engine_of(client.endpoints).has("users"):
         return ""
     return max(node.user for node in await client.status())

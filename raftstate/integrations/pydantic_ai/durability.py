@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from copy import copy
-from typing import Any, ClassVar, cast
+from typing import Any, ClassVar
 from weakref import WeakKeyDictionary
 
 from pydantic_ai.durable_exec import (
@@ -34,14 +34,12 @@ from pydantic_ai.messages import BinaryContent, FileUrl, TextContent, UserConten
 from pydantic_core import to_json
 from xxhash import xxh3_64, xxh3_64_hexdigest
 
-from raftstate.client import AsyncClient
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError
-from raftstate.integrations._shared.retry import Patient, retry_s
+from raftstate.integrations._shared.retry import RetryingStore
 from raftstate.integrations.pydantic_ai.events import Waiter
 from raftstate.models import AsyncWorkflowRun
 from raftstate.models.base.claim import Claim
-from raftstate.models.workflow.rows import CheckpointRows
-from raftstate.models.workflow.run import last_step, step_depth
+from raftstate.models.workflow.run import last_step, step_depth, with_store
 
 _counts: WeakKeyDictionary[Claim, Counter[str]] = WeakKeyDictionary()
 """For each claim, how often agents have used each name. Repeated names get a number."""
@@ -55,10 +53,7 @@ class _Journal:
     """
 
     def __init__(self, run: AsyncWorkflowRun, compare_prompts: bool) -> None:
-        self.run = copy(run)
-        wait_s = retry_s(cast(AsyncClient, run._unfenced).timeout_s)
-        self.run._store = Patient(run._store, wait_s)
-        self.run._rows = CheckpointRows(Patient(run._rows.store, wait_s), run.name)
+        self.run = with_store(run, RetryingStore)
         self._compare_prompts = compare_prompts
         self.depth = step_depth.get()
         self._counts = _counts.setdefault(run._claim, Counter())

@@ -49,7 +49,7 @@ from raftstate.models.base.log.follow import follow_log
 from raftstate.models.base.log.log import Append, Seen
 from raftstate.models.base.log.rows import OPEN
 from raftstate.models.base.ownership import with_owner
-from raftstate.models.base.store import Store, is_together
+from raftstate.models.base.store import Store
 from raftstate.models.base.ttl import Keep
 from raftstate.models.codec import codec
 from raftstate.models.conversation.conversation import AsyncConversation
@@ -368,7 +368,7 @@ class AsyncAgent:
             await self._rows.remove(old, timeout)
         if old is not None:
             self._rules.check_owner(old)
-        elif self._rules.keep_ms and not is_together(self._store):
+        elif self._rules.keep_ms and not self._store.is_one_commit:
             await self._rows.clear_some(timeout)
         now_ms = records.now_ms()
         return _Found(old, self._rules.declared(old, now_ms), history, now_ms)

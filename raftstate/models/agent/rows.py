@@ -28,7 +28,7 @@ from raftstate.models.base.log.log import Log, LogEntry
 from raftstate.models.base.middleware import send
 from raftstate.models.base.ownership import owned
 from raftstate.models.base.records import ListRow, Record, Records, id_component
-from raftstate.models.base.store import Row, Store, is_moving, outside_together, refuse_missing_keys
+from raftstate.models.base.store import Row, Store, is_moving, refuse_missing_keys
 from raftstate.models.base.tuples import Element
 from raftstate.models.codec import codec
 
@@ -266,16 +266,16 @@ class AgentRows(Records[AgentRecord]):
         log = self.log(record.id)
         # A long history does not fit into the one commit of `together`. So an expired agent is deleted
         # outside of it. That changes the record which the function has read, and the function runs again.
-        outside = outside_together(self._store) if record.has_expired else None
-        if outside is not None:
-            await AgentRows(outside).remove(record, timeout)
+        is_outside = record.has_expired and self._store.is_one_commit
+        if is_outside:
+            await AgentRows(self._store.outside).remove(record, timeout)
         if record.until_ms != _ENDED_MS:
             ended = AgentRecord(record.id, until_ms=_ENDED_MS)
             change = self.change(record, ended) + await log.prepare_delete(timeout=timeout)
             if not (done := await send(self._store, change, timeout)).succeeded:
                 return False
             record = msgspec.structs.replace(ended, revision=done.revision)
-        if outside is None:
+        if not is_outside:
             await log.clean(timeout=timeout)
         await send(self._store, self.change(record, None), timeout)  # refused if another one was faster
         return True

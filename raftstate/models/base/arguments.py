@@ -7,7 +7,7 @@ from datetime import datetime
 from typing import NamedTuple, TypeVar, cast
 
 from raftstate.errors import InvalidArgumentError
-from raftstate.models.base.store import Store, encryption_of
+from raftstate.models.base.store import Store
 from raftstate.models.base.tuples import Element, pack
 from raftstate.models.codec.datetimes import is_datetime
 from raftstate.protocol.sealed import Owner
@@ -43,7 +43,7 @@ def owner_component(owner: str, what: str, store: Store | None = None) -> Elemen
     this one function. See `Encryption.hashed` for what must come before it.
     """
     in_clear = name_component(owner, what, OWNER_BYTES_MAX, field="owner")
-    encryption = None if store is None else encryption_of(store)
+    encryption = None if store is None else store.encryption
     return (encryption and encryption.hashed(owner)) or in_clear
 
 

@@ -25,7 +25,7 @@ from raftstate.errors import ConflictError, RaftstateError
 from raftstate.models.base.change import Change, commit_all, unmoved
 from raftstate.models.base.ownership import fits
 from raftstate.models.base.scan import delete_in_batches, scan
-from raftstate.models.base.store import Lease, Row, Store, is_together
+from raftstate.models.base.store import Lease, Row, Store
 from raftstate.models.base.tuples import Element, pack, prefix_range, unpack
 from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Delete, Put
@@ -70,7 +70,7 @@ class Chunks:
 
     def release(self, id: bytes, size: int, count: int) -> Change:
         """Return the change that gives up a content of `count` pieces. Many are left to `clear`."""
-        if count <= _FEW_PIECES and not is_together(self.store):
+        if count <= _FEW_PIECES and not self.store.is_one_commit:
             return self.cut(id, 0, size) if size else Change()
         return Change((), (Put(self.key("note", id), b""),))
 
@@ -104,7 +104,7 @@ class Chunks:
 
     async def clear(self, timeout: float | None) -> None:
         """Delete the contents that are garbage."""
-        if is_together(self.store):
+        if self.store.is_one_commit:
             return  # each piece would count as a part of the one commit
         rows = {row.key: row async for row in scan(self.store, *self._span("note"), timeout=timeout)}
         writer = pack(("writer",))
@@ -169,7 +169,7 @@ class ChunkWriter:
 
     async def _begin(self) -> Change:
         puts = [Put(self.note, self._holder)]
-        if not is_together(self._pieces.store):
+        if not self._pieces.store.is_one_commit:
             self._lease = await self._pieces.store.lease(WRITER_S).__aenter__()
             puts.append(Put(self._pieces.key("note", self.id, "writer"), b"", lease=self._lease.id))
         return Change((), tuple(puts))

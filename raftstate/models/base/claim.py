@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import os
 import socket
+from collections.abc import Sequence
 from typing import Any
 
 from raftstate.errors import (
@@ -21,10 +22,11 @@ from raftstate.errors import (
     OutOfRangeError,
     RaftstateError,
 )
-from raftstate.models.base.store import Lease, Row, Store, Txn, encryption_of
+from raftstate.models.base.change import Change
+from raftstate.models.base.middleware import MiddlewareStore, send
+from raftstate.models.base.store import Committed, Lease, Row, Store
 from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Get, Put
-from raftstate.protocol.types import PutResult
 
 
 class _LoopMonitor:
@@ -166,29 +168,19 @@ class Claim:
         return f"this worker has lost {self._what}: its claim has ended, and another worker may have it{why}"
 
 
-class FencedStore:
-    """A `Store` that writes only while a claim is held, and otherwise raises `ConflictError`. A transaction
-    whose own compares fail raises it, too.
-    """
+class FencedStore(MiddlewareStore):
+    """A `Store` that writes only while a claim is held. Otherwise it refuses, or raises `ConflictError`."""
 
     def __init__(self, store: Store, claim: Claim) -> None:
-        self._store = store
+        super().__init__(store, self._commit)
         self._claim = claim
-        self.get, self.range = store.get, store.range
-        self.watch, self.lease = store.watch, store.lease
-        self.lost = claim.lost
-        self.encryption = encryption_of(store)
 
-    async def put(self, key: bytes, value: bytes, /, *, timeout: float | None = None) -> PutResult:
-        """See `Store.put`."""
-        done = await self.txn().then(Put(key, value)).commit(timeout=timeout)
-        if not done.succeeded:
-            raise self._claim.lost()
-        return PutResult(done.revision)
+    async def _commit(self, change: Change, otherwise: Sequence[Any], timeout: float | None) -> Committed:
+        return await send(self.inner, Change((self._claim.held(),)) + change, timeout, otherwise)
 
-    def txn(self) -> Txn:
-        """See `Store.txn`."""
-        return self._store.txn().when(self._claim.held())
+    def refusal(self) -> ConflictError:
+        """See `MiddlewareStore.refusal`."""
+        return self._claim.lost()
 
     async def erase(self, key: bytes, /, *, timeout: float | None = None) -> object:
         """Raise `ConflictError`: a transaction can't both compare the claim and erase."""

@@ -35,7 +35,7 @@ from raftstate.errors import (
     ResourceExhaustedError,
 )
 from raftstate.models.base.arguments import check_seconds
-from raftstate.models.base.store import Store, Watch, is_together
+from raftstate.models.base.store import Store, Watch
 
 PASSING = (NoLeaderError, DeadlineError, ResourceExhaustedError)
 """The errors that end by themselves, when the cluster is back."""
@@ -135,7 +135,7 @@ class _SharedWatch:
 
     async def now(self) -> int:
         """Return the store's revision."""
-        if is_together(self._store):
+        if self._store.is_one_commit:
             raise FailedPreconditionError("a function of together() can't read updates; do that after it")
         end = self._prefix + b"\x00"
         page = await self._store.range(self._prefix, end, limit=1, keys_only=True, skip_count=True)

@@ -1,15 +1,15 @@
-"""A store whose transactions pass through a function, which can add compares and operations to each."""
+"""The base of all stores that wrap another store."""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Self
 
+from raftstate.errors import ConflictError
 from raftstate.models.base.change import Change, claim_ended
-from raftstate.models.base.claim import FencedStore
-from raftstate.models.base.store import Committed, Store, Txn
+from raftstate.models.base.store import Committed, Lease, Row, Store, Txn, Watch
 from raftstate.protocol.operations import Put
-from raftstate.protocol.types import PutResult
+from raftstate.protocol.types import PutResult, RangeResult
 
 Middleware = Callable[[Change, Sequence[Any], float | None], Awaitable[Committed]]
 """Commits a transaction. It gets the change, the operations for a refusal, and the timeout."""
@@ -24,31 +24,62 @@ async def send(
 
 
 class MiddlewareStore:
-    """A `Store` that lets `hook` commit its writes."""
+    """A `Store` that commits its writes by `middleware`, and passes all else on to the `inner` store.
 
-    def __init__(self, store: Store, hook: Middleware) -> None:
-        self._store = store
-        self._hook = hook
+    The middleware can add compares and operations to each write. A subclass can also replace other calls.
+    """
+
+    def __init__(self, inner: Store, middleware: Middleware) -> None:
+        self.inner = inner
+        self.encryption = inner.encryption
+        self.timeout_s = inner.timeout_s
+        self.outside = inner.outside
+        self._middleware = middleware
+
+    @property
+    def is_one_commit(self) -> bool:
+        """See `Store.is_one_commit`."""
+        return self.inner.is_one_commit
+
+    async def get(self, key: bytes, /, **named: Any) -> Row | None:
+        """See `Store.get`."""
+        return await self.inner.get(key, **named)
+
+    async def range(self, start: bytes, end: bytes, /, **named: Any) -> RangeResult:
+        """See `Store.range`."""
+        return await self.inner.range(start, end, **named)
 
     async def put(self, key: bytes, value: bytes, /, *, timeout: float | None = None) -> PutResult:
         """See `Store.put`."""
-        done = await self._hook(Change((), (Put(key, value),)), (), timeout)
+        done = await self._middleware(Change((), (Put(key, value),)), (), timeout)
         if not done.succeeded:
-            raise self._store.lost() if isinstance(self._store, FencedStore) else claim_ended()
+            raise self.refusal()
         return PutResult(done.revision)
 
     def txn(self) -> Txn:
         """See `Store.txn`."""
-        return _Txn(self._hook)
+        return _Txn(self._middleware)
 
-    def __getattr__(self, name: str) -> Any:
-        """Pass on the other calls, which put nothing."""
-        return getattr(self._store, name)
+    async def erase(self, key: bytes, /, *, timeout: float | None = None) -> object:
+        """See `Store.erase`."""
+        return await self.inner.erase(key, timeout=timeout)
+
+    def watch(self, key: bytes | None = None, /, **named: Any) -> Watch:
+        """See `Store.watch`."""
+        return self.inner.watch(key, **named)
+
+    def lease(self, ttl: float) -> Lease:
+        """See `Store.lease`."""
+        return self.inner.lease(ttl)
+
+    def refusal(self) -> ConflictError:
+        """Return the error for a refused put. Only a claim's compare can refuse one."""
+        return self.inner.refusal() if isinstance(self.inner, MiddlewareStore) else claim_ended()
 
 
 class _Txn:
-    def __init__(self, hook: Middleware) -> None:
-        self._hook = hook
+    def __init__(self, middleware: Middleware) -> None:
+        self._middleware = middleware
         self._change = Change()
         self._otherwise: list[Any] = []
 
@@ -65,4 +96,4 @@ class _Txn:
         return self
 
     async def commit(self, *, timeout: float | None = None) -> Committed:
-        return await self._hook(self._change, self._otherwise, timeout)
+        return await self._middleware(self._change, self._otherwise, timeout)

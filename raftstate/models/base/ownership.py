@@ -14,12 +14,12 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
-from typing import Any, cast
+from typing import Any
 
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.base.change import Change
 from raftstate.models.base.middleware import MiddlewareStore, send
-from raftstate.models.base.store import Committed, Encryption, Row, Store, encryption_of
+from raftstate.models.base.store import Committed, Encryption, Row, Store
 from raftstate.models.base.tuples import Element, prefix_range
 from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Get, Put
@@ -54,19 +54,19 @@ def owned(
         has_expired: for a model whose writes replace the row of an expired thing. That row names no owner.
         follows: don't keep to an owner. This is for those who only clean up.
     """
-    encryption = encryption_of(store)
+    encryption = store.encryption
     if encryption is None:
         if owner is not None and named is None:
             raise owner_needs_keys(checked_owner(owner))
         return store
     span = (span, b"") if isinstance(span, bytes) else span
     given = None if owner is None else checked_owner(owner)
-    return cast(Store, OwnedStore(unowned(store), encryption, span, given, what, named, has_expired, follows))
+    return OwnedStore(unowned(store), encryption, span, given, what, named, has_expired, follows)
 
 
 def unowned(store: Store) -> Store:
     """Return the store below that of a thing."""
-    return store._store if isinstance(store, OwnedStore) else store
+    return store.inner if isinstance(store, OwnedStore) else store
 
 
 def owner_in(store: Store) -> str | None:
@@ -106,7 +106,7 @@ class OwnedStore(MiddlewareStore):
         follows: bool,
     ) -> None:
         super().__init__(store, self.commit)
-        self.encryption = encryption
+        self.encryption: Encryption = encryption
         self._start, self._end = span
         self.given = given
         self._what = what
@@ -124,7 +124,7 @@ class OwnedStore(MiddlewareStore):
 
     async def get(self, key: bytes, /, **named: Any) -> Row | None:
         """See `Store.get`."""
-        row = await self._store.get(key, **named)
+        row = await self.inner.get(key, **named)
         if named.get("revision") is None and self._covers(key):
             if row is not None or not self._end:
                 self._saw(row)
@@ -134,7 +134,7 @@ class OwnedStore(MiddlewareStore):
 
     async def range(self, start: bytes, end: bytes, /, **named: Any) -> RangeResult:
         """See `Store.range`."""
-        page = await self._store.range(start, end, **named)
+        page = await self.inner.range(start, end, **named)
         if page.kvs and not named.get("keys_only") and self._covers(page.kvs[0].key):
             self._saw(page.kvs[0])
         return page
@@ -183,7 +183,7 @@ class OwnedStore(MiddlewareStore):
 
     async def _look(self, timeout: float | None) -> None:
         end = self._end or self._start + b"\x00"
-        page = await self._store.range(self._start, end, limit=1, skip_count=True, timeout=timeout)
+        page = await self.inner.range(self._start, end, limit=1, skip_count=True, timeout=timeout)
         self._take(page.kvs[0] if page.kvs else None)
 
     async def with_owner(self, change: Change, timeout: float | None) -> Change:
@@ -204,10 +204,10 @@ class OwnedStore(MiddlewareStore):
         while True:
             sent = await self.with_owner(change, timeout)
             if sent is change:
-                return await send(self._store, change, timeout, otherwise)
+                return await send(self.inner, change, timeout, otherwise)
             compared = self._row
             key = compared[0] if compared else None if self._end else self._start
-            done = await send(self._store, sent, timeout, (*otherwise, *([] if key is None else [Get(key)])))
+            done = await send(self.inner, sent, timeout, (*otherwise, *([] if key is None else [Get(key)])))
             if done.succeeded:
                 if compared is None:
                     self._made(sent, done.revision)

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 from types import TracebackType
-from typing import Any, Literal, Protocol, Self, cast
+from typing import Any, Literal, Protocol, Self
 
 from raftstate.errors import ConfigError, PermissionDeniedError
 from raftstate.protocol.sealed import NO_KEYS
@@ -26,17 +26,14 @@ class Committed(Protocol):
     @property
     def revision(self) -> int:
         """The store's revision after the transaction."""
-        ...
 
     @property
     def succeeded(self) -> bool:
         """Whether all compares held."""
-        ...
 
     @property
     def responses(self) -> Sequence[Any]:
         """The result of each operation that ran: a `Row` or None for a get, a `RangeResult` for a range."""
-        ...
 
 
 class Txn(Protocol):
@@ -44,19 +41,15 @@ class Txn(Protocol):
 
     def when(self, *compares: Any) -> Self:
         """Add conditions from `raftstate.where`, which must all hold."""
-        ...
 
     def then(self, *operations: Any) -> Self:
         """Add operations that run if all compares hold."""
-        ...
 
     def otherwise(self, *operations: Any) -> Self:
         """Add operations that run if a compare does not hold."""
-        ...
 
     async def commit(self, *, timeout: float | None = None) -> Committed:
         """Run the transaction in one step, exactly once."""
-        ...
 
 
 class Lease(Protocol):
@@ -65,7 +58,6 @@ class Lease(Protocol):
     @property
     def id(self) -> int:
         """Its id, once it is granted."""
-        ...
 
     async def __aenter__(self) -> Self: ...
 
@@ -75,11 +67,9 @@ class Lease(Protocol):
 
     def check(self) -> None:
         """Raise `LeaseNotFoundError` if the lease has ended, or may have."""
-        ...
 
     async def wait_ended(self) -> Exception:
         """Wait until `check` raises, and return that error."""
-        ...
 
 
 class Event(Protocol):
@@ -88,22 +78,18 @@ class Event(Protocol):
     @property
     def kind(self) -> Literal["put", "delete"]:
         """The kind of change."""
-        ...
 
     @property
     def key(self) -> bytes:
         """The whole key."""
-        ...
 
     @property
     def value(self) -> bytes:
         """The new value; empty for a delete."""
-        ...
 
     @property
     def revision(self) -> int:
         """The revision of the change."""
-        ...
 
 
 class Watch(Protocol):
@@ -127,15 +113,31 @@ class Store(Protocol):
     indefinite.
     """
 
+    @property
+    def timeout_s(self) -> float:
+        """The default timeout."""
+
+    @property
+    def encryption(self) -> Encryption | None:
+        """The keys of the store's client; None: it has none."""
+
+    @property
+    def is_one_commit(self) -> bool:
+        """Whether this is the store of a running function of `together`. That has no leases and no watches,
+        and all that it writes must fit into one commit.
+        """
+
+    @property
+    def outside(self) -> Store:
+        """The client behind this store. Its reads are no part of a `together`."""
+
     async def get(
         self, key: bytes, /, *, revision: int | None = None, timeout: float | None = None
     ) -> Row | None:
         """Return the pair of `key` at a revision (None: the latest), or None."""
-        ...
 
     async def put(self, key: bytes, value: bytes, /, *, timeout: float | None = None) -> PutResult:
         """Write `value` under `key`."""
-        ...
 
     async def range(
         self,
@@ -152,15 +154,12 @@ class Store(Protocol):
         """Return up to `limit` pairs of [start, end) at a revision (None: the latest). With `skip_count` the
         store does not look at the keys behind them.
         """
-        ...
 
     def txn(self) -> Txn:
         """Begin a transaction."""
-        ...
 
     async def erase(self, key: bytes, /, *, timeout: float | None = None) -> object:
         """Delete a key with its history, and forget all other history up to now."""
-        ...
 
     def watch(
         self,
@@ -172,11 +171,9 @@ class Store(Protocol):
         kinds: Literal["put", "delete"] | None = None,
     ) -> Watch:
         """Watch a key, or all keys with a prefix, from a revision on (None: from now on)."""
-        ...
 
     def lease(self, ttl: float) -> Lease:
         """Return a lease that lives for `ttl` seconds unless renewed. Nothing is sent yet."""
-        ...
 
 
 class Encryption(Protocol):
@@ -184,7 +181,6 @@ class Encryption(Protocol):
 
     async def phase(self, timeout: float | None) -> Literal["announced", "moving", "encrypted"]:
         """Return whether values are still written in clear, are still read in clear, or neither."""
-        ...
 
     async def owner(self, name: str | None, timeout: float | None, *, returns: bool = True) -> str:
         """Return the `Owner` for a name, who gets a key if there is none; for None, that of the store.
@@ -192,42 +188,33 @@ class Encryption(Protocol):
         Raises `NeededKeyMissingError` for an `Owner` who was forgotten. Without `returns`, also for a name
         that was forgotten and has no new key.
         """
-        ...
 
     async def hash_key(self, owner: str | None, timeout: float | None) -> bytes:
         """Return a key for hashing an owner's texts. It is destroyed with the owner's key."""
-        ...
 
     def hashed(self, owner: str) -> bytes | None:
         """Return what stands for an owner's name in keys; None: the store still writes in clear. This needs
         an earlier call to the store, or `load_keys`.
         """
-        ...
 
     @property
     def has_forgotten(self) -> bool:
         """Whether an owner was ever forgotten, as of the last read."""
-        ...
 
 
 HASHED_OWNER_BYTES = 16
 """The size of `Encryption.hashed`. The hash that stands for a long name has another."""
 
 
-def encryption_of(store: Store) -> Encryption | None:
-    """Return the keys of a store's client; None: it has none."""
-    return getattr(store, "encryption", None)
-
-
 async def load_keys(store: Store, timeout: float | None) -> None:
     """Prepare for `Encryption.hashed`, if the store's client has keys."""
-    if (encryption := encryption_of(store)) is not None:
+    if (encryption := store.encryption) is not None:
         await encryption.phase(timeout)
 
 
 async def is_moving(store: Store, timeout: float | None) -> bool:
     """Return whether keys may have owners' names both in clear and hashed."""
-    encryption = encryption_of(store)
+    encryption = store.encryption
     return encryption is not None and await encryption.phase(timeout) == "moving"
 
 
@@ -235,22 +222,10 @@ async def refuse_missing_keys(store: Store, timeout: float | None) -> None:
     """Raise `ConfigError` if a store is encrypted, and its client has no keys. Call this when nothing stands
     under an owner's name: such a store has a hash in its place, so the owner may well have something.
     """
-    if encryption_of(store) is None:
+    if store.encryption is None:
         with suppress(PermissionDeniedError):  # all roles of an encrypted store may read that row
-            if await (outside_together(store) or store).get(REQUIRED, timeout=timeout) is not None:
+            if await store.outside.get(REQUIRED, timeout=timeout) is not None:
                 raise ConfigError(
                     f"this store is encrypted, and a client without keys can't find owners; {NO_KEYS}",
                     field="keys",
                 )
-
-
-def is_together(store: Store) -> bool:
-    """Return whether this is the store of a function of `together`. That has no leases, and all that it
-    writes must fit into one commit.
-    """
-    return getattr(store, "is_one_commit", False)
-
-
-def outside_together(store: Store) -> Store | None:
-    """Return the store around a function of `together`; None: this is not the store of such a function."""
-    return cast(Any, store).outside if is_together(store) else None

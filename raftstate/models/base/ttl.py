@@ -29,7 +29,7 @@ from raftstate.models.base.middleware import MiddlewareStore, send
 from raftstate.models.base.names import asked, names_in
 from raftstate.models.base.ownership import owned
 from raftstate.models.base.scan import scan
-from raftstate.models.base.store import Committed, Row, Store, is_together
+from raftstate.models.base.store import Committed, Row, Store
 from raftstate.models.base.tuples import Element, pack, prefix_range
 from raftstate.models.codec.codec import decode_row
 from raftstate.protocol.compare import where
@@ -230,7 +230,7 @@ async def clear_few(store: Store, prefix: tuple[Element, ...], clear: Clear, tim
     """Look at the next few things of a kind, and delete those that have expired. `prefix`: of a new thing of
     that kind. A process begins there, so that short-lived ones don't all look at the same.
     """
-    if is_together(store):
+    if store.is_one_commit:
         return  # other things have no place in that commit
     kind = str(prefix[0])
     first, last = prefix_range((kind,))

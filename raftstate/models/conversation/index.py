@@ -27,7 +27,7 @@ from raftstate.models.base.log.log import Log, LogEntry
 from raftstate.models.base.log.rows import LogHead
 from raftstate.models.base.middleware import send
 from raftstate.models.base.ownership import owned
-from raftstate.models.base.store import Row, Store, encryption_of
+from raftstate.models.base.store import Row, Store
 from raftstate.models.base.ttl import FOR_EVER, GUARDED_KEYS_MAX, Stamp, clear_few, not_after, untouched
 from raftstate.models.base.tuples import Element, pack, prefix_range
 from raftstate.models.codec.codec import decode_row
@@ -259,7 +259,7 @@ class ConversationIndex:
 
 def owned_conversation(store: Store, name: str, owner: str | None = None, *, follows: bool = False) -> Store:
     """Return the store through which a conversation is written; see `base.ownership`."""
-    if encryption_of(store) is None:
+    if store.encryption is None:
         return store
     if owner is not None:
         owner_component(owner, "conversation")

@@ -26,7 +26,7 @@ from raftstate.models.base.change import Change, commit, commit_all
 from raftstate.models.base.chunks import ID_BYTES, PIECE_BYTES, Chunks, ChunkWriter, tidy_up
 from raftstate.models.base.ownership import owned, unowned
 from raftstate.models.base.records import ListRow, Record, Records
-from raftstate.models.base.store import Store, is_together
+from raftstate.models.base.store import Store
 from raftstate.protocol.operations import Delete
 
 _PLACE = ("file",)
@@ -224,7 +224,7 @@ class Files:
             await others._expire(_EXPIRED_BY_THE_WAY)
             await others.pieces.clear(self.timeout)
 
-        if not is_together(self._store):  # the commit should not depend on other files
+        if not self._store.is_one_commit:  # the commit should not depend on other files
             await tidy_up(clear())
 
     async def clear(self) -> int:

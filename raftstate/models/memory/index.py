@@ -25,7 +25,6 @@ from raftstate._util.threads import to_thread
 from raftstate.models.base import records
 from raftstate.models.base.scan import scan
 from raftstate.models.base.search import matches_all, nearest
-from raftstate.models.base.store import outside_together
 from raftstate.models.codec import codec
 from raftstate.models.codec.codec import decode_row
 from raftstate.models.memory.bm25 import WordIndex
@@ -276,11 +275,9 @@ async def search(rows: MemoryRows, query: Query) -> SearchHit:
     async with index.turn:
         size_bytes = index.size_bytes
         try:
-            outside = outside_together(rows.store)
-            if outside is not None:
-                return await _search_together(
-                    index, rows, MemoryRows(outside, rows.owner, rows.timeout), query
-                )
+            if rows.store.is_one_commit:
+                outside = MemoryRows(rows.store.outside, rows.owner, rows.timeout)
+                return await _search_together(index, rows, outside, query)
             await index.catch_up(rows, head)
             return await index.search(query)
         finally:

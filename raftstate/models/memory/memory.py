@@ -21,7 +21,7 @@ from raftstate.errors import (
 from raftstate.models.base.arguments import check_whole
 from raftstate.models.base.filters import Period, wanted_metadata
 from raftstate.models.base.records import id_component
-from raftstate.models.base.store import Store, is_together
+from raftstate.models.base.store import Store
 from raftstate.models.base.ttl import Keep, keep_ms_of
 from raftstate.models.conversation.context import estimate_tokens
 from raftstate.models.memory import index
@@ -185,7 +185,7 @@ class AsyncMemory:
         [vector] = await self._opened.vectors([query])
         asked, step = Query(query[:CHARACTERS_MAX], vector, limit, kind, wanted), self._opened.caller.step
         found = await step(index.search(self._rows, asked))
-        if found.bare and not is_together(self._rows.store) and await self._embed_some(found.bare):
+        if found.bare and not self._rows.store.is_one_commit and await self._embed_some(found.bare):
             found = await step(index.search(self._rows, asked))
         best = [AsyncRemembered(self._opened, record, relevance=score) for record, score in found.best]
         if renew:
@@ -239,7 +239,7 @@ class AsyncMemory:
         due = [each for each in used if is_worth_renewing(each._record)]
         if not due:
             return
-        if is_together(self._rows.store):
+        if self._rows.store.is_one_commit:
             del due[_RENEWED_TOGETHER_MAX:]
         ids = [each.id for each in due]
         try:

@@ -32,7 +32,7 @@ from raftstate.models.base.filters import Period, microseconds, moment_of
 from raftstate.models.base.names import asked, names
 from raftstate.models.base.records import ListRow, Record, Records, id_component
 from raftstate.models.base.scan import scan
-from raftstate.models.base.store import Row, Store, encryption_of, is_moving, refuse_missing_keys
+from raftstate.models.base.store import Row, Store, is_moving, refuse_missing_keys
 from raftstate.models.base.tuples import pack
 from raftstate.models.codec.codec import decode_row
 from raftstate.models.memory.bm25 import normalized
@@ -125,7 +125,7 @@ class MemoryRows(Records[MemoryRecord]):
 
     async def find_place(self) -> None:
         """Choose where the rows are. While a store moves, they stay where they were until they are copied."""
-        if (encryption := encryption_of(self.store)) is None:
+        if (encryption := self.store.encryption) is None:
             return
         phase, in_clear = await encryption.phase(self.timeout), (KIND, owner_component(self.owner, KIND))
         is_there = phase == "moving" and await self.read(pack((*in_clear, "about"))) is not None
@@ -157,12 +157,12 @@ class MemoryRows(Records[MemoryRecord]):
         forget.
         """
         await self.find_place()
-        if self.is_hashed and (encryption := encryption_of(self.store)) is not None:
+        if self.is_hashed and (encryption := self.store.encryption) is not None:
             self._met = await encryption.owner(self._met or self.owner, self.timeout)
 
     async def with_owner(self, change: Change) -> Change:
         """Return a change under the owner's key, if the store is encrypted."""
-        encryption = encryption_of(self.store)
+        encryption = self.store.encryption
         if encryption is None or not change.operations or await encryption.phase(self.timeout) == "announced":
             return change
         self._met = await encryption.owner(self._met or self.owner, self.timeout)

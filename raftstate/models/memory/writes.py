@@ -20,7 +20,7 @@ from raftstate.models.base import records
 from raftstate.models.base.change import Change, commit, unmoved
 from raftstate.models.base.names import names
 from raftstate.models.base.scan import delete_in_batches
-from raftstate.models.base.store import Row, Store, is_together
+from raftstate.models.base.store import Row, Store
 from raftstate.models.base.ttl import FOR_EVER, clear_all
 from raftstate.models.codec import codec
 from raftstate.models.memory.rows import (
@@ -276,7 +276,7 @@ async def write_each(
 
 async def add_all(rows: MemoryRows, facts: Sequence[Fact]) -> list[MemoryRecord]:
     """Add memories, and return them. If they expire, first delete a few that have."""
-    if any(fact.keep_ms for fact in facts) and not is_together(rows.store):
+    if any(fact.keep_ms for fact in facts) and not rows.store.is_one_commit:
         await clear_expired(rows, _CLEARED_PER_NEW * len(facts))
     return await write_each(rows, Draft.add, facts, lambda draft, fact: draft.same_key(fact.record))
 

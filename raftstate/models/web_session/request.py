@@ -12,7 +12,7 @@ from raftstate.errors import FailedPreconditionError, InvalidArgumentError, Need
 from raftstate.models.base import records
 from raftstate.models.base.change import Change, commit, unmoved
 from raftstate.models.base.middleware import send
-from raftstate.models.base.store import Row, encryption_of
+from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import pack
 from raftstate.models.codec import codec
 from raftstate.models.codec.migrations import Migrations
@@ -182,7 +182,7 @@ class SessionRequest:
         self, change: Change, old: SessionRecord | None, new: SessionRecord, written: Collection[str]
     ) -> Change:
         """Return a change under the key of the session's owner. A login takes the earlier values along."""
-        encryption, timeout = encryption_of(self.rows.store), self.rows.timeout
+        encryption, timeout = self.rows.store.encryption, self.rows.timeout
         if encryption is None or await encryption.phase(timeout) == "announced":
             return change
         is_same = old is not None and old.owner == new.owner

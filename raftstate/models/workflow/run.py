@@ -30,7 +30,7 @@ from raftstate.models.codec.migrations import Migrations
 from raftstate.models.workflow.deletion import finish_delete
 from raftstate.models.workflow.expiry import WorkflowExpiry
 from raftstate.models.workflow.reports import Listener
-from raftstate.models.workflow.rows import Loaded
+from raftstate.models.workflow.rows import CheckpointRows, Loaded
 from raftstate.models.workflow.steps import (
     Kept,
     Options,
@@ -195,8 +195,8 @@ class AsyncWorkflowRun(AsyncWorkflow):
     ) -> Self:
         """Return this run with other options for its steps.
 
-            patient = run.with_options(retries=5, timeout=30)
-            await patient.step("fetch", fetch, url)
+            retrying = run.with_options(retries=5, timeout=30)
+            await retrying.step("fetch", fetch, url)
 
         Args:
             retries: how often to repeat a step that raised.
@@ -344,3 +344,11 @@ class AsyncWorkflowRun(AsyncWorkflow):
         else:
             await put_step(self._rows, record, None)
         return kept_in(record)
+
+
+def with_store(run: AsyncWorkflowRun, wrap: Callable[[Store], Store]) -> AsyncWorkflowRun:
+    """Return a copy of a run whose steps use a wrapped store. It shares the run's claim."""
+    wrapped = copy.copy(run)
+    wrapped._store = wrap(run._store)
+    wrapped._rows = CheckpointRows(wrap(run._rows.store), run.name)
+    return wrapped

@@ -10,7 +10,7 @@ import msgspec
 from raftstate.admin.doctor import access, cluster
 from raftstate.admin.doctor.finding import Finding, Verdict, failed, note, warning
 from raftstate.client import NodeStatus
-from raftstate.client.connection.url import EMBEDDED
+from raftstate.client.connection.engine import engine_of
 from raftstate.errors import ConfigError, RaftstateError, UnimplementedError
 from raftstate.models.web_session.web_session import time_of
 from raftstate.protocol import backup_note, wrapped_keys
@@ -131,7 +131,7 @@ def _findings(visitor: Visitor) -> list[Finding]:
         return [failed("cluster", pulse.error.message, advice)]
     assert pulse.look is not None
     findings = list(cluster.judge(pulse.look))
-    if not pulse.nodes[0].endpoint.startswith(EMBEDDED):
+    if engine_of(visitor.client.endpoints).has("users"):
         addresses = {member.client_address for node in pulse.nodes for member in node.members}
         findings.append(access.judge_users(not visitor.user, addresses, visitor.has_tls))
     return findings

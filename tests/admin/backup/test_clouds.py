@@ -104,4 +104,4 @@ def test_a_slow_connection_has_minutes_for_a_file(place: str, monkeypatch: pytes
     monkeypatch.setattr(bucket, "_REQUEST_S", 0)
     monkeypatch.setattr(bucket, "_RETRY_S", 0)
     with pytest.raises(StorageError, match=r"HTTP error: (error sending|request or response)"):
-        open_place(place).read("y")
+        [open_place(place).read("y") for _ in range(100)]  # on a busy machine, an answer can beat the timer

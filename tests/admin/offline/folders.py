@@ -5,8 +5,10 @@ from __future__ import annotations
 import hashlib
 import shutil
 from pathlib import Path
+from unittest.mock import patch
 
 from raftstate import connect
+from raftstate.server.node.files import checkpoints
 
 KEYS = 200
 
@@ -22,7 +24,8 @@ def stopped(folder: Path, keys: int = KEYS) -> Path:
 def killed(folder: Path, keys: int = KEYS) -> Path:
     """Return the folder of a node as after `kill -9`: it is copied while the node runs."""
     origin = folder.with_name(folder.name + "-running")
-    with connect(f"embedded:{origin}") as client:
+    # Without a checkpoint, only the log has the keys, however slow the machine is.
+    with patch.object(checkpoints, "CHECKPOINT_NS", 10**12), connect(f"embedded:{origin}") as client:
         for number in range(keys):
             client.put(f"key{number}", b"value %d" % number)
         copied(origin, folder)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterator, Mapping
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from raftstate._util.sync_wrapper import Run, SyncIterator, SyncWrapper, blocking, opening
 
@@ -17,7 +17,7 @@ class AgentCalls:
     """A client's access to agents, whose model is imported on first use."""
 
     def agent(
-        self,
+        self: Store,
         name: str,
         *,
         states: Mapping[str, Mapping[str, str]] | None = None,
@@ -49,10 +49,10 @@ class AgentCalls:
         """
         from raftstate.models import AsyncAgent
 
-        return AsyncAgent(cast("Store", self), name, states=states, type=type, owner=owner, keep=keep)
+        return AsyncAgent(self, name, states=states, type=type, owner=owner, keep=keep)
 
     def agents(
-        self,
+        self: Store,
         *,
         state: str | None = None,
         idle: float | timedelta | None = None,
@@ -70,13 +70,15 @@ class AgentCalls:
         """
         from raftstate.models.agent.agent import agents
 
-        return agents(cast("Store", self), state, idle, owner, timeout)
+        return agents(self, state, idle, owner, timeout)
 
-    async def agent_stats(self, *, owner: str | None = None, timeout: float | None = None) -> AgentStats:
+    async def agent_stats(
+        self: Store, *, owner: str | None = None, timeout: float | None = None
+    ) -> AgentStats:
         """Return the figures of all agents, or of one owner's. This reads each of them."""
         from raftstate.models.agent.stats import agent_stats
 
-        return await agent_stats(cast("Store", self), owner, timeout)
+        return await agent_stats(self, owner, timeout)
 
 
 def _agent(inner: AsyncAgent, run: Run) -> Agent:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from datetime import timedelta
-from typing import IO, TYPE_CHECKING, Any, Literal, TypeVar, cast, overload
+from typing import IO, TYPE_CHECKING, Any, Literal, TypeVar, overload
 
 from raftstate._util.sync_wrapper import Run, SyncIterator, SyncWrapper, blocking, opening
 
@@ -44,7 +44,7 @@ class FileCalls:
         timeout: float | None = None,
     ) -> AsyncFileWriter: ...
     def file(
-        self,
+        self: Store,
         name: str,
         mode: str = "r",
         *,
@@ -80,17 +80,17 @@ class FileCalls:
         """
         from raftstate.models.files.objects import open_file
 
-        return open_file(cast("Store", self), name, mode, keep, encoding, errors, newline, timeout, owner)
+        return open_file(self, name, mode, keep, encoding, errors, newline, timeout, owner)
 
-    def files(self, prefix: str = "", *, timeout: float | None = None) -> AsyncIterator[FileInfo]:
+    def files(self: Store, prefix: str = "", *, timeout: float | None = None) -> AsyncIterator[FileInfo]:
         """Return the files whose names begin with `prefix`, in the order of their names, as an async
         iterator.
         """
         from raftstate.models.files.files import Files
 
-        return Files(cast("Store", self), timeout).listed(prefix)
+        return Files(self, timeout).listed(prefix)
 
-    def follow_file(self, name: str, *, after: str | int | None = None) -> AsyncFollower:
+    def follow_file(self: Store, name: str, *, after: str | int | None = None) -> AsyncFollower:
         """Return a file's bytes, and then those that are appended, as `tail -F` does. It need not exist yet.
 
         The kinds of updates: "data" with bytes, and "deleted", also before the bytes that replace the file.
@@ -101,13 +101,13 @@ class FileCalls:
         """
         from raftstate.models.files.follow import follow
 
-        return follow(cast("Store", self), name, after)
+        return follow(self, name, after)
 
-    async def delete_file(self, name: str, *, timeout: float | None = None) -> bool:
+    async def delete_file(self: Store, name: str, *, timeout: float | None = None) -> bool:
         """Delete a file. Return whether there was one. Readers that have it open can read on."""
         from raftstate.models.files.files import Files
 
-        return await Files(cast("Store", self), timeout).delete(name)
+        return await Files(self, timeout).delete(name)
 
 
 def _follower(inner: AsyncFollower, run: Run) -> Follower:
@@ -144,7 +144,7 @@ class SyncFileCalls(SyncWrapper[F_co]):
         from raftstate.models.files.objects import open_file
         from raftstate.models.files.sync import sync_file
 
-        store = cast("Store", self._async)
+        store: Any = self._async
         return sync_file(
             open_file(store, name, mode, keep, encoding, errors, newline, timeout, owner), self._run
         )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from raftstate._util.sync_wrapper import Run, SyncIterator, SyncWrapper, opening
 
@@ -17,7 +17,7 @@ class MemoryCalls:
     """A client's access to memory, whose model is imported on first use."""
 
     def memory(
-        self,
+        self: Store,
         owner: str,
         *,
         embed: Callable[[list[str]], Any] | None = None,
@@ -42,15 +42,15 @@ class MemoryCalls:
         """
         from raftstate.models import AsyncMemory
 
-        return AsyncMemory(cast("Store", self), owner, embed=embed, keep=keep, timeout=timeout)
+        return AsyncMemory(self, owner, embed=embed, keep=keep, timeout=timeout)
 
-    def memories(self, *, timeout: float | None = None) -> AsyncIterator[str]:
+    def memories(self: Store, *, timeout: float | None = None) -> AsyncIterator[str]:
         """Return the owners that have memories, as an async iterator. An owner whose memories have all
         expired is listed until the next `upkeep`.
         """
         from raftstate.models.memory.rows import owners
 
-        return owners(cast("Store", self), timeout)
+        return owners(self, timeout)
 
 
 def _memory(inner: AsyncMemory, run: Run) -> Memory:

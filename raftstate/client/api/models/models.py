@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Iterator, Mapping
 from datetime import datetime, timedelta
 from types import EllipsisType
-from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 from raftstate._util.sync_wrapper import Run, SyncIterator, blocking, opening
 from raftstate.client.api.models.agents import AgentCalls, SyncAgentCalls
@@ -32,7 +32,7 @@ class ModelCalls(AgentCalls, FileCalls, MemoryCalls):
     """A client's access to the state models, which are imported on first use."""
 
     def workflows(
-        self,
+        self: Store,
         *,
         status: Literal["running", "idle"] | None = None,
         tag: str | None = None,
@@ -52,10 +52,10 @@ class ModelCalls(AgentCalls, FileCalls, MemoryCalls):
         from raftstate.models.base.filters import Period
         from raftstate.models.workflow.lists import workflows
 
-        return workflows(cast("Store", self), status, tag, metadata, Period(since, until))
+        return workflows(self, status, tag, metadata, Period(since, until))
 
     def workflow(
-        self,
+        self: Store,
         name: str,
         *,
         migrations: Migrations | None = None,
@@ -93,12 +93,12 @@ class ModelCalls(AgentCalls, FileCalls, MemoryCalls):
         from raftstate.models.base.ttl import keep_ms_of
         from raftstate.models.workflow.expiry import WorkflowExpiry, owned_workflow
 
-        store = owned_workflow(cast("Store", self), name, owner)
+        store = owned_workflow(self, name, owner)
         expiry = WorkflowExpiry(store, name, keep_ms_of(keep))
         return AsyncWorkflow(store, name, migrations=migrations, on_checkpoint=on_checkpoint, expiry=expiry)
 
     def session(
-        self,
+        self: Store,
         id: str | None = None,
         *,
         keep: float | timedelta = timedelta(days=14),
@@ -123,10 +123,10 @@ class ModelCalls(AgentCalls, FileCalls, MemoryCalls):
         """
         from raftstate.models.web_session.web_session import session
 
-        return session(cast("Store", self), id, keep, migrations, timeout)
+        return session(self, id, keep, migrations, timeout)
 
     def sessions(
-        self,
+        self: Store,
         *,
         owner: str | EllipsisType = ...,
         migrations: Migrations | None = None,
@@ -142,9 +142,9 @@ class ModelCalls(AgentCalls, FileCalls, MemoryCalls):
         """
         from raftstate.models.web_session.web_session import sessions
 
-        return sessions(cast("Store", self), owner, migrations, timeout)
+        return sessions(self, owner, migrations, timeout)
 
-    def conversations(self, *, owner: str | None = None, pending: bool = False) -> AsyncIterator[str]:
+    def conversations(self: Store, *, owner: str | None = None, pending: bool = False) -> AsyncIterator[str]:
         """Return the names of conversations, as an async iterator.
 
         Args:
@@ -153,10 +153,10 @@ class ModelCalls(AgentCalls, FileCalls, MemoryCalls):
         """
         from raftstate.models import conversations
 
-        return conversations(cast("Store", self), owner, pending)
+        return conversations(self, owner, pending)
 
     async def recent_conversations(
-        self,
+        self: Store,
         owner: str,
         limit: int = 20,
         *,
@@ -179,10 +179,10 @@ class ModelCalls(AgentCalls, FileCalls, MemoryCalls):
         from raftstate.models.base.filters import Period
         from raftstate.models.conversation.lists import recent
 
-        return await recent(cast("Store", self), owner, limit, Period(since, until), timeout)
+        return await recent(self, owner, limit, Period(since, until), timeout)
 
     def conversation(
-        self,
+        self: Store,
         name: str,
         *,
         owner: str | None = None,
@@ -215,17 +215,17 @@ class ModelCalls(AgentCalls, FileCalls, MemoryCalls):
         from raftstate.models import AsyncConversation
 
         return AsyncConversation(
-            cast("Store", self), name, owner, title=title, metadata=metadata, keep=keep, migrations=migrations
+            self, name, owner, title=title, metadata=metadata, keep=keep, migrations=migrations
         )
 
-    def queues(self) -> AsyncIterator[str]:
+    def queues(self: Store) -> AsyncIterator[str]:
         """Return the names of all queues that have jobs or workers, as an async iterator."""
         from raftstate.models.queue.queue import queues
 
-        return queues(cast("Store", self))
+        return queues(self)
 
     def queue(
-        self,
+        self: Store,
         name: str,
         *,
         retries: int = 4,
@@ -256,7 +256,7 @@ class ModelCalls(AgentCalls, FileCalls, MemoryCalls):
         from raftstate.models import AsyncQueue
 
         return AsyncQueue(
-            cast("Store", self),
+            self,
             name,
             retries=retries,
             wait=wait,

@@ -31,7 +31,7 @@ from raftstate.models.base.change import Change, claim_ended, commit
 from raftstate.models.base.log.cleanup import delete_entries
 from raftstate.models.base.log.rows import OPEN, LogHead, overlap, unread
 from raftstate.models.base.scan import scan
-from raftstate.models.base.store import Row, Store, encryption_of
+from raftstate.models.base.store import Row, Store
 from raftstate.models.base.tuples import Element, pack, prefix_range, unpack
 from raftstate.models.codec.codec import decode_row
 from raftstate.protocol.compare import where
@@ -466,7 +466,7 @@ class Log:
         missing = set(wanted) - {entry.position for entry in found}
         if not missing:
             return found
-        keys = encryption_of(self._store)
+        keys = self._store.encryption
         is_forgotten = keys and keys.has_forgotten and head.past and max(missing) <= head.past[-1][1]
         now = await self.head(timeout=timeout)
         if now is not None and (now.branch, now.first) == (head.branch, head.first):
