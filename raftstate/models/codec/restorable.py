@@ -12,6 +12,7 @@ from typing import Any, get_args, get_origin
 
 import msgspec
 
+from raftstate.models.codec.datetimes import is_datetime
 from raftstate.models.codec.fields import is_record_class
 from raftstate.models.codec.plain import SavedInstance, UnsupportedError, is_plain
 from raftstate.models.codec.pydantic_models import is_model, values_of
@@ -101,6 +102,9 @@ def _compare(value: Any, sketch: Any, path: str) -> None:
 
 def _are_equal(one: Any, other: Any) -> bool:
     try:
+        if is_datetime(one) and is_datetime(other):
+            # Where clocks were set back, `==` is false for all times of another zone (PEP 495).
+            return not one - other
         return bool(one == other or (one != one and other != other))
     except Exception:  # noqa: BLE001 - some NaNs can't be compared, nor some classes with what stands for them
         return repr(one) == repr(other)

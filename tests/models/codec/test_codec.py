@@ -177,6 +177,14 @@ def test_every_state_that_can_be_encoded_decodes_to_its_own_type(state: Everythi
     assert comparable(codec.decode(raw, Everything)) == comparable(state)
 
 
+@pytest.mark.parametrize(("fold", "hour", "minute"), [(0, 14, 30), (1, 15, 0)])
+def test_a_time_that_occurs_twice_can_be_saved_in_a_class(fold: int, hour: int, minute: int) -> None:
+    at = datetime(2008, 4, 6, 1, 30, tzinfo=ZoneInfo("Australia/Lord_Howe"), fold=fold)
+    state = dataclasses.make_dataclass("Meeting", [("at", datetime), ("day", date)])(at, at.date())
+    back = codec.decode(codec.encode(state, is_typed=True), type(state))
+    assert back.at == datetime(2008, 4, 5, hour, minute, tzinfo=UTC)
+
+
 def test_an_aware_datetime_comes_back_as_the_same_instant_in_utc() -> None:
     at = datetime(2024, 5, 1, 12, tzinfo=timezone(timedelta(hours=5)))
     loaded = codec.decode(codec.encode(at))
