@@ -11,7 +11,7 @@ FIND_PYTHON := for p in python3.14 python3.13 python3.12 python3.11 python3; do 
 	if $$p -c 'import sys, venv, ensurepip; sys.exit(sys.version_info < (3, 11))' >/dev/null 2>&1; then echo $$p; break; fi; done
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo docker test test-slow prove chaos coverage verify fix proto docs bench record-sim record-chaos test-peers test-ui test-integrations mutants cases clean
+.PHONY: help setup demo docker test test-slow test-keys test-all prove chaos coverage verify fix proto docs bench record-sim record-chaos test-peers test-ui test-integrations mutants cases clean
 
 help:  ## List the targets.
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 18
@@ -36,7 +36,7 @@ $(VENV)/.dev: $(VENV)/.run
 	@echo "installing what the tests and checks need"
 	@$(PY) -m pip install $(PIP_FLAGS) -c constraints.txt -e '.[dev]'
 	@echo "compiling the tests"
-	@for part in 'tests/[a-m]*/' 'tests/[n-z]*/'; do $(PY) -m pytest -qq --collect-only $$part >/dev/null & done; wait
+	@for part in 'tests/[a-p]*/' 'tests/[q-z]*/'; do $(PY) -m pytest -qq --collect-only $$part >/dev/null & done; wait
 	@touch $@
 
 setup: $(VENV)/.dev  ## Make .venv with everything that development needs.
@@ -51,12 +51,28 @@ docker: $(VENV)/.dev  ## Kill, cut off and upgrade three nodes in containers und
 # at a time, in the order that tests/conftest.py gives them.
 PYTEST := $(PY) -m pytest -q -n 4 --dist loadfile --no-loadscope-reorder
 
-test: $(VENV)/.dev  ## Run the tests: some minutes.
-	@$(PYTEST) -m 'not slow and not prove'
+test: $(VENV)/.dev  ## Run the tests: under five minutes.
+	@$(PYTEST) -m 'not gate and not slow and not prove' $(ARGS)
 
 # ARGS="--one-in 3 --draw TEXT" takes a third of them.
 test-slow: $(VENV)/.dev  ## Run what `make test` leaves out for its length: more kinds of damage, kills and changes of members.
-	@$(PYTEST) -m slow $(ARGS)
+	@$(PYTEST) -m '(gate or slow) and not prove' $(ARGS)
+
+$(VENV)/.all: $(VENV)/.dev
+	@echo "installing all frameworks, and clients of other systems"
+	@$(PY) -m pip install $(PIP_FLAGS) --use-pep517 -c constraints.txt -e '.[all-tests]'
+	@touch $@
+
+# Keys change nothing for the other tests, because those use no models.
+WITH_KEYS := --with-keys tests/models tests/system/twins tests/integrations
+
+test-keys: $(VENV)/.all  ## Run the tests of the models and integrations on encrypted stores.
+	@$(PYTEST) -m 'not slow and not prove' $(WITH_KEYS) $(ARGS)
+
+test-all: $(VENV)/.all  ## Run every test except proofs and mutants (an hour). A skip fails unless tests/support/skips.py lists it.
+	@$(PYTEST) --strict-skips -m 'not prove'
+	@$(PYTEST) --strict-skips -m 'not prove' $(WITH_KEYS)
+	@$(PY) -m tests.integrations
 
 MINUTES ?= 60
 prove: $(VENV)/.dev  ## Run the long proofs, and then a random walk over real nodes for MINUTES (60).

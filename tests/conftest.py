@@ -16,8 +16,13 @@ from raftstate.encryption.keyring import KEYS_FILE_VARIABLE, KEYS_VARIABLE, new_
 from raftstate.models.base import sigterm
 from tests.support.commands import run  # noqa: F401 (a fixture)
 
-# Both settings would fail a test because the machine is slow at the moment.
-settings.register_profile("any machine", deadline=None, suppress_health_check=[HealthCheck.too_slow])
+pytest_plugins = ["tests.support.skips"]
+
+# A deadline and that health check would fail a test because the machine is slow at the moment. CI draws the
+# same examples every time.
+settings.register_profile(
+    "any machine", deadline=None, suppress_health_check=[HealthCheck.too_slow], derandomize="CI" in os.environ
+)
 settings.load_profile("any machine")
 
 

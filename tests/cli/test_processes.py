@@ -20,7 +20,7 @@ from raftstate.config.folder import write_node_file
 from raftstate.supervisor import LocalCluster
 from tests.support.commands import Run
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.gate, pytest.mark.processes]
 
 COMMAND = [sys.executable, "-m", "raftstate"]
 

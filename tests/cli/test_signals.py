@@ -16,7 +16,7 @@ import pytest
 from raftstate import Client, connect
 from raftstate.supervisor import LocalCluster
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.gate, pytest.mark.processes]
 
 COMMAND = [sys.executable, "-m", "raftstate"]
 END_S = 30

@@ -15,6 +15,7 @@ from tests.encryption.things import STATES, add_without_owner, fill, seen
 ANN, BOB = "ann@example.org", "bob@example.org"
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("sweep", [True, False])
 def test_all_things_of_an_owner_go_and_nothing_else(store, other, raw, sweep):
     add_without_owner(other, "his", fill(store, "his", BOB))
@@ -193,6 +194,7 @@ def test_a_file_takes_no_pieces_of_another_owner(store, other):
     assert {row.owner for row in store.scan()} == {ANN}
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("sweep", [True, False])
 def test_forks_lose_her_words_and_keep_what_others_added(store, raw, sweep):
     first = store.conversation("first", owner=BOB)

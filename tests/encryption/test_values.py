@@ -195,6 +195,7 @@ def _told(result):
     return result and [*map(_told, result.prev_kvs)]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("seed", [1, *(pytest.param(each, marks=pytest.mark.slow) for each in range(2, 12))])
 def test_random_calls_give_what_a_plain_store_gives_that_deletes_the_forgotten(store, other, tmp_path, seed):
     draw, names, owners = random.Random(seed), [b"\x01", b"a", b"b", b"c", b"d"], {}

@@ -162,6 +162,7 @@ async def test_no_model_stores_the_placeholder_of_a_revision(store: raftstate.As
     assert [row for row in (await store.range(prefix="")).kvs if placeholder in row.key + row.value] == []
 
 
+@pytest.mark.gate
 async def test_transactions_over_three_models_are_done_once_although_answers_are_lost(
     store: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:

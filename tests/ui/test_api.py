@@ -32,6 +32,7 @@ def whole(server, view, field, within=None, **query):
     return found
 
 
+@pytest.mark.gate
 def test_each_view_is_a_page_and_json_that_fits_the_openapi_document(server):
     document = server.get("openapi.json")
     names = ["me", *VIEWS, *STEPS, *WRITES, *(f"follow/{name}" for name in FOLLOWS)]

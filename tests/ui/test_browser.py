@@ -16,6 +16,7 @@ from tests.ui.browser import MISSING, chromium
 from tests.ui.serving import TIMEOUT_S, close, serving
 
 pytestmark = [
+    pytest.mark.gate,
     pytest.mark.processes,
     pytest.mark.skipif(bool(MISSING), reason="needs Debian's chromium and chromium-driver"),
 ]

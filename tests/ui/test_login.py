@@ -171,6 +171,7 @@ def test_other_machines_are_not_served_in_plain_text_or_without_users(run, clust
     assert (refused.code, "this cluster is open" in refused.err) == (1, True)
 
 
+@pytest.mark.gate
 def test_without_the_extra_the_command_says_what_to_install(run, monkeypatch):
     monkeypatch.setattr(ui, "find_spec", lambda name: None if name != "jinja2" else object())
     result = run("ui")

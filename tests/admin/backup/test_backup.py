@@ -71,6 +71,7 @@ async def test_200_restored_revisions_equal_reads_at_these_revisions(
         assert found == await pairs(client, revision), f"revision {revision}"
 
 
+@pytest.mark.gate
 @everywhere
 @pytest.mark.parametrize("seed", seeds(1, 3))
 @pytest.mark.usefixtures("small_parts")

@@ -55,6 +55,7 @@ def backup_age_s(store: Client) -> float:
     return metric(store, "raftstate_server_backup_age_seconds")
 
 
+@pytest.mark.gate
 @pytest.mark.processes
 def test_a_cluster_is_restored_from_its_backup(tmp_path: Path, run: Run) -> None:
     place, folder = tmp_path / "backup", tmp_path / "restored"

@@ -207,6 +207,7 @@ class Counted:
         self.keys += 1
 
 
+@pytest.mark.gate
 async def test_copying_keys_into_a_cluster_needs_little_memory(catalog: Catalog) -> None:
     parts, keys = 40, 1_000
     base = tuple(

@@ -71,6 +71,7 @@ async def until_stored(files: Files, revision: int) -> None:
         await asyncio.sleep(0.05)
 
 
+@pytest.mark.gate
 @everywhere
 async def test_changes_are_stored_while_everything_is_copied_again(
     client: AsyncClient, files: Files, tmp_path: Path

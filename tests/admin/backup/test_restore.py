@@ -27,6 +27,7 @@ from raftstate.server.machine.new_cluster import REVISION_STEP
 from tests.admin.backup.conftest import CONFIG, everywhere, pairs, restored, take
 
 
+@pytest.mark.gate
 @everywhere
 @pytest.mark.usefixtures("small_parts")
 async def test_damage_is_found_before_anything_is_written(

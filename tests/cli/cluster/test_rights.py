@@ -18,6 +18,8 @@ from raftstate.server.machine.users import OPERATIONS
 from raftstate.supervisor import LocalCluster
 from tests.support.commands import Run
 
+pytestmark = pytest.mark.gate
+
 READ, WRITE = "r k/", "w k/"
 READ_WORKFLOWS, WRITE_WORKFLOWS = r"r \x07workflow", r"w \x07workflow"
 READ_CHATS, WRITE_CHATS = r"r \x07conversation", r"w \x07conversation"

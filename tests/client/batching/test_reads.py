@@ -248,6 +248,7 @@ async def test_a_read_whose_copies_are_all_damaged_says_so_within_a_few_attempts
     assert len(cluster.reads) == 9
 
 
+@pytest.mark.gate
 async def test_a_read_that_no_node_answers_in_time_says_what_was_tried() -> None:
     # Long enough for the address to be tried, also on a busy machine. The reason in the message depends on
     # the system.

@@ -73,6 +73,7 @@ def test_a_hundred_kills_lose_no_acknowledged_write(tmp_path: Path) -> None:
     check_kills(tmp_path, 100)
 
 
+@pytest.mark.gate
 @pytest.mark.processes
 def test_a_server_can_continue_with_the_directory_and_then_the_program_again(tmp_path: Path) -> None:
     with LocalCluster(tmp_path / "c", nodes=1, port=0) as cluster:

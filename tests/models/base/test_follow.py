@@ -62,6 +62,7 @@ async def test_a_reader_gets_old_and_new_events_and_another_goes_on_from_any_of_
     assert await take(events.follow(after=130), 1) == told[130:]
 
 
+@pytest.mark.gate
 async def test_a_thousand_readers_share_one_watch_and_each_read(store, monkeypatch):
     await store.conversation("c").append("first")
     followers = [store.conversation("c").follow() for _ in range(1_000)]

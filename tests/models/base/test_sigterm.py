@@ -64,6 +64,7 @@ def left_by(program: str, folder: Path, tasks: int = 1) -> tuple[int, dict[str, 
         return code, saved, [name for name in names if store.workflow(name).owner()]
 
 
+@pytest.mark.gate
 @pytest.mark.processes
 @pytest.mark.parametrize(
     "program",

@@ -226,6 +226,7 @@ def count(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> An
     return request.param
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("what", WRITES)
 async def test_what_an_older_release_writes_at_any_moment_of_upkeep_stays(
     what: str, count: int, clock: Clock

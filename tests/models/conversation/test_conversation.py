@@ -542,6 +542,7 @@ with raftstate.connect(sys.argv[1], timeout=30) as store:
 """
 
 
+@pytest.mark.gate
 @pytest.mark.processes
 @pytest.mark.parametrize(
     "kills", [1, pytest.param(200, marks=[pytest.mark.prove, pytest.mark.timeout(1_800)])]

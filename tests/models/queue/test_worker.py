@@ -247,6 +247,7 @@ WORKERS = {
 }
 
 
+@pytest.mark.gate
 @pytest.mark.processes
 @pytest.mark.parametrize("kind", WORKERS)
 def test_sigterm_puts_the_job_back(tmp_path: Path, kind: str) -> None:

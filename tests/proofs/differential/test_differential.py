@@ -40,6 +40,8 @@ from tests.proofs.differential.report import shown, shown_difference
 from tests.proofs.differential.runner import Arena, run, shrink
 from tests.support.etcd_server import needs_etcd
 
+pytestmark = pytest.mark.gate
+
 SEED = 7
 OPERATIONS = 1_000
 

@@ -129,7 +129,9 @@ def product(monkeypatch: pytest.MonkeyPatch) -> None:
         (target / "raftstate" / "a.py").write_text("# sound")
         (target / "tests").mkdir()
         marks = ", ".join(f"pytest.mark.case({case})" for case in range(1, 7))
-        (target / "tests" / "test_a.py").write_text(f"pytestmark = [{marks}]\ndef test_a(): pass\n")
+        (target / "tests" / "test_a.py").write_text(
+            f"pytestmark = [pytest.mark.gate, {marks}]\ndef test_a(): pass\n"
+        )
         return target
 
     def fault_free(copied: Path) -> Outcome:

@@ -28,6 +28,7 @@ def can_trace() -> bool:
 
 
 pytestmark = [
+    pytest.mark.gate,
     pytest.mark.processes,
     pytest.mark.skipif(
         "CI" not in os.environ and not can_trace(),

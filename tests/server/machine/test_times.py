@@ -47,6 +47,7 @@ def test_only_the_last_write_of_a_second_is_kept() -> None:
     assert read_times(rig.tables) == [found.oldest, found.found]
 
 
+@pytest.mark.gate
 def test_the_table_of_times_stays_small_and_its_error_is_a_small_part_of_the_age() -> None:
     rig, draw = Rig(), random.Random(1)
     made: list[Point] = []

@@ -8,6 +8,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from raftstate.cli.models import queue_metrics
 from raftstate.config.settings import ClusterConfig, MemberConfig, NodeSettings
 from raftstate.protocol.backup_note import HOURS_MAX
@@ -26,6 +28,7 @@ def test_the_generated_pages_are_up_to_date() -> None:
     assert checked.returncode == 0, checked.stderr
 
 
+@pytest.mark.gate
 def test_the_check_names_stale_pages_and_a_run_replaces_them(tmp_path: Path) -> None:
     docs = tmp_path / "docs"
     shutil.copytree(ROOT / "docs", docs)

@@ -18,7 +18,7 @@ from raftstate.errors import RaftstateError
 from raftstate.pb.v1 import kv_pb2, kv_pb2_grpc
 from raftstate.supervisor import LocalCluster
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.gate, pytest.mark.processes]
 
 SERVING = health_pb2.HealthCheckResponse.SERVING
 NOT_SERVING = health_pb2.HealthCheckResponse.NOT_SERVING

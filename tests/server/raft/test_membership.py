@@ -245,6 +245,7 @@ def assert_consistent(config: TrackerConfig, progress: dict[int, Progress]) -> N
     assert config.voters.outgoing or not config.auto_leave
 
 
+@pytest.mark.gate
 @settings(max_examples=300, deadline=None)
 @given(commands=COMMANDS, auto_leave=st.booleans())
 def test_any_sequence_of_changes_keeps_roles_and_progress_consistent(

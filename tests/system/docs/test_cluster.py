@@ -22,6 +22,8 @@ import pytest
 from tests.system.docs.hosts import Host, hosts
 from tests.system.docs.pages import ROOT, blocks_of, typed
 
+pytestmark = pytest.mark.gate
+
 PAGE = ROOT / "docs" / "cluster.md"
 NODES = ("n1", "n2", "n3")
 ADDED = "n4"

@@ -106,6 +106,7 @@ def test_a_program_gives_the_values_in_its_comments(
     )
 
 
+@pytest.mark.gate
 def test_the_programs_on_conversations_can_share_a_store_and_run_twice(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -151,6 +152,7 @@ def test_the_shown_settings_are_valid(block: Block, tmp_path: Path) -> None:
     assert load_settings(file).name == "n1"
 
 
+@pytest.mark.gate
 @pytest.mark.processes
 @pytest.mark.usefixtures("url")
 def test_the_commands_of_the_guide_give_the_shown_output(

@@ -28,7 +28,7 @@ from tests.system.processes.load import Ledger, Load, check
 
 VALUE = b"x" * (64 << 10)
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.gate, pytest.mark.processes]
 
 with_strace = pytest.mark.skipif(
     shutil.which("strace") is None and "CI" not in os.environ, reason="strace is not installed"

@@ -122,6 +122,7 @@ async def kept(client: AsyncClient, key: str) -> bool:
 # ---- short tests. No lease ends in the first 2 s after an election, so all of these live longer.
 
 
+@pytest.mark.gate
 async def test_a_lease_does_not_end_before_its_time(shared_cluster: LocalCluster) -> None:
     leader = await asyncio.to_thread(shared_cluster.wait_for_leader)
     async with (

@@ -32,7 +32,7 @@ from raftstate.pb.v1 import common_pb2, kv_pb2, lease_pb2, session_pb2, txn_pb2,
 from raftstate.supervisor import SERVE_COMMAND, LocalCluster
 from tests.server.rpc.errors import refusal
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.gate, pytest.mark.processes]
 
 INVALID = grpc.StatusCode.INVALID_ARGUMENT
 

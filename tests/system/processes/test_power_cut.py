@@ -20,6 +20,7 @@ from tests.system.processes.load import Ledger, Load, check
 WRITES = 200
 
 pytestmark = [
+    pytest.mark.gate,
     pytest.mark.processes,
     pytest.mark.root,
     pytest.mark.skipif(

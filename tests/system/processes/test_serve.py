@@ -18,7 +18,7 @@ import pytest
 import raftstate
 from raftstate.supervisor import LocalCluster
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.gate, pytest.mark.processes]
 
 SERVE = [sys.executable, "-m", "raftstate", "serve", "--data"]
 WAIT_S = 60

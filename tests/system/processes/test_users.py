@@ -24,7 +24,7 @@ from raftstate.errors import (
 )
 from raftstate.supervisor import LocalCluster
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.gate, pytest.mark.processes, pytest.mark.timeout(300)]
 TIMEOUT_S = 30.0
 
 

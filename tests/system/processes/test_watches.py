@@ -13,7 +13,7 @@ from raftstate import AsyncClient, connect_async
 from raftstate.client.watch.stream import Watcher
 from raftstate.supervisor import LocalCluster
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.gate, pytest.mark.processes]
 
 
 @pytest.fixture

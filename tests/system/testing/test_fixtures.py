@@ -21,6 +21,7 @@ def run_suite(pytester: pytest.Pytester, tests: str) -> pytest.RunResult:
     return pytester.runpytest_subprocess("-W", "error")
 
 
+@pytest.mark.gate
 def test_each_test_gets_an_empty_store_that_is_closed_afterwards(
     pytester: pytest.Pytester,
 ) -> None:
@@ -66,6 +67,7 @@ def test_each_test_gets_an_empty_store_that_is_closed_afterwards(
     result.assert_outcomes(passed=5, failed=1)
 
 
+@pytest.mark.gate
 @pytest.mark.processes
 def test_the_cluster_fixture_survives_the_death_of_its_leader(pytester: pytest.Pytester) -> None:
     result = run_suite(

@@ -197,6 +197,7 @@ class Program:
         assert spent == sum((each.spent for each in plains.values()), Counter())
 
 
+@pytest.mark.gate
 @engines.with_seeds
 async def test_agents_do_what_their_twin_does(url, seeds, clock):
     async with raftstate.connect_async(url, timeout=60) as store:

@@ -137,6 +137,7 @@ class Writer:
         await self.answer.__aexit__(KeyError, KeyError(), None)
 
 
+@pytest.mark.gate
 @engines.with_seeds
 async def test_browsers_see_what_the_twin_has(url, seeds, monkeypatch):
     monkeypatch.setattr(answers, "PAUSE_S", 0.001)

@@ -213,6 +213,7 @@ class Program:
 LONG = pytest.mark.slow, pytest.mark.processes
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("url", "seeds"),
     [

@@ -9,6 +9,8 @@ from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
+import pytest
+
 import raftstate
 from raftstate.models import AsyncJob, AsyncQueue
 from tests.models import engines
@@ -230,6 +232,7 @@ async def leftovers(store: raftstate.AsyncClient, queue: AsyncQueue, clock: Cloc
     return [queue._rows.elements(row.key) for row in (await store.range(*queue._rows.span())).kvs]
 
 
+@pytest.mark.gate
 @engines.with_seeds
 async def test_a_queue_does_what_its_twin_does(url: str, seeds: range, clock: Clock) -> None:
     async with raftstate.connect_async(url, timeout=60) as store:

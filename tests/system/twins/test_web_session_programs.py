@@ -150,6 +150,7 @@ def url(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
             yield cluster.url
 
 
+@pytest.mark.gate
 async def test_random_requests_do_what_the_twin_does(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     async with raftstate.connect_async(url, timeout=60) as store:
         program = Program(store, seed=1)

@@ -59,6 +59,7 @@ async def test_every_checkpoint_restores_its_state_after_concurrent_operations(s
     assert len(await workflow.list()) == 1
 
 
+@pytest.mark.gate
 async def test_a_prune_that_dies_at_any_request_leaves_every_checkpoint_restorable() -> None:
     dice = random.Random(1)
     full = MemoryStore()

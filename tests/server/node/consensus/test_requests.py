@@ -111,6 +111,7 @@ def test_a_repeated_answer_to_a_forwarded_write_is_ignored() -> None:
     assert len(outcomes) == 1
 
 
+@pytest.mark.gate
 def test_large_writes_take_turns_at_the_leader_and_all_succeed() -> None:
     cluster = SimCluster(3, 18)
     leader = cluster.elect()

@@ -166,6 +166,7 @@ def what_is_wrong(state: State) -> str:
     return ""
 
 
+@pytest.mark.gate
 @pytest.mark.case(87)
 @pytest.mark.case(88)
 @pytest.mark.parametrize("twin", [False, pytest.param(True, marks=pytest.mark.slow)])

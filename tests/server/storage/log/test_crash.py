@@ -33,6 +33,7 @@ def write_until_killed(path: Path, seed: int, writes: int, held: dict[int, int])
             held.update(dict.fromkeys(range(first, last + 1), term))
 
 
+@pytest.mark.gate
 @pytest.mark.case(3)
 @pytest.mark.case(5)
 @pytest.mark.parametrize(

@@ -305,6 +305,7 @@ def open_copy(path: Path, image: bytes, *, verify_after: int = 0) -> tuple[HardS
         log.close()
 
 
+@pytest.mark.gate
 @pytest.mark.case(85)
 @pytest.mark.parametrize("step", [3, pytest.param(1, marks=pytest.mark.slow)], ids=["a third", "all"])
 def test_every_flipped_bit_of_the_meta_pages_is_noticed_or_harmless(tmp_path: Path, step: int) -> None:

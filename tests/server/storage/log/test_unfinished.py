@@ -44,6 +44,7 @@ def pages(path: Path) -> tuple[MetaPage, MetaPage]:
     return newest, other
 
 
+@pytest.mark.gate
 @pytest.mark.skipif(
     shutil.which("strace") is None and "CI" not in os.environ, reason="strace is not installed"
 )

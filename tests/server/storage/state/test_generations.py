@@ -215,6 +215,7 @@ def test_a_close_removes_the_old_generation_if_the_executor_has_shut_down(
     StateStore.open(store.path.parent).close(clean=True)
 
 
+@pytest.mark.gate
 def test_readers_on_threads_never_meet_a_closed_environment(sender: StateStore, store: StateStore) -> None:
     """Readers begin and end while generations are replaced, and each of them sees exactly one generation."""
     stop, found, errors = threading.Event(), set[int](), list[BaseException]()

@@ -117,6 +117,7 @@ def test_every_truncation_is_noticed() -> None:
             parse(WHOLE[:size])
 
 
+@pytest.mark.gate
 @given(st.data())
 @settings(max_examples=400, deadline=None)
 @pytest.mark.case(42)

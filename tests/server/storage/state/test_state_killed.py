@@ -65,6 +65,7 @@ def kill_and_compare(directory: Path, seed: int, rounds: int) -> int:
     return durable
 
 
+@pytest.mark.gate
 @pytest.mark.case(48)
 def test_state_is_exact_after_each_of_eight_kills(tmp_path: Path) -> None:
     assert kill_and_compare(tmp_path, seed=1, rounds=8) > 0

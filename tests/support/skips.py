@@ -1,0 +1,42 @@
+"""With `--strict-skips`, a test that skips fails, unless its reason is listed here."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from typing import Any
+
+import pytest
+
+ALLOWED = {
+    "only root can": "`.ci/run` runs these once more, as root",
+    "root has all rights on files": "`.ci/run` runs these as an ordinary user",
+    "no transcripts in": "etcd's transcripts are not part of this repository",
+    "from git": "a source archive has no history, so it can't run an earlier release",
+    "a store without encryption": "these also run without `--with-keys`",
+    "with keys, `raftstate keys add`": "this also runs without `--with-keys`",
+    "another node was elected meanwhile": "the test needs a leader that stays",
+}
+"""A part of a skip's message -> why that skip is acceptable."""
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--strict-skips", action="store_true", help="fail on skips that are not listed")
+
+
+def _judged(report: Any, config: pytest.Config) -> Any:
+    if report.skipped and config.getoption("strict_skips") and not hasattr(report, "wasxfail"):
+        reason = report.longrepr[2]
+        if not any(allowed in reason for allowed in ALLOWED):
+            report.outcome = "failed"
+            report.longrepr = f"{reason}\nInstall what it needs, or list the reason in tests/support/skips.py"
+    return report
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, Any]:
+    return _judged((yield), item.config)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, Any, Any]:
+    return _judged((yield), collector.config)
