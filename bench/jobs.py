@@ -158,7 +158,7 @@ async def time_looks(url: str, args: argparse.Namespace) -> dict[str, float]:
         for _, name in in_turns(list(counts), LOOKS):
             finder = JobFinder(JobRows(store, name), 1)  # a new one knows nothing of delayed jobs
             began = time.perf_counter()
-            found = await finder.look(args.tasks)
+            found = await finder.poll(args.tasks)
             took_s[name].append(time.perf_counter() - began)
             if found:
                 raise RuntimeError(f"a look has found {len(found)} jobs that are not due")

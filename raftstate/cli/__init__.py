@@ -44,14 +44,14 @@ def main() -> None:
         code = EXIT_INTERRUPTED
     except OSError as error:
         _discard_output()
-        _say(f"{error.filename}: {error.strerror}" if error.filename else error.strerror or str(error))
+        _print(f"{error.filename}: {error.strerror}" if error.filename else error.strerror or str(error))
         code = EXIT_FAILED
     sys.exit(code)
 
 
 def _run() -> int:
     if not _streams_are_open():
-        _say("stdout is closed; redirect it to /dev/null if you don't need the output")
+        _print("stdout is closed; redirect it to /dev/null if you don't need the output")
         return EXIT_FAILED
     try:
         # Import inside the block, so that interrupts and errors during loading are handled, too.
@@ -61,7 +61,7 @@ def _run() -> int:
     except SystemExit as ended:
         return ended.code if isinstance(ended.code, int) else EXIT_FAILED if ended.code else 0
     except RaftstateError as error:
-        _say(error.message)
+        _print(error.message)
         return exit_code(error)
     return 0
 
@@ -99,5 +99,5 @@ def _discard_output() -> None:
     os.close(null)
 
 
-def _say(message: str) -> None:
+def _print(message: str) -> None:
     sys.stderr.write(f"raftstate: {message}\n")

@@ -47,7 +47,7 @@ environment.
 PEER_PORT_OFFSET = 100
 """Unless ports are chosen freely, a node's peer port is its client port plus this."""
 
-_SHOWN_STRANGERS = 3
+_FOREIGN_FILES_SHOWN = 3
 _LEFTOVERS = ("node.toml.new", "new")
 """Files that an interrupted first start may leave."""
 
@@ -189,8 +189,8 @@ def check_unused(folder: Path, own: Collection[str]) -> None:
         return
     strangers = sorted({entry.name for entry in entries(folder)} - {*own})
     if strangers:
-        shown = ", ".join(strangers[:_SHOWN_STRANGERS]) + (
-            ", ..." if len(strangers) > _SHOWN_STRANGERS else ""
+        shown = ", ".join(strangers[:_FOREIGN_FILES_SHOWN]) + (
+            ", ..." if len(strangers) > _FOREIGN_FILES_SHOWN else ""
         )
         raise FailedPreconditionError(
             f"{folder} is not empty ({shown}); give an empty directory, or one that does not exist yet"

@@ -73,18 +73,18 @@ class EncryptingClient(AsyncClient):
     # ---- on the way out
 
     def _put(self, put: Put, timeout: float | None) -> Awaitable[PutResult]:
-        known, owner = self.encryption.trusted(), put.owner
-        if known is not None and not put.prev_kv and known.root.phase != "announced":
-            key = known.store_key if not owner else None if type(owner) is Owner else known.by_name.get(owner)
+        cache, owner = self.encryption.trusted(), put.owner
+        if cache is not None and not put.prev_kv and cache.root.phase != "announced":
+            key = cache.store_key if not owner else None if type(owner) is Owner else cache.by_name.get(owner)
             if key is not None:
                 return self._execute(writing.seal(put, key), timeout)
         return self._write(put, timeout)
 
     async def _put_all(self, puts: Sequence[Put], timeout: float | None) -> list[PutResult]:
-        known = await self.encryption.fresh(timeout)
+        cache = await self.encryption.fresh(timeout)
         sealed = []
         for put in puts:
-            sealed.append(await writing.sealed(self.encryption, known, put, timeout))
+            sealed.append(await writing.sealed(self.encryption, cache, put, timeout))
             if not len(sealed) % PORTION:
                 await asyncio.sleep(0)
         return await super()._put_all(sealed, timeout)
@@ -102,8 +102,8 @@ class EncryptingClient(AsyncClient):
     # ---- on the way in
 
     async def _opened(self, pair: KeyValue | None, timeout: float | None) -> KeyValue | None:
-        known = await self.encryption.for_rows(() if pair is None else (pair,), timeout)
-        return None if pair is None else known.open(pair)
+        cache = await self.encryption.for_rows(() if pair is None else (pair,), timeout)
+        return None if pair is None else cache.open(pair)
 
     async def _page(
         self, request: kv_pb2.RangeRequest, timeout: float | None, if_stale: IfStale = "forward"

@@ -53,8 +53,8 @@ async def forget(keys: Keys, owner: str, sweeps: bool, timeout: float | None) ->
 async def _destroy_key(keys: Keys, owner: str, timeout: float | None) -> bool:
     async with keys.turn(FORGOTTEN):
         while True:
-            known = await keys.refresh(timeout)
-            if known.root.phase != "encrypted":
+            cache = await keys.refresh(timeout)
+            if cache.root.phase != "encrypted":
                 raise FailedPreconditionError(
                     "this store still has values in clear, so nobody can be forgotten; run `raftstate keys"
                     " init --move` to its end"
@@ -65,15 +65,15 @@ async def _destroy_key(keys: Keys, owner: str, timeout: float | None) -> bool:
             key = found.kvs[0].key
             when = msgspec.msgpack.encode(Tombstone(time.time_ns() // 1_000_000))
             tombstone = Put(FORGOTTEN + key.removeprefix(KEYS), when)
-            root = replace(known.root, forgets=known.root.forgets + 1)
-            if await keys.replace_root(known, root, Delete(key), tombstone, timeout=timeout):
+            root = replace(cache.root, forgets=cache.root.forgets + 1)
+            if await keys.replace_root(cache, root, Delete(key), tombstone, timeout=timeout):
                 return True
 
 
 async def sweep(keys: Keys, timeout: float | None) -> int:
     """Delete the rows of all forgotten owners, and return their number. This reads the whole store."""
-    known = await keys.refresh(timeout)
-    if known.is_swept:
+    cache = await keys.refresh(timeout)
+    if cache.is_swept:
         return 0
     tombstones = keys.raw.scan(prefix=FORGOTTEN, keys_only=True, timeout=timeout)
     ids = {row.key.removeprefix(FORGOTTEN) async for row in tombstones}
@@ -83,10 +83,10 @@ async def sweep(keys: Keys, timeout: float | None) -> int:
         count += await _delete(keys.raw, [row for row in sealed if row.value[ID] in ids], timeout)
     while True:  # another sweep may have begun later, and ended earlier
         row = await keys.raw.get(SWEPT, timeout=timeout)
-        if row is not None and key_rows.decode(row, int) >= known.root.forgets:
+        if row is not None and key_rows.decode(row, int) >= cache.root.forgets:
             break
         txn = keys.raw.txn().when(where(SWEPT).mod_revision == (row.mod_revision if row else 0))
-        await txn.then(Put(SWEPT, msgspec.msgpack.encode(known.root.forgets))).commit(timeout=timeout)
+        await txn.then(Put(SWEPT, msgspec.msgpack.encode(cache.root.forgets))).commit(timeout=timeout)
     await keys.refresh(timeout)
     return count
 
@@ -98,8 +98,8 @@ async def delete_forgotten(
 
     async def clear(start: bytes, end: bytes) -> None:
         async for rows in pages(keys.raw, start, end or start + b"\x00", timeout):
-            known = await keys.for_rows(rows, timeout)
-            await _delete(keys.raw, filter(known.is_forgotten, rows), timeout)
+            cache = await keys.for_rows(rows, timeout)
+            await _delete(keys.raw, filter(cache.is_forgotten, rows), timeout)
 
     await asyncio.gather(*(clear(*each) for each in intervals))
 

@@ -82,9 +82,9 @@ class KeyCache:
 
     def emptied(self) -> KeyCache:
         """Return the same without the owners' keys."""
-        known = KeyCache(self.root, self.master, self.revision, self.store_key)
-        known.is_swept = self.is_swept
-        return known
+        cache = KeyCache(self.root, self.master, self.revision, self.store_key)
+        cache.is_swept = self.is_swept
+        return cache
 
     def can_open(self, row: KeyValue) -> bool:
         """Return whether `open` needs nothing more for this row."""
@@ -139,7 +139,7 @@ class Keys:
     def __init__(self, raw: KvCalls, keyring: Keyring) -> None:
         self.raw = raw
         self.keyring = keyring
-        self.known: KeyCache | None = None
+        self.cache: KeyCache | None = None
         """It may be outdated; see `trusted` and `fresh`."""
         self._renew_ns = self._trusted_ns = 0
         self._turns: WeakValueDictionary[Hashable, _Turns] = WeakValueDictionary()
@@ -171,7 +171,7 @@ class Keys:
 
     def trusted(self) -> KeyCache | None:
         """Return what is known, unless it is time to ask again. Any thread may call this."""
-        return self.known if now_ns() < self._renew_ns else None
+        return self.cache if now_ns() < self._renew_ns else None
 
     async def fresh(self, timeout: float | None) -> KeyCache:
         """Return what may be used for a call that has begun by now."""
@@ -183,27 +183,27 @@ class Keys:
         elif began_ns >= self._renew_ns:
             self._renew_ns = self._trusted_ns
             await self.refresh(timeout)
-        assert self.known is not None
-        return self.known
+        assert self.cache is not None
+        return self.cache
 
     async def refresh(self, timeout: float | None) -> KeyCache:
         """Read the root row. An empty store gets one."""
         asked_ns = now_ns()
         while (row := await self.raw.get(ROOT, timeout=timeout)) is None:
             await self._begin_empty_store(timeout)
-        known = self.known
-        if known is None or row.mod_revision > known.revision:
-            known = await self._read_root(row, timeout)
-        elif len(known.by_id) + len(known.ciphers) > 2 * _KNOWN_MAX:
-            known = known.emptied()
-        if not known.is_swept:
+        cache = self.cache
+        if cache is None or row.mod_revision > cache.revision:
+            cache = await self._read_root(row, timeout)
+        elif len(cache.by_id) + len(cache.ciphers) > 2 * _KNOWN_MAX:
+            cache = cache.emptied()
+        if not cache.is_swept:
             swept = await self.raw.get(SWEPT, timeout=timeout)
-            known.is_swept = swept is not None and key_rows.decode(swept, int) >= known.root.forgets
-        if self.known is None or known.revision >= self.known.revision:
-            self.known = known
+            cache.is_swept = swept is not None and key_rows.decode(swept, int) >= cache.root.forgets
+        if self.cache is None or cache.revision >= self.cache.revision:
+            self.cache = cache
         if (until_ns := asked_ns + int(TRUST_S * 1e9)) > self._trusted_ns:
             self._trusted_ns, self._renew_ns = until_ns, asked_ns + int(TRUST_S * _RENEWED_AFTER * 1e9)
-        return self.known
+        return self.cache
 
     async def outlast_trust(self) -> None:
         """Wait until all clients ask for the root row again."""
@@ -211,7 +211,7 @@ class Keys:
 
     async def _read_root(self, row: KeyValue, timeout: float | None) -> KeyCache:
         root, master = await key_rows.unwrap(self.keyring, row, Root)
-        if root.phase == "announced" and self.known is not None and self.known.root.phase != "announced":
+        if root.phase == "announced" and self.cache is not None and self.cache.root.phase != "announced":
             raise DataLossError("an old root row of the keys was put back, which asks for values in clear")
         own = await self.raw.get(KEYS + root.store_key_id, timeout=timeout)
         if own is None:
@@ -247,54 +247,54 @@ class Keys:
 
     async def replace_root(
         self,
-        known: KeyCache,
+        cache: KeyCache,
         root: Root,
         *beside: Put | Delete,
         master: str = "",
         timeout: float | None = None,
     ) -> bool:
-        """Write the root row, unless it has changed since it was `known`. Return whether it was written."""
+        """Write the root row, unless it has changed since it was `cache`. Return whether it was written."""
         # A cluster with nodes that are too old refuses `needs`. So no move begins that would stop all writes.
-        put = Put(ROOT, await key_rows.wrap(self.keyring, master or known.master, ROOT, root), needs=ROOT)
-        txn = self.raw.txn().when(where(ROOT).mod_revision == known.revision).then(put, *beside)
+        put = Put(ROOT, await key_rows.wrap(self.keyring, master or cache.master, ROOT, root), needs=ROOT)
+        txn = self.raw.txn().when(where(ROOT).mod_revision == cache.revision).then(put, *beside)
         return (await txn.commit(timeout=timeout)).succeeded
 
     # ---- the keys of owners
 
-    async def key_of(self, known: KeyCache, owner: str | None, timeout: float | None) -> OwnerKey:
+    async def key_of(self, cache: KeyCache, owner: str | None, timeout: float | None) -> OwnerKey:
         """Return the key that seals an owner's values. A name that has none gets one.
 
         Raises `NeededKeyMissingError` for an `Owner` who was forgotten.
         """
         if not owner:
-            return known.store_key
+            return cache.store_key
         if not isinstance(owner, Owner):
-            return known.by_name.get(owner) or await self._found_or_made(known, owner, timeout)
-        key = await self._by_id(known, owner.key_id, timeout)
+            return cache.by_name.get(owner) or await self._found_or_made(cache, owner, timeout)
+        key = await self._by_id(cache, owner.key_id, timeout)
         if key is None:
             raise forgotten(owner)
         return key
 
     def id_start(self, owner: str) -> bytes:
         """Return how the ids of an owner's keys begin."""
-        assert self.known is not None
-        return derived(self.known.root.hash_secret, b"key of " + owner.encode())[: key_rows.HASH_BYTES]
+        assert self.cache is not None
+        return derived(self.cache.root.hash_secret, b"key of " + owner.encode())[: key_rows.HASH_BYTES]
 
-    async def _found_or_made(self, known: KeyCache, owner: str, timeout: float | None) -> OwnerKey:
+    async def _found_or_made(self, cache: KeyCache, owner: str, timeout: float | None) -> OwnerKey:
         async with self.turn(owner):
-            while (key := known.by_name.get(owner) or await self._find(known, owner, timeout)) is None:
+            while (key := cache.by_name.get(owner) or await self._find(cache, owner, timeout)) is None:
                 start = self.id_start(owner)
-                put = await self._new_key(known.master, start + token_bytes(ID_BYTES - len(start)), owner)
+                put = await self._new_key(cache.master, start + token_bytes(ID_BYTES - len(start)), owner)
                 # A rotation changes the root row first. So it misses no key under the old master key.
-                compares = where(prefix=KEYS + start).missing(), where(ROOT).mod_revision == known.revision
+                compares = where(prefix=KEYS + start).missing(), where(ROOT).mod_revision == cache.revision
                 if not (await self.raw.txn().when(*compares).then(put).commit(timeout=timeout)).succeeded:
-                    known = await self.refresh(timeout)
+                    cache = await self.refresh(timeout)
             return key
 
-    async def _find(self, known: KeyCache, owner: str, timeout: float | None) -> OwnerKey | None:
+    async def _find(self, cache: KeyCache, owner: str, timeout: float | None) -> OwnerKey | None:
         for row in await self.raw.range(prefix=KEYS + self.id_start(owner), timeout=timeout):
             key = await self._unwrapped(row)
-            known.by_name[owner] = known.by_id[key.owner.key_id] = key
+            cache.by_name[owner] = cache.by_id[key.owner.key_id] = key
             return key
         return None
 
@@ -302,18 +302,18 @@ class Keys:
         stored = StoredKey(owner, (token_bytes(KEY_BYTES),), time.time_ns() // 1_000_000)
         return Put(KEYS + id, await key_rows.wrap(self.keyring, master, KEYS + id, stored))
 
-    async def _by_id(self, known: KeyCache, id: bytes, timeout: float | None) -> OwnerKey | None:
-        if id == known.root.store_key_id:
-            return known.store_key
-        return known.by_id[id] if id in known.by_id else await self._fetch(known, id, timeout)
+    async def _by_id(self, cache: KeyCache, id: bytes, timeout: float | None) -> OwnerKey | None:
+        if id == cache.root.store_key_id:
+            return cache.store_key
+        return cache.by_id[id] if id in cache.by_id else await self._fetch(cache, id, timeout)
 
-    async def _fetch(self, known: KeyCache, id: bytes, timeout: float | None) -> OwnerKey | None:
+    async def _fetch(self, cache: KeyCache, id: bytes, timeout: float | None) -> OwnerKey | None:
         row = await self.raw.get(KEYS + id, timeout=timeout)
         if row is None:
             if await self.raw.get(FORGOTTEN + id, timeout=timeout) is None:
                 raise _missing(id, "a value's key")
             self._renew_ns = 0  # the root row may have changed, too
-        key = known.by_id[id] = None if row is None else await self._unwrapped(row)
+        key = cache.by_id[id] = None if row is None else await self._unwrapped(row)
         return key
 
     async def _unwrapped(self, row: KeyValue) -> OwnerKey:
@@ -324,38 +324,38 @@ class Keys:
 
     async def opened(self, rows: Sequence[KeyValue], timeout: float | None) -> list[KeyValue]:
         """Return the rows that are to be shown, with their values in clear. Raises `DataLossError`."""
-        known = await self.for_rows(rows, timeout)
-        return [row for row in map(known.open, rows) if row is not None]
+        cache = await self.for_rows(rows, timeout)
+        return [row for row in map(cache.open, rows) if row is not None]
 
     def trusted_for(self, rows: Sequence[KeyValue]) -> KeyCache | None:
         """Return what is known, if it may be used for these rows. Any thread may call this.
 
         The store's own key is never forgotten. So local reads of its values need no leader.
         """
-        known = self.trusted()
-        if known is None and (known := self.known) is not None:
-            return known if all(row.value[ID] == known.root.store_key_id for row in rows) else None
-        return known
+        cache = self.trusted()
+        if cache is None and (cache := self.cache) is not None:
+            return cache if all(row.value[ID] == cache.root.store_key_id for row in rows) else None
+        return cache
 
     async def for_rows(self, rows: Sequence[KeyValue], timeout: float | None) -> KeyCache:
         """Return what opens these rows."""
-        known = self.trusted_for(rows) or await self.fresh(timeout)
-        unknown = {row.value[:HEADER_BYTES]: row.key for row in rows if not known.can_open(row)}
+        cache = self.trusted_for(rows) or await self.fresh(timeout)
+        unknown = {row.value[:HEADER_BYTES]: row.key for row in rows if not cache.can_open(row)}
         if unknown:
-            await asyncio.gather(*(self._learn(known, *each, timeout) for each in unknown.items()))
-        return known
+            await asyncio.gather(*(self._learn(cache, *each, timeout) for each in unknown.items()))
+        return cache
 
-    async def _learn(self, known: KeyCache, header: bytes, row_key: bytes, timeout: float | None) -> None:
+    async def _learn(self, cache: KeyCache, header: bytes, row_key: bytes, timeout: float | None) -> None:
         try:
-            key = await self._by_id(known, header[ID], timeout)
+            key = await self._by_id(cache, header[ID], timeout)
             if key is not None and key.cipher(header) is None:  # a rotation has added a generation
-                key = await self._fetch(known, header[ID], timeout)
+                key = await self._fetch(cache, header[ID], timeout)
         except DataLossError as error:
             raise DataLossError(f"can't open the value of {row_key!r:.200}: {error.message}") from None
         if key is None:
-            known.ciphers[header] = None
+            cache.ciphers[header] = None
         elif (cipher := key.cipher(header)) is not None:
-            known.ciphers[header] = cipher, key.owner
+            cache.ciphers[header] = cipher, key.owner
         else:
             raise _forged(row_key)
 
@@ -367,15 +367,15 @@ class Keys:
 
     async def owner(self, name: str | None, timeout: float | None, *, returns: bool = True) -> Owner:
         """See `Encryption.owner`."""
-        known = self.trusted() or await self.fresh(timeout)
+        cache = self.trusted() or await self.fresh(timeout)
         if not name:
-            return known.store_key.owner
-        check_phase(known, name)
-        if not returns and name not in known.by_name and not await self._find(known, name, timeout):
+            return cache.store_key.owner
+        check_phase(cache, name)
+        if not returns and name not in cache.by_name and not await self._find(cache, name, timeout):
             tombstones = await self.raw.range(prefix=FORGOTTEN + self.id_start(name), timeout=timeout)
             if tombstones.kvs:
                 raise forgotten(name)
-        return (await self.key_of(known, name, timeout)).owner
+        return (await self.key_of(cache, name, timeout)).owner
 
     async def hash_key(self, owner: str | None, timeout: float | None) -> bytes:
         """See `Encryption.hash_key`."""
@@ -384,8 +384,8 @@ class Keys:
 
     def hashed(self, owner: str) -> bytes | None:
         """See `Encryption.hashed`."""
-        assert self.known is not None
-        root = self.known.root
+        assert self.cache is not None
+        root = self.cache.root
         if root.phase == "announced":
             return None
         return derived(root.hash_secret, b"list of " + owner.encode())[:HASHED_OWNER_BYTES]
@@ -393,13 +393,13 @@ class Keys:
     @property
     def has_forgotten(self) -> bool:
         """See `Encryption.has_forgotten`."""
-        known = self.known
-        return known is not None and (known.root.forgets > 0 or None in known.by_id.values())
+        cache = self.cache
+        return cache is not None and (cache.root.forgets > 0 or None in cache.by_id.values())
 
 
-def check_phase(known: KeyCache, owner: str) -> None:
+def check_phase(cache: KeyCache, owner: str) -> None:
     """Raise `FailedPreconditionError` if values are still written in clear."""
-    if known.root.phase == "announced":
+    if cache.root.phase == "announced":
         raise FailedPreconditionError(
             f"owner {owner!r:.80} can have no key yet, because this store still writes in clear. Once all"
             " programs have the master key, run `raftstate keys init --move`"

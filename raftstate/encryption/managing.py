@@ -63,30 +63,30 @@ async def rotate(keys: Keys, master: str, tell: Callable[[int], None]) -> int:
     backups that need them.
     """
     checked_name(master)
-    while not await keys.replace_root(known := await keys.refresh(None), known.root, master=master):
+    while not await keys.replace_root(cache := await keys.refresh(None), cache.root, master=master):
         pass  # once this is done, new keys are wrapped by it
     await keys.refresh(None)
     count = 0
     async for rows in pages(keys.raw, *prefix_interval(KEYS), None):
         count += sum(await asyncio.gather(*(_renew(keys, row, master) for row in rows)))
         tell(count)
-    while not await keys.replace_root(known := _still(master, await keys.refresh(None)), known.root):
+    while not await keys.replace_root(cache := _still(master, await keys.refresh(None)), cache.root):
         pass  # once this is done, all clients drop the keys that they hold
     await keys.outlast_trust()
     return count
 
 
-def _still(master: str, known: KeyCache | None) -> KeyCache:
+def _still(master: str, cache: KeyCache | None) -> KeyCache:
     """Raise `ConflictError` if a later rotation has begun. Otherwise both would report success, and leave
     keys under either master key.
     """
-    assert known is not None
-    if known.master != master:
+    assert cache is not None
+    if cache.master != master:
         raise ConflictError(
-            f"a rotation to master key {known.master!r} has begun meanwhile, so this one has stopped. Keep"
+            f"a rotation to master key {cache.master!r} has begun meanwhile, so this one has stopped. Keep"
             " all master keys until a rotation has ended"
         )
-    return known
+    return cache
 
 
 async def _renew(keys: Keys, row: KeyValue | None, master: str) -> bool:
@@ -95,7 +95,7 @@ async def _renew(keys: Keys, row: KeyValue | None, master: str) -> bool:
         stored, _ = await key_rows.unwrap(keys.keyring, row, StoredKey)
         stored = replace(stored, secrets=(*stored.secrets, token_bytes(KEY_BYTES)))
         put = Put(row.key, await key_rows.wrap(keys.keyring, master, row.key, stored))
-        same_root = where(ROOT).mod_revision == _still(master, keys.known).revision
+        same_root = where(ROOT).mod_revision == _still(master, keys.cache).revision
         txn = keys.raw.txn().when(where(row.key).mod_revision == row.mod_revision, same_root).then(put)
         if (await txn.commit()).succeeded:
             return True

@@ -70,8 +70,8 @@ async def move(client: EncryptingClient, tell: Callable[[Progress], None]) -> tu
 
 
 async def _enter(keys: Keys, phase: Phase) -> None:
-    while (known := await keys.refresh(None)).root.phase != phase:
-        await keys.replace_root(known, replace(known.root, phase=phase))
+    while (cache := await keys.refresh(None)).root.phase != phase:
+        await keys.replace_root(cache, replace(cache.root, phase=phase))
 
 
 async def _one_pass(

@@ -42,8 +42,8 @@ async def shown(
 
 async def forgotten_among(keys: Keys, rows: tuple[KeyValue, ...], timeout: float | None) -> set[bytes]:
     """Return the keys of the rows whose owners were forgotten."""
-    known = await keys.for_rows(rows, timeout)
-    return {row.key for row in rows if known.is_forgotten(row)}
+    cache = await keys.for_rows(rows, timeout)
+    return {row.key for row in rows if cache.is_forgotten(row)}
 
 
 async def page(
@@ -51,13 +51,13 @@ async def page(
 ) -> tuple[RangeResult, common_pb2.ResponseHeader]:
     """Return the answer to a range, and the header of its first reply."""
     refuse_sorting_by_value(request.sort_target)
-    known = keys.known
-    if known is None or (request.keys_only and request.consistency == common_pb2.CONSISTENCY_LINEARIZABLE):
-        known = await keys.fresh(timeout)
+    cache = keys.cache
+    if cache is None or (request.keys_only and request.consistency == common_pb2.CONSISTENCY_LINEARIZABLE):
+        cache = await keys.fresh(timeout)
     while True:
         asked = copy(request)
         # Only its value tells whose a row is.
-        asked.keys_only = request.keys_only and known.is_swept
+        asked.keys_only = request.keys_only and cache.is_swept
         first, header = await keys.raw._page(asked, timeout, if_stale)
         asked.revision = request.revision or first.revision
         asked.consistency, asked.min_applied_index = common_pb2.CONSISTENCY_LOCAL, header.applied_index

@@ -43,11 +43,11 @@ class OpeningWatch(AsyncWatch):
                 self._refill()
                 return None
             rows = _sealed_rows(event)
-            known = prepared or self._keys.trusted_for(rows)
-            if known is None or not all(map(known.can_open, rows)):
+            cache = prepared or self._keys.trusted_for(rows)
+            if cache is None or not all(map(cache.can_open, rows)):
                 return None
             super().take()
-            if (opened := _opened(known, event)) is not None:
+            if (opened := _opened(cache, event)) is not None:
                 return opened
 
     async def arrival(self, timeout: float | None, waited_s: float = 0.0) -> None:
@@ -55,9 +55,9 @@ class OpeningWatch(AsyncWatch):
         await super().arrival(timeout, waited_s)
         await self._prepare(is_patient=timeout is None)
 
-    async def news(self, known: int) -> list[WatchEvent]:
+    async def news(self, cache: int) -> list[WatchEvent]:
         """See `AsyncWatch.news`."""
-        while not (events := await super().news(known)) and self._inbox.events:
+        while not (events := await super().news(cache)) and self._inbox.events:
             await self._prepare(is_patient=True)
         return events
 
@@ -81,8 +81,8 @@ def _sealed_rows(event: WatchEvent) -> list[KeyValue]:
     return [event.kv] * (event.kind == "put") + ([] if event.prev_kv is None else [event.prev_kv])
 
 
-def _opened(known: KeyCache, event: WatchEvent) -> WatchEvent | None:
-    row = known.open(event.kv) if event.kind == "put" else event.kv
+def _opened(cache: KeyCache, event: WatchEvent) -> WatchEvent | None:
+    row = cache.open(event.kv) if event.kind == "put" else event.kv
     if row is None or START <= row.key < END:
         return None
-    return WatchEvent(event.kind, row, event.prev_kv and known.open(event.prev_kv))
+    return WatchEvent(event.kind, row, event.prev_kv and cache.open(event.prev_kv))

@@ -57,14 +57,14 @@ def seal(put: Put, key: OwnerKey) -> Put:
     return put
 
 
-async def sealed(keys: Keys, known: KeyCache, put: Put, timeout: float | None) -> Put:
+async def sealed(keys: Keys, cache: KeyCache, put: Put, timeout: float | None) -> Put:
     """Return a put as it is sent. The caller may use its own again."""
     if put.owner:
-        check_phase(known, put.owner)
-    if known.root.phase == "announced":
+        check_phase(cache, put.owner)
+    if cache.root.phase == "announced":
         refuse_key_row(put.key)
         return put
-    key = await keys.key_of(known, put.owner, timeout) if put.owner else known.store_key
+    key = await keys.key_of(cache, put.owner, timeout) if put.owner else cache.store_key
     return seal(Put(put.key, put.value, lease=put.lease, prev_kv=put.prev_kv, needs=put.needs or None), key)
 
 
@@ -88,12 +88,12 @@ async def commit(
     timeout: float | None,
 ) -> TxnResult:
     """Commit a transaction that compares no sealed value."""
-    known = keys.trusted() or await keys.fresh(timeout)
-    if not known.is_swept:
+    cache = keys.trusted() or await keys.fresh(timeout)
+    if not cache.is_swept:
         # Readers don't see the rows of forgotten owners, so compares must not see them either.
         await delete_forgotten(keys, {(each.key, each.range_end) for each in compares}, timeout)
-    then = [await _parts(keys, known, each, timeout) for each in success]
-    otherwise = [await _parts(keys, known, each, timeout) for each in failure]
+    then = [await _parts(keys, cache, each, timeout) for each in success]
+    otherwise = [await _parts(keys, cache, each, timeout) for each in failure]
     try:
         done = await keys.raw._execute(TxnCommand(compares, _flat(then), _flat(otherwise)), timeout)
     except NeededKeyMissingError:
@@ -120,11 +120,11 @@ def _flat(parts: list[tuple[TxnOperation, ...]]) -> tuple[TxnOperation, ...]:
 
 
 async def _parts(
-    keys: Keys, known: KeyCache, operation: TxnOperation, timeout: float | None
+    keys: Keys, cache: KeyCache, operation: TxnOperation, timeout: float | None
 ) -> tuple[TxnOperation, ...]:
     """Return what is sent for an operation."""
     if isinstance(operation, Put):
-        return (await sealed(keys, known, operation, timeout),)
+        return (await sealed(keys, cache, operation, timeout),)
     if isinstance(operation, Delete):
         start, end = operation.key, operation.range_end
         if not end:
@@ -134,7 +134,7 @@ async def _parts(
             return tuple(Delete(first, range_end=last, prev_kv=operation.prev_kv) for first, last in spans)
     elif isinstance(operation, Range):
         reading.refuse_sorting_by_value(operation.query.sort_target)
-        if operation.query.keys_only and not known.is_swept:
+        if operation.query.keys_only and not cache.is_swept:
             with_values = Range()
             with_values.query = operation.query._replace(keys_only=False)
             with_values.size_bytes = operation.size_bytes

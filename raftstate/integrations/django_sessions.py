@@ -21,7 +21,7 @@ _USER = "_auth_user_id"
 """Where `django.contrib.auth` notes the user. Importing it from there would require that app."""
 
 
-class _Visit(SessionRequest):
+class _Request(SessionRequest):
     has_fixed_end = False
 
     def deadline(self, now_ms: int, keep_ms: int) -> int:
@@ -38,11 +38,11 @@ class _Values(Contents):
         super().__init__()
         # Programs rely on what the serializer does to values, as on JSON making keys into text.
         self._convert = lambda value: serializer().loads(serializer().dumps(value))
-        self.visit = _Visit(_rows(), key if isinstance(key, str) else "", 0, None)
-        if self.visit.handle:
-            client()._run(self.visit.load(self))
+        self.session_request = _Request(_rows(), key if isinstance(key, str) else "", 0, None)
+        if self.session_request.handle:
+            client()._run(self.session_request.load(self))
         else:
-            self.visit.begin(self)
+            self.session_request.begin(self)
 
 
 def _rows() -> SessionRows:
@@ -58,13 +58,13 @@ class SessionStore(SessionBase):
     def load(self) -> dict[str, Any]:
         """Read the session. Forget a key that is unknown."""
         values = _Values(self.session_key, self.serializer)
-        if values.visit.record is None:
+        if values.session_request.record is None:
             self._session_key = None
         return values
 
     def exists(self, session_key: str | None) -> bool:
         """Return whether a key opens a session."""
-        return _Values(session_key, self.serializer).visit.record is not None
+        return _Values(session_key, self.serializer).session_request.record is not None
 
     def setdefault(self, key: str, value: Any) -> Any:
         """Return the value of a key, which gets `value` if it has none."""
@@ -99,7 +99,7 @@ class SessionStore(SessionBase):
     def cycle_key(self) -> None:
         """Give the session a new key. Raises `SessionInterrupted` if its user has logged out meanwhile."""
         values = self._values()
-        values.visit.log_in(values.visit.owner, values)
+        values.session_request.log_in(values.session_request.owner, values)
         if not self._save(values):
             raise SessionInterrupted("the session has ended while this request was under way")
         self.modified = True
@@ -111,7 +111,7 @@ class SessionStore(SessionBase):
     def delete(self, session_key: str | None = None) -> None:
         """End the session with this key; None: this session."""
         values = _Values(session_key or self.session_key, self.serializer)
-        client()._run(values.visit.end(values))
+        client()._run(values.session_request.end(values))
 
     @classmethod
     def clear_expired(cls) -> None:
@@ -121,7 +121,7 @@ class SessionStore(SessionBase):
     def _values(self) -> _Values:
         """Return the session's dict. Django has put a plain one in its place if it is new or was cleared."""
         values = self._session
-        if isinstance(values, _Values) and (self.session_key or values.visit.record is None):
+        if isinstance(values, _Values) and (self.session_key or values.session_request.record is None):
             return values
         return self._moved_to(self.session_key)
 
@@ -133,11 +133,11 @@ class SessionStore(SessionBase):
         return values
 
     def _save(self, values: _Values) -> bool:
-        visit, user = values.visit, values.get(_USER)
-        visit.owner = None if user is None else str(user)
-        visit.keep_ms = round(self.get_expiry_age() * 1_000)
-        visit.has_fixed_end = isinstance(values.get("_session_expiry"), str)
-        is_saved = client()._run(visit.save(values, even_empty=True))
+        session_request, user = values.session_request, values.get(_USER)
+        session_request.owner = None if user is None else str(user)
+        session_request.keep_ms = round(self.get_expiry_age() * 1_000)
+        session_request.has_fixed_end = isinstance(values.get("_session_expiry"), str)
+        is_saved = client()._run(session_request.save(values, even_empty=True))
         if is_saved:
-            self._session_key = visit.handle + visit.secret
+            self._session_key = session_request.handle + session_request.secret
         return is_saved

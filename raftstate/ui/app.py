@@ -232,7 +232,7 @@ class Site:
         async def check() -> None:
             if await self._guard.visitor(request) is not visitor:
                 raise UnauthenticatedError("your login has ended")
-            if needs_nodes and isinstance(visitor.pulse.error, NoLeaderError):
+            if needs_nodes and isinstance(visitor.poller.error, NoLeaderError):
                 raise NoLeaderError("no node answers")
 
         return EventStream(events, check, self.closing)

@@ -16,7 +16,7 @@ import msgspec
 from raftstate.ui.events import as_json
 from raftstate.ui.status_poller import KEPT_S, Sample
 
-_LETTERS_MAX = 100_000
+_CHARACTERS_MAX = 100_000
 _COMPARED_LINES_MAX = 1_500
 """Comparing takes time with the square of the lines."""
 _CONTEXT_LINES = 4
@@ -67,14 +67,14 @@ def utc(moment: datetime) -> str:
     return f"{moment.astimezone(UTC):%Y-%m-%d %H:%M:%S} UTC"
 
 
-def cut(text: str, letters_max: int = _LETTERS_MAX) -> str:
+def cut(text: str, characters_max: int = _CHARACTERS_MAX) -> str:
     """Return the start of a long text."""
-    return text if len(text) <= letters_max else f"{text[:letters_max]}…"
+    return text if len(text) <= characters_max else f"{text[:characters_max]}…"
 
 
-def brief(value: object, letters_max: int = 100) -> str:
+def brief(value: object, characters_max: int = 100) -> str:
     """Return plain data on one short line."""
-    return cut(msgspec.json.format(as_json(value), indent=0).decode(), letters_max)
+    return cut(msgspec.json.format(as_json(value), indent=0).decode(), characters_max)
 
 
 def pretty(value: object) -> str:

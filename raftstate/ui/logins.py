@@ -34,7 +34,7 @@ class Visitor:
     def __init__(self, client: AsyncClient, url: str | None) -> None:
         self.client = client
         self.store = client
-        self.pulse = StatusPoller(client, guesses=not url)
+        self.poller = StatusPoller(client, guesses=not url)
         self.has_tls = bool(certificates_for(parse_url(url)))
         self.used_at = time.monotonic()
         self.kept: dict[Callable[..., Awaitable[Any]], tuple[float, Any]] = {}
@@ -43,12 +43,12 @@ class Visitor:
     @property
     def user(self) -> str:
         """The user's name; empty: the cluster is open, or no node has answered yet."""
-        return next((node.user for node in self.pulse.nodes if node.user), "")
+        return next((node.user for node in self.poller.nodes if node.user), "")
 
     @property
     def rights(self) -> tuple[RightStatus, ...] | None:
         """The user's rights; None: there is no user."""
-        return next((node.rights for node in self.pulse.nodes if node.user), None)
+        return next((node.rights for node in self.poller.nodes if node.user), None)
 
     @property
     def name(self) -> str:
@@ -113,13 +113,13 @@ class Visitors:
     async def _serve(self, token: str | None) -> None:
         visitor = self._by_token[token]
         try:
-            await visitor.pulse.ask()
+            await visitor.poller.ask()
             while token is None or (visitor.user and time.monotonic() - visitor.used_at < _IDLE_S):
                 await asyncio.sleep(EVERY_S)
-                await visitor.pulse.ask()
+                await visitor.poller.ask()
         finally:
             del self._by_token[token]
-            visitor.pulse.has_asked.set()
+            visitor.poller.has_asked.set()
             await visitor.client.close()
 
     async def with_token(self, token: str | None) -> Visitor:
@@ -133,13 +133,13 @@ class Visitors:
             raise UnauthenticatedError("log in with your token")
         visitor = self._open(token)
         visitor.used_at = time.monotonic()
-        await visitor.pulse.has_asked.wait()
-        error = visitor.pulse.error
+        await visitor.poller.has_asked.wait()
+        error = visitor.poller.error
         if isinstance(error, UnauthenticatedError):
             raise UnauthenticatedError("this token belongs to no user" if token else "log in with your token")
         if token is not None and not visitor.user:
             raise error or UnauthenticatedError("this cluster is open, so it knows nobody by a token")
-        visitor.pulse.watch_at_leader()
+        visitor.poller.watch_at_leader()
         return visitor
 
     async def log_in(self, token: str) -> str:

@@ -11,7 +11,7 @@ from raftstate.config.settings import NodeSettings
 from raftstate.config.sources import load_settings, mistyped_variables
 from raftstate.errors import ConfigError
 from raftstate.server.app import peer_addresses
-from raftstate.server.app.parameters import with_told_addresses
+from raftstate.server.app.parameters import with_advertised_addresses
 from raftstate.server.app.process import reachable
 from raftstate.server.app.security import port_security
 from raftstate.server.machine.types import Member
@@ -135,7 +135,7 @@ def test_a_node_tries_recorded_addresses_before_those_in_its_settings(file: Path
 def test_a_node_advertises_an_address_that_others_can_reach(file: Path) -> None:
     def told(settings: NodeSettings, recorded: str = "") -> str:
         records = [Member(1, 1, "n1", recorded, recorded), Member(2, 1, "n2", "h:2", "h:1")]
-        found = with_told_addresses(settings, records if recorded else ())
+        found = with_advertised_addresses(settings, records if recorded else ())
         assert found.own_peer_address.rpartition(":")[0] == found.client_address.rpartition(":")[0]
         return found.client_address
 

@@ -8,7 +8,7 @@ import raftstate
 from raftstate.encryption import forgetting, keys
 from raftstate.encryption.key_rows import KEYS
 from raftstate.models.base import records
-from raftstate.models.base.chunks import PIECE_BYTES
+from raftstate.models.base.chunks import CHUNK_BYTES
 from tests.encryption.conftest import data_keys, stored
 from tests.encryption.things import STATES, add_without_owner, fill, seen
 
@@ -186,7 +186,7 @@ def test_an_expired_file_has_no_owner(store, monkeypatch, mode, owner):
 
 def test_a_file_takes_no_pieces_of_another_owner(store, other):
     late = other.file("f", "wb")
-    late.write(bytes(PIECE_BYTES + 1))
+    late.write(bytes(CHUNK_BYTES + 1))
     with store.file("f", "w", owner=ANN) as hers:
         hers.write("hers")
     with pytest.raises(raftstate.ConflictError, match="another owner"):

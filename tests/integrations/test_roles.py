@@ -92,7 +92,7 @@ async def together(store: raftstate.Client, _: raftstate.AsyncClient) -> None:
 
 async def step_in(store: raftstate.Client, its: raftstate.AsyncClient) -> None:
     visitor, job = Visitor(its, None), store.queue("mail").add()
-    await visitor.pulse.ask()
+    await visitor.poller.ask()
     await CancelJob(queue="mail", id=job.id, why="too late").run(visitor)
     job.refresh()
     assert job.status == "cancelled"

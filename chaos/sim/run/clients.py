@@ -77,7 +77,7 @@ def read_burst(sim: Simulation, node: ObservedNode, count: int, every_s: float) 
         needed = sim.inside.committed
 
         def confirmed(outcome: int | Rejected) -> None:
-            if not isinstance(outcome, Rejected) and not node.driver.fitness.why_not_read():
+            if not isinstance(outcome, Rejected) and not node.driver.health.why_not_read():
                 sim.inside.read(node, needed)
 
         if node.running:

@@ -260,7 +260,7 @@ class Operators:
         """Whether a leader's transfer requests are lost. This does not apply if it hands over because it
         can't answer reads.
         """
-        return leader in self._without_heirs and self.sim.cluster.nodes[leader].driver.fitness.may_lead
+        return leader in self._without_heirs and self.sim.cluster.nodes[leader].driver.health.may_lead
 
     def _set_tampering(self) -> None:
         tampers = self._loss or self._duplicates or self._delays or self._slow_links or self._without_heirs

@@ -305,7 +305,7 @@ class Slot:
 
         def confirmed(outcome: int | Rejected) -> None:
             found = None
-            if not isinstance(outcome, Rejected) and not node.driver.fitness.why_not_read():
+            if not isinstance(outcome, Rejected) and not node.driver.health.why_not_read():
                 pair = Reader(node.tables).get(key)
                 value, revision = (None, 0) if pair is None else (pair.value, pair.mod_revision)
                 found = (value, revision, node.driver.applied_index)

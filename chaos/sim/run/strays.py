@@ -45,7 +45,7 @@ def begin_alone(sim: Simulation, id: int, for_s: float, then: Callable[[], None]
             if caller.membership.peer_access.identity.own is not None:
                 called_ns = called_ns or sim.now_ns
         is_noticed = called_ns and sim.now_ns - called_ns > NOTICED_S * 1e9
-        if is_noticed and node.driver.fitness.may_write:
+        if is_noticed and node.driver.health.may_write:
             sim.violated("births", f"n{id}, which has begun alone, takes writes although others call it")
         if not node.running:
             sim.violated("births", f"n{id}, which has begun alone, ends: {node.failures}")

@@ -206,7 +206,7 @@ class SimNode:
 
     def _find_damage(self) -> None:
         self.storage.find_damage()
-        self.driver.look_at_log()
+        self.driver.check_log_damage()
 
     def crash(self) -> None:
         if self.log_disk is not None and self.cluster.crashes_keep_writes:

@@ -174,7 +174,7 @@ class StateRepair:
         self._node.log_is_held = True
         return self._node.storage.first_index() - 1
 
-    def let_log_go(self) -> None:
+    def release_log(self) -> None:
         self._node.log_is_held = False
 
     def rebuild(
@@ -214,14 +214,14 @@ class StateRepair:
                 check(machine.applied_index, machine.digest)
             except (Compacted, Damaged, RaftstateError) as error:
                 # The next attempt may succeed.
-                self.let_log_go()
+                self.release_log()
                 done(error)
                 return
             node.checkpoint, node.distrusted, node.is_switched = tables.copy(), "", True
             node.applier.replace(lambda: node.state.adopt(tables), switched, bring_up=replay)
 
         def switched(error: BaseException | None) -> None:
-            self.let_log_go()
+            self.release_log()
             if error is None:
                 node.rebuilds += 1
                 node.driver.state_rebuilt(machine.applied_index)

@@ -43,13 +43,13 @@ class Catalog:
 
     Args:
         files: the files of the place.
-        tell: called once for each chain whose `chain` file is damaged. That chain is then skipped, and its
+        warn: called once for each chain whose `chain` file is damaged. That chain is then skipped, and its
             files stay. None: a damaged file raises `DataLossError`, because the user may want that chain.
     """
 
-    def __init__(self, files: Files, tell: Callable[[str], None] | None = None) -> None:
+    def __init__(self, files: Files, warn: Callable[[str], None] | None = None) -> None:
         self.files = files
-        self._tell = tell
+        self._warn = warn
         self._told: set[str] = set()
 
     # ---- the place
@@ -126,7 +126,7 @@ class Catalog:
             gone: a file that the previous attempt found in the listing, but could not read.
 
         Raises:
-            DataLossError: a `chain` file is damaged, and there is no `tell`.
+            DataLossError: a `chain` file is damaged, and there is no `warn`.
             StorageError: the place failed, or lists the file `gone` again.
         """
         found = []
@@ -146,11 +146,11 @@ class Catalog:
                     f"{error.message}. Move {path.partition('/')[0]} away to go on with the other backups in"
                     " this place"
                 )
-                if self._tell is None:
+                if self._warn is None:
                     raise DataLossError(message) from error
                 if path not in self._told:
                     self._told.add(path)
-                    self._tell(message)
+                    self._warn(message)
         return sorted(found, key=attrgetter("last"))
 
     def begun(self) -> Chain | None:
@@ -222,15 +222,15 @@ class Catalog:
         if paths and not self._has_readers():
             self._remove_all(paths)
 
-    def prune(self, keep: int, tell: Callable[[str], None]) -> list[Chain]:
+    def prune(self, keep: int, warn: Callable[[str], None]) -> list[Chain]:
         """Remove the chains that the newest restore points don't need, and return them.
 
-        The newest chain always stays. While there are readers, nothing is removed, and `tell` is called.
+        The newest chain always stays. While there are readers, nothing is removed, and `warn` is called.
 
         Args:
             keep: how many restore points to keep. Those of a chain with missing or truncated parts are not
                 counted.
-            tell: called with a message for the user.
+            warn: called with a message for the user.
         """
         chains = self.chains()
         points = [point for chain in chains if not self.incomplete_parts(chain) for point in chain.points]
@@ -239,7 +239,7 @@ class Catalog:
         for chain in chains[:-1]:
             if kept.isdisjoint(point.revision for point in chain.points):
                 if not self._remove(chain):
-                    tell(
+                    warn(
                         f"old backups in {self.files.name} were not removed: a restore or `backup verify` is"
                         " reading there, or was killed less than a day ago. A later backup with --keep"
                         " removes them"

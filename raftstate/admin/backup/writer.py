@@ -95,7 +95,7 @@ class Backup:
         catalog: the catalog of the place.
         lock: the lock on the place. It must be held.
         place: the ids of the place and of the cluster.
-        tell: called with warnings for the user.
+        warn: called with warnings for the user.
         progress: called after each part of a full copy.
     """
 
@@ -105,14 +105,14 @@ class Backup:
         catalog: Catalog,
         lock: AsyncLock,
         place: PlaceNote,
-        tell: Callable[[str], None],
+        warn: Callable[[str], None],
         progress: Callable[[Progress], None],
     ) -> None:
         self._client = client
         self._catalog = catalog
         self._lock = lock
         self._cluster_id = place.cluster_id
-        self._tell = tell
+        self._warn = warn
         self._progress = progress
         self._keys = KeyFileWriter(client, catalog.files, place, lock.token, self._confirm_lock)
         self._ttls: dict[int, int] = {}
@@ -158,7 +158,7 @@ class Backup:
                 why = "history was compacted before everything was copied: raise history_retention_s"
             if full or chain is None:
                 raise type(error)(why) from error
-            self._tell(f"{why}. Until a new full copy succeeds, changes are added to the old one")
+            self._warn(f"{why}. Until a new full copy succeeds, changes are added to the old one")
             await self._make_room()
             chain = (await to_thread(self._catalog.chains))[-1]  # read again, because it has got more changes
         return await self._add_restore_point(chain)
@@ -195,7 +195,7 @@ class Backup:
     async def prune(self, keep: int) -> list[Chain]:
         """See `Catalog.prune`."""
         self._lock.check()
-        return await run_to_end(self._catalog.prune, keep, self._tell)
+        return await run_to_end(self._catalog.prune, keep, self._warn)
 
     async def _update_newest(self, target: int) -> Chain | None:
         """Replace the key file. Then add all changes up to a revision to the newest chain, and return it.
@@ -207,7 +207,7 @@ class Backup:
         if chain is None:
             return None
         if self._keys.are_in_parts_of(chain):
-            self._tell(
+            self._warn(
                 "an earlier release has copied encryption keys into these backups, where `forget` can't reach"
                 " them; everything is copied again. Remove the old backups with --keep 1"
             )
@@ -215,13 +215,13 @@ class Backup:
         try:
             return await self._store_up_to(chain, target)
         except OutOfRangeError:
-            self._tell(
+            self._warn(
                 f"the changes after revision {chain.last:,} were compacted before they were stored, so"
                 " everything is copied again. Back up more often, with --every or --follow, or raise"
                 " history_retention_s"
             )
         except DataLossError as error:  # in the last part, with which the new changes were to be merged
-            self._tell(f"{error.message}; everything is copied again")
+            self._warn(f"{error.message}; everything is copied again")
         return None
 
     async def _take_over(self, revision: int) -> Chain | None:
@@ -255,7 +255,7 @@ class Backup:
         await self._remove(await to_thread(self._catalog.unreferenced, begun))
         lost = await to_thread(self._catalog.incomplete_parts, chain) if chain is not None else []
         if lost:
-            self._tell(
+            self._warn(
                 f"{self._catalog.files.name}/{lost[0]} is missing or truncated; everything is copied again"
             )
             return None
@@ -333,7 +333,7 @@ class Backup:
             await self.follow(chain, for_s=inf, store_s=store_s)
         except (OutOfRangeError, DataLossError) as error:
             # Don't raise, which would cancel the new copy. Only that copy helps now.
-            self._tell(f"{error.message}; later changes can't be restored until everything is copied")
+            self._warn(f"{error.message}; later changes can't be restored until everything is copied")
 
     async def _catch_up(self, chain: Chain) -> Chain:
         """Add changes to a chain until it is at most some seconds behind the cluster."""
@@ -355,7 +355,7 @@ class Backup:
                 # base's revision, it also has all changes after it.
                 return await self._continue_base(msgspec.structs.replace(begun, changes=()))
             except OutOfRangeError:
-                self._tell(
+                self._warn(
                     f"the unfinished copy of revision {begun.base_revision:,} is too old to be continued; a"
                     " new one begins"
                 )
@@ -503,7 +503,7 @@ async def begin_backup(
     client: AsyncClient,
     files: Files,
     *,
-    tell: Callable[[str], None] = lambda what: None,
+    warn: Callable[[str], None] = lambda what: None,
     progress: Callable[[Progress], None] = lambda done: None,
 ) -> AsyncIterator[Backup]:
     """Lock a place, and yield an object that takes backups of a cluster into it.
@@ -511,7 +511,7 @@ async def begin_backup(
     Args:
         client: a client of the cluster, for this backup alone: its timeout and its node for reads change.
         files: the files of the place.
-        tell: called with warnings for the user.
+        warn: called with warnings for the user.
         progress: called after each part of a full copy.
 
     Raises:
@@ -528,7 +528,7 @@ async def begin_backup(
     if followers:
         with suppress(InvalidArgumentError):  # the node has just been removed; then any other node will do
             client.read_from(max(followers, key=lambda node: node.applied_index).endpoint)
-    catalog = Catalog(files, tell)
+    catalog = Catalog(files, warn)
     place = await to_thread(catalog.claim, nodes[0].cluster_id)
     lock = client.lock(PREFIX + f"lock/{place.id}".encode(), ttl=LOCK_TTL_S)
     try:
@@ -538,7 +538,7 @@ async def begin_backup(
             f"another backup into {files.name} is running, or the cluster does not answer"
         ) from error
     try:
-        yield Backup(client, catalog, lock, place, tell, progress)
+        yield Backup(client, catalog, lock, place, warn, progress)
     except BaseException:
         with suppress(RaftstateError):  # the first error matters more, and the lock expires by itself
             await lock.release()

@@ -18,7 +18,7 @@ from raftstate.protocol.backup_note import LAST_KEY
 
 CONNECT_S = 1.0
 OPTIONAL_ADVICE = "when all nodes and clients use TLS, take tls_optional and insecure out of the settings"
-_STRANGER = "nobody"
+_UNKNOWN_TOKEN = "nobody"
 """No user has this token, because tokens are long. An open cluster ignores it."""
 _HTTP2 = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes((0, 0, 0, 4, 0, 0, 0, 0, 0))
 """What a gRPC client without TLS sends first. A node that accepts it answers with its own SETTINGS frame."""
@@ -41,7 +41,7 @@ def diagnose(
 
 def is_open(url: str | None, timeout_s: float, tls: Path | None) -> bool:
     """Return whether a cluster serves somebody who is none of its users."""
-    with connect(url, timeout=timeout_s, tls=tls, token=_STRANGER, keys=False) as stranger:
+    with connect(url, timeout=timeout_s, tls=tls, token=_UNKNOWN_TOKEN, keys=False) as stranger:
         try:
             stranger.get(LAST_KEY, consistency="local")
         except UnauthenticatedError:

@@ -57,8 +57,8 @@ def diagnose(data: Path) -> Iterator[Finding]:
         mount = mount_of(folder.resolve(), mounts)
         unseen = note("file system", "unknown: / is no mount here, as in a chroot")
         yield unseen if mount is None else judge_mount(mount)
-    yield from all_of("disk space", look_at_space(folder))
-    yield look_at_syncs(folder)
+    yield from all_of("disk space", check_space(folder))
+    yield check_syncs(folder)
 
 
 def nearest(data: Path) -> Path:
@@ -121,7 +121,7 @@ def space(folder: Path) -> tuple[int, int]:
     return system.f_bavail * system.f_frsize, system.f_blocks * system.f_frsize
 
 
-def look_at_space(folder: Path) -> Iterator[Finding]:
+def check_space(folder: Path) -> Iterator[Finding]:
     """Yield a finding about the free space of a folder's file system."""
     yield judge_space(*space(folder))
 
@@ -142,7 +142,7 @@ def judge_space(free_bytes: int, total_bytes: int) -> Finding:
     return ok("disk space", found)
 
 
-def look_at_syncs(folder: Path) -> Finding:
+def check_syncs(folder: Path) -> Finding:
     """Measure how long the folder's disk takes to make 4 KiB durable."""
     try:
         return judge_syncs(time_syncs(folder, time.perf_counter))

@@ -155,7 +155,7 @@ def ports(settings: NodeSettings) -> Iterator[Finding]:
     if metrics is not None and metrics[1]:
         listeners["metrics port"] = join_address(*metrics)
     for check, address in listeners.items():
-        yield look_at_port(check, *split_address(address))
+        yield check_port(check, *split_address(address))
 
 
 def certificates(path: Path, now_s: float) -> Finding:
@@ -172,7 +172,7 @@ def certificates(path: Path, now_s: float) -> Finding:
     return ok(check, found)
 
 
-def look_at_port(check: str, host: str, port: int) -> Finding:
+def check_port(check: str, host: str, port: int) -> Finding:
     """Check whether a port is free, and if not, who uses it."""
     shown = f"{host}:{port}"
     refusal = why_not(join_address(host, port))

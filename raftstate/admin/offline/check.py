@@ -34,7 +34,7 @@ from raftstate.server.storage.state.generation import current_generation
 
 _SHOWN = 5
 """How many damaged entries a message names."""
-_TELL_ENTRIES = 50_000
+_PROGRESS_ENTRIES = 50_000
 
 LOG_LOST = (
     "the node no longer knows its votes and what it has acknowledged. At its next start, it asks the other "
@@ -84,7 +84,7 @@ class Report(NamedTuple):
     pending: list[str]
 
 
-Tell = Callable[[str], None]
+OnProgress = Callable[[str], None]
 
 
 class LogContent(NamedTuple):
@@ -106,7 +106,7 @@ class Examination(NamedTuple):
     state: Meta | None
 
 
-def check(folder: Path, tell: Tell = lambda _: None) -> Report:
+def check(folder: Path, tell: OnProgress = lambda _: None) -> Report:
     """Check a stopped node.
 
     Args:
@@ -122,7 +122,7 @@ def check(folder: Path, tell: Tell = lambda _: None) -> Report:
     return examine(data, tell).report
 
 
-def examine(path: Path, tell: Tell = lambda _: None) -> Examination:
+def examine(path: Path, tell: OnProgress = lambda _: None) -> Examination:
     """Check a data directory like `check`, and also return the data that was read."""
     with unused(path):
         report = Report([], [], [])
@@ -211,7 +211,7 @@ def _check_markers(path: Path, report: Report) -> None:
             report.pending.append(what)
 
 
-def _check_log(data_file: Path, report: Report, tell: Tell) -> LogContent | None:
+def _check_log(data_file: Path, report: Report, tell: OnProgress) -> LogContent | None:
     try:
         newest, older = check_data_file(data_file)
         with mapped(data_file) as content:
@@ -247,7 +247,7 @@ def _check_log(data_file: Path, report: Report, tell: Tell) -> LogContent | None
     return LogContent(meta, saved, damaged, term_of)
 
 
-def _read_records(tree: PageTree, meta: MetaRow, tell: Tell) -> tuple[dict[int, int | None], list[int]]:
+def _read_records(tree: PageTree, meta: MetaRow, tell: OnProgress) -> tuple[dict[int, int | None], list[int]]:
     """Return the term of each entry, and the damaged ones."""
     terms: dict[int, int | None] = {}
     damaged = []
@@ -263,7 +263,7 @@ def _read_records(tree: PageTree, meta: MetaRow, tell: Tell) -> tuple[dict[int, 
         except Damaged:
             terms[index] = None
             damaged.append(index)
-        if index % _TELL_ENTRIES == 0:
+        if index % _PROGRESS_ENTRIES == 0:
             tell(f"the log: entry {index} of {meta.last_index}")
     return terms, damaged
 

@@ -57,7 +57,7 @@ class ClusterOptions:
             typer.echo(f"{folder} was empty, so a new store begins there", err=True)
         return client
 
-    def tell(self, fields: object, readable: str | Table) -> None:
+    def report(self, fields: object, readable: str | Table) -> None:
         """Print a result: `fields` with --json, else the readable form."""
         if self.json:
             print_json(fields)

@@ -144,7 +144,7 @@ def _take(
             asyncio.get_running_loop().add_signal_handler(each, task.cancel)
         async with (
             connect_async(options.url, timeout=options.timeout, keys=False) as client,
-            begin_backup(client, files, tell=_tell, progress=_Progress()) as backup,
+            begin_backup(client, files, warn=_warn, progress=_Progress()) as backup,
         ):
             removed = 0 if keep is None else len(await backup.prune(keep))  # make room first
             chain = await backup.take(full=full, store_s=store_s)
@@ -157,10 +157,10 @@ def _take(
                 try:
                     await backup.follow(chain, for_s=every_s, store_s=store_s)
                 except OutOfRangeError:
-                    _tell("some changes were compacted before they could be stored")
+                    _warn("some changes were compacted before they could be stored")
                 except (DataLossError, NoRoomError) as error:
                     # `take` copies everything again if the last part is damaged, and makes room.
-                    _tell(error.message)
+                    _warn(error.message)
                 chain = await backup.take(store_s=store_s)
 
     try:
@@ -170,7 +170,7 @@ def _take(
             raise typer.Exit(EXIT_INTERRUPTED) from None
 
 
-def _tell(warning: str) -> None:
+def _warn(warning: str) -> None:
     typer.echo(f"raftstate: {warning}", err=True)
 
 
@@ -178,11 +178,11 @@ class _Progress:
     """Prints the progress of a full copy to stderr every few seconds."""
 
     def __init__(self) -> None:
-        self._told_s = time.monotonic()
+        self._printed_s = time.monotonic()
 
     def __call__(self, done: Progress) -> None:
-        if time.monotonic() - self._told_s >= _PROGRESS_S:
-            self._told_s = time.monotonic()
+        if time.monotonic() - self._printed_s >= _PROGRESS_S:
+            self._printed_s = time.monotonic()
             typer.echo(f"copied {done.keys:,} keys, {megabytes(done.bytes)}", err=True)
 
 

@@ -14,7 +14,7 @@ from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.client import Client, MemberErase, NodeStatus
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError
 
-_LOOK_S = 0.5
+_POLL_S = 0.5
 """How often to ask the nodes for their progress."""
 
 
@@ -74,7 +74,7 @@ def members_after_erase(client: Client, index: int, *, wait: bool, json: bool) -
         if not wait or all(member.state == "done" for member in members):
             return members
         before = {member.id: member.state for member in members}
-        time.sleep(_LOOK_S)
+        time.sleep(_POLL_S)
 
 
 def _print_members(members: Sequence[MemberErase]) -> None:
@@ -131,4 +131,4 @@ def _await_rebuild(client: Client, node: NodeStatus) -> NodeStatus:
         [status] = client.status(node.endpoint)
         if not status.rebuild:
             return status
-        time.sleep(_LOOK_S)
+        time.sleep(_POLL_S)

@@ -42,7 +42,7 @@ app = group(
     " the file that RAFTSTATE_KEYS_FILE names.",
 )
 
-_TELL_S = 2.0
+_PROGRESS_S = 2.0
 _NEXT = {
     "announced": "the store has keys, but still writes in clear. Give the master key to all its programs, and"
     " then run `raftstate keys init --move`",
@@ -64,11 +64,11 @@ class _ProgressPrinter:
     """Prints to stderr every few seconds."""
 
     def __init__(self) -> None:
-        self._next_s = time.monotonic() + _TELL_S
+        self._next_s = time.monotonic() + _PROGRESS_S
 
     def __call__(self, text: str) -> None:
         if time.monotonic() >= self._next_s:
-            self._next_s = time.monotonic() + _TELL_S
+            self._next_s = time.monotonic() + _PROGRESS_S
             typer.echo(text, err=True)
 
 
@@ -99,21 +99,23 @@ def init(options: ClusterOptions, move: bool = False, wait: bool = False) -> Non
     with _with_keys(options) as (client, inner):
         phase = client._run(managing.init(inner.encryption))
         if not move:
-            options.tell({"phase": phase}, _NEXT[phase])
+            options.report({"phase": phase}, _NEXT[phase])
             return
-        tell = _ProgressPrinter()
+        print_progress = _ProgressPrinter()
 
         def progress(done: migration.Progress) -> None:
             waiting = f", {done.waiting:,} wait for the next pass" if done.waiting else ""
-            tell(f"pass {done.passes}: {done.read:,} rows read, {done.written:,} written in all{waiting}")
+            print_progress(
+                f"pass {done.passes}: {done.read:,} rows read, {done.written:,} written in all{waiting}"
+            )
 
         written, index = client._run(migration.move(inner, progress))
         fields: dict[str, object] = {"phase": "encrypted", "written": written, "index": index}
         text = f"wrote {written:,} rows; {_NEXT['encrypted']}. Earlier backups still hold values in clear"
         if not engine_of(client.endpoints).has("nodes"):
-            options.tell(fields, f"{text}, and so does the etcd until you compact and defragment it")
+            options.report(fields, f"{text}, and so does the etcd until you compact and defragment it")
         else:
-            _tell_with_members(options, client, fields, text, index, wait)
+            _print_with_members(options, client, fields, text, index, wait)
 
 
 @app.command()
@@ -125,7 +127,7 @@ def add(options: ClusterOptions, owner: Annotated[str, typer.Argument(show_defau
     with _with_keys(options) as (client, inner):
         key = client._run(inner.encryption.owner(checked_owner(owner), None))
         right = "rw " + escaped(pack((MEMORY, owner_component(owner, MEMORY, inner))))
-    options.tell(
+    options.report(
         {"id": key.key_id.hex(), "memory_right": right},
         f"{owner!r} has the key {key.key_id.hex()}. The right to the owner's memories: {shlex.quote(right)}",
     )
@@ -145,9 +147,11 @@ def rotate(
         to: The new master key. Name the present one to renew only the secrets.
     """
     with _with_keys(options) as (client, inner):
-        tell = _ProgressPrinter()
-        count = client._run(managing.rotate(inner.encryption, to, lambda done: tell(f"{done:,} keys")))
-    options.tell(
+        print_progress = _ProgressPrinter()
+        count = client._run(
+            managing.rotate(inner.encryption, to, lambda done: print_progress(f"{done:,} keys"))
+        )
+    options.report(
         {"master": to, "keys": count},
         f"master key {to!r} now wraps {count:,} key{'' if count == 1 else 's'}. Keep the old one until"
         " the backup has run in each place, and for as long as you keep other copies of a backup",
@@ -200,13 +204,13 @@ def forget(
         done = client.forget(owner, sweep=not no_sweep)
         fields = msgspec.to_builtins(done)
         if not done.index:
-            options.tell(fields, f"{owner!r} never had a key; `raftstate keys list` shows all owners")
+            options.report(fields, f"{owner!r} never had a key; `raftstate keys list` shows all owners")
             raise typer.Exit(1)
         text = f"{owner!r} is forgotten{'' if done.had_key else ' already'}; deleted {done.rows:,} rows"
-        _tell_with_members(options, client, fields, text, done.index, wait)
+        _print_with_members(options, client, fields, text, done.index, wait)
 
 
-def _tell_with_members(
+def _print_with_members(
     options: ClusterOptions, client: Client, fields: dict[str, object], text: str, index: int, wait: bool
 ) -> None:
     """Print a result, and how far each member is with an erase."""

@@ -22,4 +22,4 @@ def transfer_leader(
         leader_id = client.transfer_leader(int(target) if target and target.isdecimal() else target)
         names = {member.id: member.name for node in client.status() for member in node.members}
     name = names.get(leader_id, "")
-    options.tell({"leader_id": leader_id, "leader": name}, f"{name or leader_id} leads")
+    options.report({"leader_id": leader_id, "leader": name}, f"{name or leader_id} leads")

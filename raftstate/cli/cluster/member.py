@@ -81,7 +81,7 @@ def list_members(options: ClusterOptions) -> None:
         "commit_index": members.commit_index,
         "members": rows,
     }
-    options.tell(fields, table)
+    options.report(fields, table)
 
 
 @app.command()
@@ -117,7 +117,7 @@ def add(
     again = "already " if added.already else ""
     what = f"{name} is {again}node {added.member.id} of the cluster, {role}"
     start = None if out is None else _prepare(added, out, options.url, config, shared)
-    _tell_how_to_start(added, what, start, json=options.json)
+    _print_how_to_start(added, what, start, json=options.json)
 
 
 @app.command()
@@ -125,7 +125,7 @@ def promote(options: ClusterOptions, name: NameArgument) -> None:
     """Give a learner a vote. This is refused while it is too far behind; the message says how far."""
     with options.client() as client:
         members = client.promote_member(name)
-    _tell_members(options, members, f"{name} votes")
+    _report_members(options, members, f"{name} votes")
 
 
 @app.command()
@@ -144,7 +144,7 @@ def remove(
     with options.client() as client:
         members = client.remove_members(names)
     are = "is no member" if len(names) == 1 else "are no members"
-    _tell_members(options, members, f"{', '.join(names)} {are} any more")
+    _report_members(options, members, f"{', '.join(names)} {are} any more")
 
 
 @app.command()
@@ -173,7 +173,7 @@ def replace(
     member = replaced.member
     what = f"{name} begins anew as incarnation {member.incarnation} of node {member.id}"
     start = None if out is None else _prepare(replaced, out, options.url, config, shared)
-    _tell_how_to_start(replaced, what, start, json=options.json)
+    _print_how_to_start(replaced, what, start, json=options.json)
 
 
 @contextmanager
@@ -263,7 +263,7 @@ def _prepare(
     return _Start(how, command, certificates)
 
 
-def _tell_how_to_start(added: MemberAdded, what: str, start: _Start | None, *, json: bool) -> None:
+def _print_how_to_start(added: MemberAdded, what: str, start: _Start | None, *, json: bool) -> None:
     if json:
         print_json(
             {
@@ -304,9 +304,9 @@ def _is_local(address: str) -> bool:
     return is_loopback(split_address(address)[0])
 
 
-def _tell_members(options: ClusterOptions, members: tuple[MemberStatus, ...], what: str) -> None:
+def _report_members(options: ClusterOptions, members: tuple[MemberStatus, ...], what: str) -> None:
     named = ", ".join(member.name for member in members)
-    options.tell({"members": msgspec.to_builtins(members)}, f"{what}; members are {named}")
+    options.report({"members": msgspec.to_builtins(members)}, f"{what}; members are {named}")
 
 
 def _default_peer_address(address: str) -> str:

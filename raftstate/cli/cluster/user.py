@@ -116,7 +116,7 @@ def remove(
     """
     with options.client() as client:
         client.remove_user(name, last=last)
-    options.tell({"removed": name}, f"removed {name}")
+    options.report({"removed": name}, f"removed {name}")
 
 
 @app.command("roles")
@@ -132,7 +132,7 @@ def set_roles(
     """
     with options.client() as client:
         client.set_user_roles(name, role or [])
-    options.tell({"name": name, "roles": role or []}, f"{name}: {', '.join(role or []) or 'no role'}")
+    options.report({"name": name, "roles": role or []}, f"{name}: {', '.join(role or []) or 'no role'}")
 
 
 @app.command("list")
@@ -143,7 +143,7 @@ def list_users(options: UserOptions) -> None:
     table = new_table("user", "roles", "valid tokens")
     for user in users:
         table.add_row(user.name, ", ".join(user.roles), str(user.tokens))
-    options.tell([{"name": user.name, "roles": user.roles, "tokens": user.tokens} for user in users], table)
+    options.report([{"name": user.name, "roles": user.roles, "tokens": user.tokens} for user in users], table)
 
 
 @roles.command("set")
@@ -160,7 +160,7 @@ def set_role(
     """
     with options.client() as client:
         client.set_role(name, rights)
-    options.tell({"name": name, "rights": rights}, f"{name}: {', '.join(rights)}")
+    options.report({"name": name, "rights": rights}, f"{name}: {', '.join(rights)}")
 
 
 @roles.command("remove")
@@ -168,7 +168,7 @@ def remove_role(options: UserOptions, name: RoleArgument) -> None:
     """Remove a role that no user has."""
     with options.client() as client:
         client.remove_role(name)
-    options.tell({"removed": name}, f"removed {name}")
+    options.report({"removed": name}, f"removed {name}")
 
 
 @roles.command("list")
@@ -179,7 +179,9 @@ def list_roles(options: UserOptions) -> None:
     table = new_table("role", "rights")
     for name, rights in found.items():
         table.add_row(name, ", ".join(map(str, rights)))
-    options.tell([{"name": name, "rights": list(map(str, rights))} for name, rights in found.items()], table)
+    options.report(
+        [{"name": name, "rights": list(map(str, rights))} for name, rights in found.items()], table
+    )
 
 
 def _print_token(name: str, token: str, json: bool) -> None:

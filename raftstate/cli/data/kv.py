@@ -59,7 +59,7 @@ def put(
     raw = _read_value() if value == "-" else raw_argument(value)
     with options.client() as client:
         result = client.put(raw_argument(key), raw, lease=lease, owner=owner)
-    options.tell({"revision": result.revision}, f"revision {result.revision}")
+    options.report({"revision": result.revision}, f"revision {result.revision}")
 
 
 def get(
@@ -121,7 +121,7 @@ def delete(
     with options.client() as client:
         range_end = None if end is None else raw_argument(end)
         result = client.delete(raw_argument(key), range_end=range_end, prefix=prefix, in_portions=in_portions)
-    options.tell(
+    options.report(
         {"deleted": result.deleted, "revision": result.revision},
         f"deleted {result.deleted}, revision {result.revision}",
     )

@@ -19,7 +19,7 @@ from raftstate.cli._shared.common import (
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.client import Lease, LeaseStatus
 
-_LOOK_S = 0.2
+_POLL_S = 0.2
 """How often keep-alive checks that the lease still exists."""
 
 IdArgument = Annotated[int, typer.Argument(min=1, help="The id of the lease.", metavar="ID")]
@@ -41,7 +41,7 @@ def grant(
     """
     with options.client() as client:
         lease = client.lease(ttl, id=id).grant()
-    options.tell(_life(lease), str(lease.id))
+    options.report(_ttl_fields(lease), str(lease.id))
 
 
 @app.command()
@@ -50,7 +50,7 @@ def renew(options: ClusterOptions, id: IdArgument) -> None:
     with options.client() as client:
         lease = client.lease(id=id)
         lease.renew()
-    options.tell(_life(lease), f"lease {id} lives for {lease.ttl_s:g} s from now on")
+    options.report(_ttl_fields(lease), f"lease {id} lives for {lease.ttl_s:g} s from now on")
 
 
 @app.command()
@@ -58,7 +58,7 @@ def revoke(options: ClusterOptions, id: IdArgument) -> None:
     """End a lease and delete its keys."""
     with options.client() as client:
         deleted = client.lease(id=id).revoke()
-    options.tell({"id": str(id), "deleted": deleted}, f"revoked lease {id}, deleted {deleted}")
+    options.report({"id": str(id), "deleted": deleted}, f"revoked lease {id}, deleted {deleted}")
 
 
 @app.command()
@@ -92,7 +92,7 @@ def list_(options: ClusterOptions) -> None:
     table = new_table(*headings, right=headings)
     for each in leases:
         table.add_row(str(each.id), f"{each.ttl_s:g} s", f"{each.remaining_s:.1f} s", str(each.key_count))
-    options.tell([_fields(each) for each in leases], table)
+    options.report([_fields(each) for each in leases], table)
 
 
 @app.command("keep-alive")
@@ -103,17 +103,18 @@ def keep_alive(options: ClusterOptions, id: IdArgument) -> None:
             lease = client.lease(id=id)
             lease.renew()
             lease.keep_alive()
-            options.tell(
-                _life(lease), f"keeping lease {id} alive; after an interrupt it lives for {lease.ttl_s:g} s"
+            options.report(
+                _ttl_fields(lease),
+                f"keeping lease {id} alive; after an interrupt it lives for {lease.ttl_s:g} s",
             )
             while True:
                 lease.check()
-                time.sleep(_LOOK_S)
+                time.sleep(_POLL_S)
     except KeyboardInterrupt:
         return
 
 
-def _life(lease: Lease) -> dict[str, object]:
+def _ttl_fields(lease: Lease) -> dict[str, object]:
     return {"id": str(lease.id), "ttl_s": lease.ttl_s}
 
 

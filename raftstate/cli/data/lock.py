@@ -20,7 +20,7 @@ from raftstate.client.coordination.lock_queue import TTL_S_DEFAULT
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError, LockLostError
 from raftstate.protocol.limits import TIMEOUT_S_MAX
 
-_LOOK_S = 0.05
+_POLL_S = 0.05
 """How often to check that the lock is still held and the command still runs."""
 _END_S = 5.0
 """How long a command may take to end after the lock was lost."""
@@ -86,7 +86,7 @@ def _hold(held: Lock, *, json: bool) -> int:
                 typer.echo("raftstate: holding the lock; interrupt to release it", err=True)
                 while True:
                     held.check()
-                    time.sleep(_LOOK_S)
+                    time.sleep(_POLL_S)
             except KeyboardInterrupt:
                 return 0
         finally:
@@ -151,7 +151,7 @@ def _supervise(held: Lock, command: list[str], signals: list[int]) -> int:
                     if not (at_terminal and signum in _OF_TERMINAL):
                         _send(process, signum, to_group=not at_terminal)
                 with suppress(subprocess.TimeoutExpired):
-                    process.wait(_LOOK_S)
+                    process.wait(_POLL_S)
         except LockLostError as error:
             typer.echo(f"raftstate: {error.message}; telling the command to end", err=True)
             _end(process, to_group=not at_terminal)

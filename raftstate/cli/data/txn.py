@@ -94,7 +94,7 @@ def compact(
     """
     with options.client() as client:
         client.compact(revision)
-    options.tell({"compacted_revision": revision}, f"compacted up to revision {revision}")
+    options.report({"compacted_revision": revision}, f"compacted up to revision {revision}")
 
 
 def scan(

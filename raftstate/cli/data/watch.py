@@ -18,7 +18,7 @@ from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.client import Watch, WatchEvent
 from raftstate.errors import DeadlineError
 
-_LOOK_S = 1.0
+_POLL_S = 1.0
 """How often to check whether somebody still reads the output."""
 
 
@@ -55,7 +55,7 @@ def watch(
             with asked as watching:
                 typer.echo("raftstate: watching; interrupt to stop", err=True)
                 for number, event in enumerate(_events(watching), 1):
-                    options.tell(_fields(event), _line(event, prev=prev))
+                    options.report(_fields(event), _line(event, prev=prev))
                     if number == count:
                         return
     except KeyboardInterrupt:
@@ -66,7 +66,7 @@ def watch(
 def _events(watching: Watch) -> Iterator[WatchEvent]:
     while True:
         try:
-            yield watching.next(timeout=_LOOK_S)
+            yield watching.next(timeout=_POLL_S)
         except DeadlineError:
             if reader_has_gone():
                 raise BrokenPipeError from None

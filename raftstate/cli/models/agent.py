@@ -130,7 +130,7 @@ def send(
     sent = _parsed(data)
     with options.client() as client:
         _status(client, name)
-        _tell(options, client.agent(name).send(event, sent, id=id, by=by, why=why))
+        _print_transition(options, client.agent(name).send(event, sent, id=id, by=by, why=why))
 
 
 @app.command()
@@ -150,7 +150,7 @@ def back(
     with options.client() as client:
         states = _status(client, name).states
         place = int(to) if to is not None and to.isdecimal() and to not in states else to
-        _tell(options, client.agent(name).back(place, id=id, by=by, why=why))
+        _print_transition(options, client.agent(name).back(place, id=id, by=by, why=why))
 
 
 @app.command("hand-over")
@@ -178,7 +178,7 @@ def hand_over(
         done = client.agent(name).hand_over(
             to, context=context, data=sent, event=event, id=id, by=by, why=why
         )
-    _tell(options, done)
+    _print_transition(options, done)
 
 
 @app.command()
@@ -193,7 +193,7 @@ def draw(options: ClusterOptions, name: NameArgument, svg: bool = False) -> None
     if not status.states:
         raise FailedPreconditionError(f"no program has declared agent {name!r} yet, so it has no table")
     drawing = (agent_drawing.svg if svg else agent_drawing.mermaid)(status.states, status.state)
-    options.tell({"svg" if svg else "mermaid": drawing}, drawing.rstrip())
+    options.report({"svg" if svg else "mermaid": drawing}, drawing.rstrip())
 
 
 @app.command()
@@ -236,7 +236,7 @@ def delete(options: ClusterOptions, name: NameArgument) -> None:
     with options.client() as client:
         if not client.agent(name).delete():
             raise _unknown(name)
-    options.tell({"deleted": name}, f"deleted {printable(name.encode())}")
+    options.report({"deleted": name}, f"deleted {printable(name.encode())}")
 
 
 def _status(client: Client, name: str) -> AgentStatus:
@@ -259,9 +259,9 @@ def _parsed(data: str | None) -> object:
         ) from None
 
 
-def _tell(options: ClusterOptions, done: Transition) -> None:
+def _print_transition(options: ClusterOptions, done: Transition) -> None:
     readable = printable(f"{done.event}: {_way(done)}".encode()) + ("" if done.new else " (was done before)")
-    options.tell({**_plain(done), "new": done.new}, readable)
+    options.report({**_plain(done), "new": done.new}, readable)
 
 
 def _way(done: Transition) -> str:

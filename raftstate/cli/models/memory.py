@@ -131,7 +131,7 @@ def add(
     """
     with _opened(options, owner, embed, keep) as memory:
         added = memory.add(text, kind=kind, because=because)
-    options.tell({**added.to_dict(), "new": added.new}, added.id)
+    options.report({**added.to_dict(), "new": added.new}, added.id)
 
 
 @app.command()
@@ -146,7 +146,7 @@ def update(
     with _opened(options, owner, embed) as memory:
         found = _one(memory, id)
         found.update(text)
-    options.tell(found.to_dict(), f"updated {id}")
+    options.report(found.to_dict(), f"updated {id}")
 
 
 @app.command()
@@ -155,7 +155,7 @@ def forget(options: ClusterOptions, owner: OwnerArgument, id: IdArgument) -> Non
     with options.client() as client:
         if not client.memory(owner).forget(id):
             raise unknown(owner, id)
-    options.tell({"forgotten": id}, f"forgot {id}")
+    options.report({"forgotten": id}, f"forgot {id}")
 
 
 @app.command()
@@ -165,7 +165,7 @@ def erase(options: ClusterOptions, owner: OwnerArgument) -> None:
     """
     with options.client() as client:
         count = client.memory(owner).erase()
-    options.tell({"erased": count}, f"erased {count:,} {'memory' if count == 1 else 'memories'}")
+    options.report({"erased": count}, f"erased {count:,} {'memory' if count == 1 else 'memories'}")
 
 
 def embed_function(path: str | None) -> Callable[..., Any] | None:

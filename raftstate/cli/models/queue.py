@@ -145,7 +145,7 @@ def cancel(
 def _change(options: ClusterOptions, jobs: list[Job], change: Callable[[Job], bool], done: str) -> None:
     changed = {job: change(job) for job in jobs}
     ids = [job.id for job in jobs if changed[job]]
-    options.tell({done: ids}, f"{done} {len(ids):,} job{'s' * (len(ids) != 1)}")
+    options.report({done: ids}, f"{done} {len(ids):,} job{'s' * (len(ids) != 1)}")
     for job in jobs:
         if not changed[job]:
             typer.echo(f"raftstate: job {job.id!r} was not {done}: it is {job.status}", err=True)

@@ -11,7 +11,7 @@ from raftstate._util.sync_wrapper import SyncIterator
 from raftstate.cli._shared.common import group, new_table, print_json, print_table, printable
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.errors import InvalidArgumentError, OutOfRangeError
-from raftstate.models.web_session.rows import HANDLE_LENGTH, SessionRows, has_letters
+from raftstate.models.web_session.rows import HANDLE_LENGTH, SessionRows, is_token
 from raftstate.models.web_session.web_session import time_of
 
 app = group("session", "List and end web sessions.")
@@ -59,7 +59,7 @@ def end(
     """
     if (handle is None) == (owner is None):
         raise InvalidArgumentError("give either the handle of a session, or --owner", field="handle")
-    if handle is not None and not has_letters(handle, HANDLE_LENGTH):
+    if handle is not None and not is_token(handle, HANDLE_LENGTH):
         raise InvalidArgumentError(
             f"a handle has {HANDLE_LENGTH} letters and digits: the first of the session's cookie, and what"
             " `raftstate session list` shows",
@@ -71,4 +71,4 @@ def end(
         ended = [each for each in handles if client._run(rows.end(each))]
     if handle and not ended:
         raise OutOfRangeError(f"there is no session {handle}; `raftstate session list` shows all")
-    options.tell({"ended": ended}, f"ended {len(ended):,} session{'' if len(ended) == 1 else 's'}")
+    options.report({"ended": ended}, f"ended {len(ended):,} session{'' if len(ended) == 1 else 's'}")

@@ -13,4 +13,4 @@ def upkeep(options: ClusterOptions) -> None:
     table = new_table("kind", "deleted", right=["deleted"])
     for kind, count in deleted.items():
         table.add_row(kind, f"{count:,}")
-    options.tell(deleted, table)
+    options.report(deleted, table)

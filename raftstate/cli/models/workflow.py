@@ -60,7 +60,7 @@ def list_workflows(
     filters: dict[str, Any] = {"status": status, "tag": tag, **_filters(metadata, since, until)}
     with options.client() as client:
         for name in client.workflows(**filters):
-            options.tell(name, printable(name.encode()))
+            options.report(name, printable(name.encode()))
 
 
 @app.command()
@@ -221,7 +221,7 @@ def diff(
     with options.client() as client:
         found = client.workflow(name).diff(old, new)
     for each in found:
-        options.tell(_plain(each), str(each))
+        options.report(_plain(each), str(each))
 
 
 @app.command()
@@ -245,7 +245,7 @@ def restore(
         if save:
             workflow.checkpoint(restored.state, restored.checkpoint.metadata)
     state = _plain(restored.state)
-    options.tell(state, jsonlib.dumps(state, indent=2, ensure_ascii=False))
+    options.report(state, jsonlib.dumps(state, indent=2, ensure_ascii=False))
 
 
 @app.command()
@@ -275,7 +275,7 @@ def verify(options: ClusterOptions, name: NameArgument) -> None:
     with options.client() as client:
         damaged = _open(client, name).verify()
     for each in damaged:
-        options.tell(_plain(each), printable(each.reason.encode()))
+        options.report(_plain(each), printable(each.reason.encode()))
     if damaged:
         raise typer.Exit(1)
 
@@ -301,7 +301,7 @@ def prune(
             raise InvalidArgumentError("say what to keep: --keep 10, or --older-than-days 30")
         older_than = None if older_than_days is None else timedelta(days=older_than_days)
         deleted = workflow.prune(keep, older_than=older_than, keep_tagged=not with_tagged)
-    options.tell({"deleted": deleted}, f"{deleted} checkpoints deleted")
+    options.report({"deleted": deleted}, f"{deleted} checkpoints deleted")
 
 
 @app.command()

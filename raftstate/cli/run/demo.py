@@ -133,20 +133,20 @@ class _Demo:
         began_s = time.monotonic()
         leader = self._cluster.wait_for_leader()
         pids = ", ".join(f"{node.name} pid {node.pid}" for node in self._cluster.nodes)
-        self._say(f"three nodes serve ({pids}); {leader} leads")
+        self._print(f"three nodes serve ({pids}); {leader} leads")
         with self._progress:
             leader, failover_ms = self._work_without_leader()
             killed_at = self._done
-            self._say(f"killed the worker with SIGKILL, {killed_at:,} files into the job")
+            self._print(f"killed the worker with SIGKILL, {killed_at:,} files into the job")
             # Don't restart it earlier: the worker might finish while the node starts.
             self._cluster.restart(leader)
-            self._say(f"started {leader} again")
+            self._print(f"started {leader} again")
             with self._worker() as reports:
                 resumed_at = next(reports).done
-                self._say(f"a new worker resumed at {resumed_at:,} files")
+                self._print(f"a new worker resumed at {resumed_at:,} files")
                 for _ in reports:
                     pass
-        self._say("comparing with a fresh hash of all files, and with what the workers reported")
+        self._print("comparing with a fresh hash of all files, and with what the workers reported")
         return self._check(began_s, failover_ms, killed_at, resumed_at)
 
     def _work_without_leader(self) -> tuple[str, float]:
@@ -161,7 +161,7 @@ class _Demo:
                     pid = self._cluster.node(leader).pid
                     killed_s = time.monotonic()
                     self._cluster.kill(leader)
-                    self._say(f"killed the leader, {leader} (pid {pid}), with SIGKILL")
+                    self._print(f"killed the leader, {leader} (pid {pid}), with SIGKILL")
                 elif leader and not failover_ms and report.began_s > killed_s:
                     # Its write began after the kill: the old leader may have answered an earlier one.
                     failover_ms = self._failed_over(killed_s, report.ended_s)
@@ -174,7 +174,7 @@ class _Demo:
 
     def _failed_over(self, killed_s: float, served_s: float) -> float:
         failover_ms = (served_s - killed_s) * 1e3
-        self._say(f"the cluster served again {failover_ms:,.0f} ms after the kill")
+        self._print(f"the cluster served again {failover_ms:,.0f} ms after the kill")
         return failover_ms
 
     @contextmanager
@@ -245,7 +245,7 @@ class _Demo:
             seconds=time.monotonic() - began_s,
         )
 
-    def _say(self, what: str) -> None:
+    def _print(self, what: str) -> None:
         self._progress.console.print(what, markup=False)
 
 

@@ -73,7 +73,7 @@ def mcp(
             with _listener(name, _PORT if port is None else port) as listener:
                 url = f"http://{join_address(name, listener.getsockname()[1])}/mcp"
                 needs = "; callers need a token of the cluster" if wants_tokens else ""
-                options.tell({"url": url, "tokens": wants_tokens}, f"serving {url}{needs}")
+                options.report({"url": url, "tokens": wants_tokens}, f"serving {url}{needs}")
                 return await service.serve_http(listener, wants_tokens, is_local=is_loopback(name))
 
     if http:

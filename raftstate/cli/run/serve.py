@@ -108,7 +108,7 @@ def serve(
 
     def ready() -> None:
         _keep(settings, told)  # not earlier: don't save an address where the node can't serve
-        _say_ready(settings, ready_fd, json or settings.log_format == "json")
+        _announce_ready(settings, ready_fd, json or settings.log_format == "json")
 
     try:
         uvloop.run(serve_node(settings, ready=ready))
@@ -129,7 +129,7 @@ def _keep(settings: NodeSettings, told: dict[str, str | bool]) -> None:
         log.warning("could not save the addresses; give them at the next start, too", reason=str(error))
 
 
-def _say_ready(settings: NodeSettings, ready_fd: int | None, json: bool) -> None:
+def _announce_ready(settings: NodeSettings, ready_fd: int | None, json: bool) -> None:
     """Tell the parent process, a program or a person that this node's ports are open."""
     if ready_fd is not None:
         os.write(ready_fd, b"1")

@@ -46,7 +46,7 @@ def ui(
     from raftstate.ui.server import Settings, serve
 
     def announce(address: str) -> None:
-        options.tell({"url": address}, f"open {address} in a browser; interrupt to stop")
+        options.report({"url": address}, f"open {address} in a browser; interrupt to stop")
 
     with suppress(KeyboardInterrupt), interrupted_once():
         serve(Settings(options.url, options.timeout, host, port, login, https, insecure, app), announce)

@@ -102,12 +102,14 @@ class RaftBackend(BaseTaskBackend):
             if job.tries > self.options.get("RETRIES", 0):
                 path = f"{type(error).__module__}.{type(error).__qualname__}"
                 errors = [base.TaskError(exception_class_path=path, traceback=traceback.format_exc())]
-                self._tell_finished(replace(result, status=base.TaskResultStatus.FAILED, errors=errors), None)
+                self._signal_finished(
+                    replace(result, status=base.TaskResultStatus.FAILED, errors=errors), None
+                )
             raise
-        self._tell_finished(replace(result, status=base.TaskResultStatus.SUCCESSFUL, errors=[]), value)
+        self._signal_finished(replace(result, status=base.TaskResultStatus.SUCCESSFUL, errors=[]), value)
         return value
 
-    def _tell_finished(self, result: Any, value: object) -> None:
+    def _signal_finished(self, result: Any, value: object) -> None:
         # A receiver that raises must not make a task fail whose work is done. Django logs its error.
         finished = _with_value(replace(result, finished_at=timezone.now()), value)
         signals.task_finished.send_robust(type(self), task_result=finished)

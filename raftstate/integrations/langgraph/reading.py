@@ -12,14 +12,14 @@ import msgspec
 from raftstate.errors import DataLossError
 from raftstate.integrations.langgraph.rows import (
     CHECKPOINT,
-    PIECE,
+    CHUNK,
     CheckpointEntry,
     Namespace,
     Pointer,
     Write,
+    chunk_name,
     content_of,
     made_at,
-    piece_name,
     read_checkpoint,
     read_writes,
     span,
@@ -27,7 +27,7 @@ from raftstate.integrations.langgraph.rows import (
 )
 from raftstate.integrations.langgraph.transcripts import Entries
 from raftstate.integrations.langgraph.transcripts import read as read_transcript
-from raftstate.integrations.langgraph.values import Pieces, Tree, fill, grow, names_in
+from raftstate.integrations.langgraph.values import Chunks, Tree, fill, grow, names_in
 from raftstate.models.base.chain import Link, Loaded, load
 from raftstate.models.base.names import asked, names
 from raftstate.models.base.scan import scan
@@ -79,7 +79,7 @@ class Reader:
     def __init__(self, store: Store) -> None:
         self.store = store
         self._recent: dict[Namespace, Loaded] = {}
-        self._pieces: dict[Namespace, Pieces] = {}
+        self._chunks: dict[Namespace, Chunks] = {}
 
     async def head(self, place: Namespace, through: Store | None = None) -> ThreadHead:
         """Return the newest checkpoint of a place, and whose turn it is there. `through`: what reads it."""
@@ -142,9 +142,9 @@ class Reader:
         found = found[:limit]
         places = {place for _, place in found}
         heads = {place: await self.head(place) for place in places}
-        pieces = {place: await self._pieces_of(place) for place in places}
+        chunks = {place: await self._chunks_of(place) for place in places}
         entries = await asyncio.gather(
-            *(self._entry(place, each, known[place], heads[place], pieces[place]) for each, place in found)
+            *(self._entry(place, each, known[place], heads[place], chunks[place]) for each, place in found)
         )
         return [entry for entry in entries if entry is not None]
 
@@ -244,8 +244,8 @@ class Reader:
 
     async def filled(self, place: Namespace, trees: Sequence[Tree]) -> list[Tree]:
         """Return trees with their pieces. Raises DataLossError if one is missing."""
-        pieces = await self._with_pieces(place, {name for tree in trees for name in names_in(tree)})
-        return [fill(tree, pieces) for tree in trees]
+        chunks = await self._with_chunks(place, {name for tree in trees for name in names_in(tree)})
+        return [fill(tree, chunks) for tree in trees]
 
     async def _entry(
         self,
@@ -253,11 +253,11 @@ class Reader:
         checkpoint_id: str,
         known: dict[str, Link],
         head: ThreadHead,
-        pieces: Pieces | None,
+        chunks: Chunks | None,
     ) -> CheckpointEntry | None:
         """Return a checkpoint with all that belongs to it; None: it does not exist.
 
-        `known`, `pieces`: what was already read. Raises DataLossError.
+        `known`, `chunks`: what was already read. Raises DataLossError.
         """
         loaded, written = await asyncio.gather(
             self.read(place, checkpoint_id, known), self.writes(place, [checkpoint_id])
@@ -266,14 +266,14 @@ class Reader:
             return None
         writes = written[checkpoint_id]
         content = content_of(loaded)
-        if pieces is None:
+        if chunks is None:
             trees = (content.values, *(write.value for _, _, write in writes))
-            pieces = await self._with_pieces(place, {name for tree in trees for name in names_in(tree)})
+            chunks = await self._with_chunks(place, {name for tree in trees for name in names_in(tree)})
         try:
             filled = [
-                (task, path, each._replace(value=fill(each.value, pieces))) for task, path, each in writes
+                (task, path, each._replace(value=fill(each.value, chunks))) for task, path, each in writes
             ]
-            content = msgspec.structs.replace(content, values=fill(content.values, pieces))
+            content = msgspec.structs.replace(content, values=fill(content.values, chunks))
         except DataLossError:
             if await self.store.get(place.checkpoint_key(checkpoint_id)) is not None:
                 raise
@@ -313,32 +313,32 @@ class Reader:
         rows = await self.store.range(place.checkpoint_key(checkpoint_id), end, limit=count, skip_count=True)
         return {link.id: link for _, link in map(read_checkpoint, rows.kvs)}
 
-    async def _with_pieces(self, place: Namespace, names: set[bytes]) -> Pieces:
+    async def _with_chunks(self, place: Namespace, names: set[bytes]) -> Chunks:
         """Return pieces of a place, these among them. The content behind a name never changes."""
-        known = self._pieces.get(place, {})
+        known = self._chunks.get(place, {})
         missing = names - known.keys()
         if len(missing) > _GOT_MAX:
-            found = await self._pieces_of(place)
+            found = await self._chunks_of(place)
         else:
-            rows = await asyncio.gather(*(self.store.get(place.piece_key(name)) for name in missing))
-            found = {piece_name(row): grow(row.value) for row in rows if row is not None}
+            rows = await asyncio.gather(*(self.store.get(place.chunk_key(name)) for name in missing))
+            found = {chunk_name(row): grow(row.value) for row in rows if row is not None}
         if place in self._recent:
             self._keep(place, found)
         return known | found
 
-    async def _pieces_of(self, place: Namespace) -> Pieces:
-        rows = scan(self.store, *span(place.thread, PIECE, place.namespace))
-        return {piece_name(row): grow(row.value) async for row in rows}
+    async def _chunks_of(self, place: Namespace) -> Chunks:
+        rows = scan(self.store, *span(place.thread, CHUNK, place.namespace))
+        return {chunk_name(row): grow(row.value) async for row in rows}
 
-    def _keep(self, place: Namespace, pieces: Pieces) -> None:
-        small = {name: piece for name, piece in pieces.items() if len(piece) <= _KEPT_BYTES_MAX}
-        self._pieces.setdefault(place, {}).update(small)
+    def _keep(self, place: Namespace, chunks: Chunks) -> None:
+        small = {name: chunk for name, chunk in chunks.items() if len(chunk) <= _KEPT_BYTES_MAX}
+        self._chunks.setdefault(place, {}).update(small)
 
-    def _remember(self, place: Namespace, loaded: Loaded, pieces: Pieces) -> None:
+    def _remember(self, place: Namespace, loaded: Loaded, chunks: Chunks) -> None:
         self._recent.pop(place, None)
         self._recent[place] = loaded
-        self._keep(place, pieces)
+        self._keep(place, chunks)
         if len(self._recent) > _RECENT_MAX:
             oldest = next(iter(self._recent))
             del self._recent[oldest]
-            self._pieces.pop(oldest, None)
+            self._chunks.pop(oldest, None)

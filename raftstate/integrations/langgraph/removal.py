@@ -15,13 +15,13 @@ from raftstate.errors import ConflictError
 from raftstate.integrations._shared.batches import PART_BYTES, PART_ITEMS
 from raftstate.integrations.langgraph.reading import Reader
 from raftstate.integrations.langgraph.rows import (
-    PIECE,
+    CHUNK,
     WRITE,
     Namespace,
     Pointer,
+    chunk_name,
     content_of,
     namespace_of,
-    piece_name,
     read_writes,
     run_digest,
     run_span,
@@ -79,8 +79,8 @@ async def _try_sweep(store: Store, place: Namespace) -> bool:
     stores it again, unless an existing checkpoint has it.
     """
     _, unchanged = await _unchanged(store, place)
-    pieces = scan(store, *span(place.thread, PIECE, place.namespace), keys_only=True)
-    found = {piece_name(row): row async for row in pieces}
+    chunks = scan(store, *span(place.thread, CHUNK, place.namespace), keys_only=True)
+    found = {chunk_name(row): row async for row in chunks}
     reader = Reader(store)
     links = (await reader.links(*place)).get(place, {})
     pointers: set[Pointer] = set()
@@ -119,7 +119,7 @@ async def _try_remove(store: Store, place: Namespace, ids: Collection[str]) -> b
         return False  # go on from there
     for link in sorted(links.values(), key=lambda each: each.position):
         if link.id not in ids and link.base in ids:
-            links[link.id] = anew = await _stored_anew(reader, place, link, links, ids)
+            links[link.id] = anew = await _stored_again(reader, place, link, links, ids)
             put = raftstate.Put(place.checkpoint_key(link.id), write_checkpoint(anew))
             if not (await store.txn().when(unchanged).then(put).commit()).succeeded:
                 return False
@@ -131,7 +131,7 @@ async def _try_remove(store: Store, place: Namespace, ids: Collection[str]) -> b
     return await commit_all(store, changes, unchanged)
 
 
-async def _stored_anew(
+async def _stored_again(
     reader: Reader, place: Namespace, link: Link, links: dict[str, Link], ids: Collection[str]
 ) -> Link:
     """Return a checkpoint as it is stored again: as the difference to the nearest earlier one that stays, or

@@ -33,7 +33,7 @@ from raftstate.models.codec.codec import decode_row
 from raftstate.models.maintenance.langgraph_expiry import HEAD, KIND, RUNS, digest, ended_key
 from raftstate.models.workflow.checkpoints import ROW_BYTES_MAX
 
-CHECKPOINT, PIECE, TRANSCRIPT, WRITE = "c", "p", "t", "w"
+CHECKPOINT, CHUNK, TRANSCRIPT, WRITE = "c", "p", "t", "w"
 """Kinds of a thread's rows. The names are short because many keys contain them."""
 _UUID_EPOCH = datetime(1582, 10, 15, tzinfo=UTC)
 _MICROSECOND = timedelta(microseconds=1)
@@ -70,9 +70,9 @@ class Namespace(NamedTuple):
         """Return the key of what a task wrote."""
         return pack((KIND, self.thread, WRITE, self.namespace, _descending(checkpoint_id), _short(task)))
 
-    def piece_key(self, name: bytes) -> bytes:
+    def chunk_key(self, name: bytes) -> bytes:
         """Return the key of a piece."""
-        return pack((KIND, self.thread, PIECE, self.namespace, name))
+        return pack((KIND, self.thread, CHUNK, self.namespace, name))
 
     def writes_span(self, checkpoint_id: str) -> tuple[bytes, bytes]:
         """Return the range [start, end) of everything that tasks wrote after a checkpoint."""
@@ -259,21 +259,21 @@ def transcript_name(row: Row) -> str:
     return _long(unpack(row.key)[-2])
 
 
-def piece_name(row: Row) -> bytes:
+def chunk_name(row: Row) -> bytes:
     """Return the name of a piece."""
     return cast(bytes, unpack(row.key)[-1])
 
 
-def write_row(content: msgspec.Struct, what: str, pieces_bytes: int = 0) -> bytes:
+def write_row(content: msgspec.Struct, what: str, chunks_bytes: int = 0) -> bytes:
     """Return the value of a row. Raises InvalidArgumentError when that is too large.
 
     Args:
         content: of the row.
         what: what that is.
-        pieces_bytes: the size of its pieces that are stored in the same transaction.
+        chunks_bytes: the size of its pieces that are stored in the same transaction.
     """
     value = shrink(msgspec.msgpack.encode(content))
-    _check_size(len(value) + pieces_bytes, what, "writes")
+    _check_size(len(value) + chunks_bytes, what, "writes")
     return value
 
 

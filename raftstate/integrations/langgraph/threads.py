@@ -24,7 +24,7 @@ from raftstate.integrations._shared.retry import RetryingStore
 from raftstate.integrations.langgraph.reading import Reader
 from raftstate.integrations.langgraph.rows import (
     CHECKPOINT,
-    PIECE,
+    CHUNK,
     TRANSCRIPT,
     WRITE,
     CheckpointEntry,
@@ -42,7 +42,7 @@ from raftstate.integrations.langgraph.rows import (
 from raftstate.integrations.langgraph.transcripts import Addition, check_again, check_free, plan
 from raftstate.integrations.langgraph.turns import Turn, Worker
 from raftstate.integrations.langgraph.unfinished import unfinished_of
-from raftstate.integrations.langgraph.values import PART_BYTES, Pieces, Splitter, names_in, shrink
+from raftstate.integrations.langgraph.values import PART_BYTES, Chunks, Splitter, names_in, shrink
 from raftstate.models.base.chain import Link, Loaded, checksum, pack
 from raftstate.models.base.delta import in_thread
 from raftstate.models.base.ownership import OwnedThings, Prefix, hash_key
@@ -143,7 +143,7 @@ class ThreadChange(NamedTuple):
     puts: list[raftstate.Put]
     behind: list[tuple[bytes, bytes]]
     made: Loaded
-    pieces: Pieces
+    chunks: Chunks
 
 
 E = TypeVar("E", EarlyWrites, EarlyCheckpoint)
@@ -279,7 +279,7 @@ class Threads(Reader):
                     return False  # so are its additions
                 raise
             stands = expected.compares()
-            there, beside = await self._put_pieces(store, place, change, stands)
+            there, beside = await self._put_chunks(store, place, change, stands)
             txn = store.txn().when(*stands, *change.compares, *there).then(*change.puts, *beside)
             txn = txn.then(
                 raftstate.Put(place.head_key(), draft.id.encode()),
@@ -289,7 +289,7 @@ class Threads(Reader):
             )
             done = await txn.otherwise(*expected.reads()).commit()
             if done.succeeded:
-                self._remember(place, change.made, change.pieces)
+                self._remember(place, change.made, change.chunks)
                 return True
             if await self._is_there(expected, last, done.responses):
                 return False
@@ -347,7 +347,7 @@ class Threads(Reader):
         ]
         return ThreadChange([*compares, *added.compares], puts, added.behind, made, cutter.made)
 
-    async def _put_pieces(
+    async def _put_chunks(
         self, store: Store, place: Namespace, change: ThreadChange, stands: Sequence[raftstate.Compare]
     ) -> tuple[list[raftstate.Compare], list[raftstate.Put]]:
         """Return the compares and puts that store the pieces of a checkpoint together with it.
@@ -358,8 +358,8 @@ class Threads(Reader):
         size_bytes = sum(put.size_bytes for put in change.puts)
         beside: list[raftstate.Put] = []
         before: list[raftstate.Put] = []
-        for name, piece in change.pieces.items():
-            put = raftstate.Put(place.piece_key(name), await in_thread(len(piece), shrink, piece))
+        for name, chunk in change.chunks.items():
+            put = raftstate.Put(place.chunk_key(name), await in_thread(len(chunk), shrink, chunk))
             size_bytes += put.size_bytes
             (beside if size_bytes <= PART_BYTES else before).append(put)
         for part in parts(before, lambda put: put.size_bytes):
@@ -378,7 +378,7 @@ class Threads(Reader):
             is_deleted = raftstate.where(Namespace(place.thread, "").head_key()).missing()
             is_last = raftstate.where(inner.head_key()).value == inner_id.encode()
             deletes = [raftstate.Delete(key) for key in (inner.head_key(), *_index(run, place))]
-            for kind in (CHECKPOINT, HEAD, PIECE, TRANSCRIPT, WRITE):
+            for kind in (CHECKPOINT, HEAD, CHUNK, TRANSCRIPT, WRITE):
                 start, end = span(place.thread, kind, inner.namespace)
                 deletes.append(raftstate.Delete(start, range_end=end))
             await self.store.txn().when(is_deleted, is_last).then(*deletes).commit()
@@ -418,18 +418,18 @@ class Threads(Reader):
             }
             cutter = Splitter(bytes_max=PART_BYTES, secret=await _secret(store, place))
             cut = tuple(Write(each.number, each.channel, cutter.cut(each.value)) for each in merged.values())
-            pieces = [
-                raftstate.Put(place.piece_key(name), shrink(each)) for name, each in cutter.made.items()
+            chunks = [
+                raftstate.Put(place.chunk_key(name), shrink(each)) for name, each in cutter.made.items()
             ]
-            pieces_bytes = sum(put.size_bytes for put in pieces)
-            value = write_row(TaskWrites(stored.path, cut), "what a task wrote", pieces_bytes)
+            chunks_bytes = sum(put.size_bytes for put in chunks)
+            value = write_row(TaskWrites(stored.path, cut), "what a task wrote", chunks_bytes)
             stands = [raftstate.where(end).missing() for end in ends]
             stands += (
                 raftstate.where(checkpoint_key).exists(),
                 raftstate.where(key).mod_revision == revision,
             )
             txn = store.txn().when(*stands)
-            txn = txn.then(raftstate.Put(key, value), *pieces, *self.stamp(place.thread))
+            txn = txn.then(raftstate.Put(key, value), *chunks, *self.stamp(place.thread))
             if turn is not None:
                 txn = txn.when(turn.compare()).then(*turn.change())
             txn = txn.otherwise(*map(raftstate.Get, (key, checkpoint_key, place.worker_key(), *ends)))

@@ -19,12 +19,12 @@ from raftstate._util.compression import zstd
 from raftstate.errors import DataLossError
 
 Tree = Any
-Pieces = dict[bytes, bytes]
+Chunks = dict[bytes, bytes]
 """Pieces by their names."""
 
-_PIECE_BYTES_MIN, _PIECE_BYTES_MAX = 64, 7_900_000
+_CHUNK_BYTES_MIN, _CHUNK_BYTES_MAX = 64, 7_900_000
 """Each piece must fit a transaction, even if it can't be compressed."""
-_PIECES_MAX = 100
+_CHUNKS_MAX = 100
 """Pieces that are made in one step: an etcd takes 126 operations at once. The rest stays in the tree."""
 PART_BYTES = 1 << 20
 """Bytes of pieces that are stored in one transaction: an etcd takes 1.5 MiB."""
@@ -99,7 +99,7 @@ class Splitter:
         self._secret = secret
         self._known = known
         self._left_bytes = math.inf if bytes_max is None else bytes_max
-        self.made: Pieces = {}
+        self.made: Chunks = {}
 
     def cut(self, tree: Tree) -> Tree:
         """Return the tree with names in place of its pieces."""
@@ -108,11 +108,11 @@ class Splitter:
         return [self._named(item) for item in tree] if isinstance(tree, list) else tree
 
     def _named(self, item: Tree) -> Tree:
-        if not isinstance(item, bytes) or not _PIECE_BYTES_MIN <= len(item) <= _PIECE_BYTES_MAX:
+        if not isinstance(item, bytes) or not _CHUNK_BYTES_MIN <= len(item) <= _CHUNK_BYTES_MAX:
             return item
         name = hashlib.blake2b(item, digest_size=_NAME_BYTES, key=self._secret).digest()
         if name not in self._known and name not in self.made:
-            if len(self.made) == _PIECES_MAX or len(item) > self._left_bytes:
+            if len(self.made) == _CHUNKS_MAX or len(item) > self._left_bytes:
                 return item
             self.made[name] = item
             self._left_bytes -= len(item)
@@ -142,13 +142,13 @@ def names_in(tree: Tree) -> Iterator[bytes]:
             yield from names_in(item)
 
 
-def fill(tree: Tree, pieces: Mapping[bytes, bytes]) -> Tree:
+def fill(tree: Tree, chunks: Mapping[bytes, bytes]) -> Tree:
     """Return the tree with its pieces in place of their names. Raises DataLossError if one is missing."""
     if isinstance(tree, msgspec.msgpack.Ext):
-        piece = pieces.get(bytes(tree.data))
-        if piece is None:
+        chunk = chunks.get(bytes(tree.data))
+        if chunk is None:
             raise DataLossError(f"a part of a stored value is missing: {bytes(tree.data).hex()}")
-        return piece
+        return chunk
     if isinstance(tree, dict):
-        return {key: fill(item, pieces) for key, item in tree.items()}
-    return [fill(item, pieces) for item in tree] if isinstance(tree, list) else tree
+        return {key: fill(item, chunks) for key, item in tree.items()}
+    return [fill(item, chunks) for item in tree] if isinstance(tree, list) else tree

@@ -22,7 +22,7 @@ from raftstate.models.codec import codec
 States = Mapping[str, Mapping[str, str]]
 
 HAND_OVER, TAKE_OVER, BACK = "hand over", "take over", "back"
-NAME_LETTERS_MAX, TEXT_LETTERS_MAX = 200, 2_000
+NAME_CHARACTERS_MAX, TEXT_CHARACTERS_MAX = 200, 2_000
 TABLE_BYTES_MAX = 32_000
 """Each event writes the table again."""
 
@@ -42,12 +42,12 @@ class Outcome(NamedTuple):
     refusal: RaftstateError | None = None
 
 
-def check_text(text: str, field: str, letters_max: int = NAME_LETTERS_MAX) -> None:
+def check_text(text: str, field: str, characters_max: int = NAME_CHARACTERS_MAX) -> None:
     """Raise InvalidArgumentError unless this is a str that is neither empty nor too long."""
     name_component(text, "agent", field=field)
-    if len(text) > letters_max:
+    if len(text) > characters_max:
         raise InvalidArgumentError(
-            f"{field} has {len(text):,} letters; the limit is {letters_max:,}. Cut it", field=field
+            f"{field} has {len(text):,} letters; the limit is {characters_max:,}. Cut it", field=field
         )
 
 
@@ -114,7 +114,7 @@ class Rules:
         check_text(event, "event")
         for field, text in (("id", id), ("by", by), ("why", why)):
             if text is not None:
-                check_text(text, field, TEXT_LETTERS_MAX)
+                check_text(text, field, TEXT_CHARACTERS_MAX)
         sent = encode_data(data, has_class=is_class(self.kind))
         noted = Noted(plain_text(event), sent=sent, id=id, by=by, why=why, **others)
         return Sending(noted, data)
@@ -188,7 +188,9 @@ class Rules:
 
 def refused(record: AgentRecord, noted: Noted, error: RaftstateError, now_ms: int) -> Outcome:
     """Return the outcome of an event that the agent does not take. It stays as idle as it was."""
-    noted = replace(_timed(record, noted, now_ms), target=record.state, error=str(error)[:TEXT_LETTERS_MAX])
+    noted = replace(
+        _timed(record, noted, now_ms), target=record.state, error=str(error)[:TEXT_CHARACTERS_MAX]
+    )
     if isinstance(error, InvalidArgumentError):
         return Outcome(replace(record, invalid=record.invalid + 1), noted, error)
     return Outcome(replace(record, refused=record.refused + 1), noted, error)

@@ -30,12 +30,12 @@ from raftstate.models.base.tuples import Element, pack, prefix_range, unpack
 from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Delete, Put
 
-PIECE_BYTES = 1 << 20
+CHUNK_BYTES = 1 << 20
 """The size of the largest piece. It fits into a transaction of an etcd, and leaves room for the holder."""
 ID_BYTES = 16
 WRITER_S = 60.0
 """How long the pieces of a writer that is dead or cut off are safe."""
-_FEW_PIECES = 100
+_FEW_CHUNKS = 100
 """So many can be deleted in the transaction that changes their holder."""
 _PAGE_ROWS = 1_000
 _CLEARED_AT_ONCE = 16
@@ -70,7 +70,7 @@ class Chunks:
 
     def release(self, id: bytes, size: int, count: int) -> Change:
         """Return the change that gives up a content of `count` pieces. Many are left to `clear`."""
-        if count <= _FEW_PIECES and not self.store.is_one_commit:
+        if count <= _FEW_CHUNKS and not self.store.is_one_commit:
             return self.cut(id, 0, size) if size else Change()
         return Change((), (Put(self.key("note", id), b""),))
 
@@ -79,7 +79,7 @@ class Chunks:
     ) -> bytes:
         """Return some of the bytes of [start, end), from `start` on; empty: the piece there is missing."""
         # The interval limits the size of the reply, whatever the sizes of the pieces are.
-        span = self._between(id, start, start + 2 * PIECE_BYTES)
+        span = self._between(id, start, start + 2 * CHUNK_BYTES)
         page = await self.store.range(
             *span, limit=_PAGE_ROWS, revision=revision, skip_count=True, timeout=timeout
         )
@@ -127,7 +127,7 @@ class Chunks:
         await self.store.txn().then(Delete(note.key)).commit(timeout=timeout)
 
 
-async def tidy_up(clearing: Awaitable[object]) -> None:
+async def clean_up(clearing: Awaitable[object]) -> None:
     """Await the deletion of garbage. Only log its error, which says nothing about the write before it."""
     try:
         await clearing
@@ -147,12 +147,12 @@ class ChunkWriter:
         timeout: seconds for each request to the store.
     """
 
-    def __init__(self, pieces: Chunks, holder: bytes, what: str, timeout: float | None) -> None:
+    def __init__(self, chunks: Chunks, holder: bytes, what: str, timeout: float | None) -> None:
         self.id = secrets.token_bytes(ID_BYTES)
         self.size = 0
         self.count = 0
-        self.note = pieces.key("note", self.id)
-        self._pieces = pieces
+        self.note = chunks.key("note", self.id)
+        self._chunks = chunks
         self._holder = holder
         self._what = what
         self._timeout = timeout
@@ -161,17 +161,17 @@ class ChunkWriter:
     async def add(self, data: bytes) -> None:
         """Store the next piece. Raises ConflictError if the earlier ones were deleted."""
         change = self._intact() if self.count else await self._begin()
-        change += self._pieces.put(self.id, self.size, data)
-        if not await commit_all(self._pieces.store, [change], timeout=self._timeout):
+        change += self._chunks.put(self.id, self.size, data)
+        if not await commit_all(self._chunks.store, [change], timeout=self._timeout):
             raise self._lost()
         self.size += len(data)
         self.count += 1
 
     async def _begin(self) -> Change:
         puts = [Put(self.note, self._holder)]
-        if not self._pieces.store.is_one_commit:
-            self._lease = await self._pieces.store.lease(WRITER_S).__aenter__()
-            puts.append(Put(self._pieces.key("note", self.id, "writer"), b"", lease=self._lease.id))
+        if not self._chunks.store.is_one_commit:
+            self._lease = await self._chunks.store.lease(WRITER_S).__aenter__()
+            puts.append(Put(self._chunks.key("note", self.id, "writer"), b"", lease=self._lease.id))
         return Change((), tuple(puts))
 
     def _intact(self) -> Change:
@@ -183,10 +183,10 @@ class ChunkWriter:
         """
         if not self.count:
             return Change()
-        note = await self._pieces.store.get(self.note, timeout=self._timeout)
+        note = await self._chunks.store.get(self.note, timeout=self._timeout)
         if note is None or not note.value:
             raise self._lost()
-        if not await fits(self._pieces.store, note, self._timeout):
+        if not await fits(self._chunks.store, note, self._timeout):
             raise ConflictError(
                 f"{self._what} was not stored: it has got another owner meanwhile. Write it again"
             )

@@ -175,7 +175,7 @@ class _SharedWatch:
             raise
 
 
-_bells: WeakValueDictionary[Hashable, _SharedWatch] = WeakValueDictionary()
+_shared_watches: WeakValueDictionary[Hashable, _SharedWatch] = WeakValueDictionary()
 
 
 def _task(work: Any) -> asyncio.Task[Any]:
@@ -203,8 +203,8 @@ class AsyncFollower:
         self, store: Store, prefixes: Sequence[bytes], look: Look, position: str, kind: Hashable = None
     ) -> None:
         # Models wrap their store. Its method `watch` is the same for all of them.
-        self._bells = [
-            _bells.setdefault((os.getpid(), store.watch, prefix), _SharedWatch(store, prefix))
+        self._shared_watches = [
+            _shared_watches.setdefault((os.getpid(), store.watch, prefix), _SharedWatch(store, prefix))
             for prefix in prefixes
         ]
         self._look = look
@@ -256,7 +256,7 @@ class AsyncFollower:
 
     async def close(self) -> None:
         """End the iteration, also for a task or thread that waits in it."""
-        self._is_closed, self._bells = True, []
+        self._is_closed, self._shared_watches = True, []
         if self._closing is not None and not self._closing.done():
             self._closing.set_result(None)
 
@@ -281,12 +281,12 @@ class AsyncFollower:
         if self._again_at is not None and time.monotonic() >= self._again_at:
             return True
         return not self._is_failing and (
-            self._news.more or any(bell.revision > self._revision for bell in self._bells)
+            self._news.more or any(shared.revision > self._revision for shared in self._shared_watches)
         )
 
     def _note(self, error: RaftstateError) -> None:
-        for bell in self._bells[:1]:  # there is none after `close`
-            bell.warn(error)
+        for shared in self._shared_watches[:1]:  # there is none after `close`
+            shared.warn(error)
         self._is_failing, self._again_at = True, time.monotonic() + _PAUSE_S
 
     async def _read(self, end: float | None) -> None:
@@ -307,28 +307,28 @@ class AsyncFollower:
         self._is_failing = False
 
     def _shared_read(self) -> asyncio.Task[tuple[News, int]]:
-        bell, look, position = self._bells[0], self._look, self._position
+        shared, look, position = self._shared_watches[0], self._look, self._position
 
         async def read() -> tuple[News, int]:
-            revision = await bell.now()
+            revision = await shared.now()
             return await look(position, revision), revision
 
         if not self._revision:
             return _task(read())  # the first read must show what the caller has just written
         key = self._kind, position
-        if key not in bell.reads:
-            bell.reads[key] = _task(read())
-            bell.reads[key].add_done_callback(lambda _: bell.reads.pop(key))
-        return bell.reads[key]
+        if key not in shared.reads:
+            shared.reads[key] = _task(read())
+            shared.reads[key].add_done_callback(lambda _: shared.reads.pop(key))
+        return shared.reads[key]
 
     async def _listen(self, end: float | None) -> None:
-        bells = [] if self._is_failing else self._bells
-        tasks = [bell.listen(self._revision) for bell in bells]
+        watches = [] if self._is_failing else self._shared_watches
+        tasks = [shared.listen(self._revision) for shared in watches]
         try:
             await self._wait(tasks, min((at for at in (end, self._again_at) if at is not None), default=None))
         finally:
-            for bell in bells:
-                bell.leave()
+            for shared in watches:
+                shared.leave()
         for task in tasks:
             if task.done():
                 task.result()

@@ -26,7 +26,7 @@ OTHERS_S = 1.0
 """How long a task waits for others that have not begun to save or give back. They may be waiting for this
 one, as a task group does.
 """
-_LOOK_S = 0.01
+_POLL_S = 0.01
 """How often it looks whether they have ended."""
 
 
@@ -183,5 +183,5 @@ async def _others_end() -> bool:
     while others := [worker for worker in _workers.values() if worker.is_told]:
         if now() > end and not any(worker.is_closing for worker in others):
             return False
-        await asyncio.sleep(_LOOK_S)
+        await asyncio.sleep(_POLL_S)
     return True

@@ -40,7 +40,7 @@ CLAIM_S = 10.0
 """How long a question stays claimed after its writer has died."""
 PAUSE_S = 0.25
 """The time between two commits of an answer that grows."""
-_PART_LETTERS_MAX = 250_000
+_PART_CHARACTERS_MAX = 250_000
 """A part must fit into a transaction of an etcd."""
 
 log = logging.getLogger("raftstate.models.answers")
@@ -210,7 +210,7 @@ class AsyncAnswer:
     async def _flush(self, *, is_last: bool = False) -> None:
         """Store the text that waits. `is_last`: also give up the claim."""
         waiting, question = "".join(self._waiting), self._question
-        self._waiting = [waiting[:_PART_LETTERS_MAX], waiting[_PART_LETTERS_MAX:]]
+        self._waiting = [waiting[:_PART_CHARACTERS_MAX], waiting[_PART_CHARACTERS_MAX:]]
         text = self._waiting[0]
 
         async def prepare() -> Change:

@@ -16,7 +16,7 @@ from raftstate.models.conversation.notes import Summary
 from raftstate.models.conversation.tool_calls import is_answer, is_instruction, repair
 
 SUMMARY_BEGINS = "A summary of our conversation so far:\n\n"
-_LETTERS_PER_TOKEN = 4
+_CHARACTERS_PER_TOKEN = 4
 _IMAGE_TOKENS = 1_600
 """Roughly the cost of the largest images. It does not depend on the size of their data."""
 
@@ -114,11 +114,11 @@ def estimate_tokens(content: object) -> int:
     OpenAI's or Anthropic's format.
     """
     images = list(_images(content))
-    letters = _letters(content) - sum(map(_letters, images))
-    return letters // _LETTERS_PER_TOKEN + 1 + _IMAGE_TOKENS * len(images)
+    characters = _characters(content) - sum(map(_characters, images))
+    return characters // _CHARACTERS_PER_TOKEN + 1 + _IMAGE_TOKENS * len(images)
 
 
-def _letters(content: object) -> int:
+def _characters(content: object) -> int:
     return len(msgspec.json.encode(content, enc_hook=str))
 
 

@@ -404,8 +404,8 @@ class AsyncConversation(ConversationQuestions):
 
         def listed(head: LogHead) -> Change:
             copies = map(fork._notes(head).put_copy, summaries)
-            card = fork._index.copy(self._index.keep_ms).written(head, self._now())
-            return Change((), (*fork._begin(), *copies)) + card
+            index_row = fork._index.copy(self._index.keep_ms).written(head, self._now())
+            return Change((), (*fork._begin(), *copies)) + index_row
 
         await commit(self._store, prepare, timeout=timeout)
         return fork

@@ -33,7 +33,7 @@ from raftstate.models.conversation.index import (
 )
 from raftstate.models.conversation.notes import Notes
 
-TITLE_LETTERS_MAX = 1_000
+TITLE_CHARACTERS_MAX = 1_000
 METADATA_BYTES_MAX = 4_096
 
 
@@ -215,9 +215,9 @@ def _short(text: str | None, field: str) -> str | None:
     """Return a title or a name. Raises InvalidArgumentError."""
     if text is not None:
         component(text, "conversation", field)
-        if len(text) > TITLE_LETTERS_MAX:
+        if len(text) > TITLE_CHARACTERS_MAX:
             raise InvalidArgumentError(
-                f"the {field} has {len(text):,} letters; the limit is {TITLE_LETTERS_MAX:,}. Cut it",
+                f"the {field} has {len(text):,} letters; the limit is {TITLE_CHARACTERS_MAX:,}. Cut it",
                 field=field,
             )
     return text

@@ -60,7 +60,7 @@ def _encode(position: _Position) -> str:
     return f"{position.messages}.{rest}"
 
 
-class _Look:
+class _Poll:
     """Collects the updates behind a position, and moves the position with each."""
 
     def __init__(self, chat: AsyncConversation, head: LogHead, position: _Position, revision: int) -> None:
@@ -71,7 +71,7 @@ class _Look:
         self._revision = revision
         self._found: list[FoundUpdate] = []
 
-    def _tell(self, kind: str, load: Callable[[], Any]) -> None:
+    def _emit(self, kind: str, load: Callable[[], Any]) -> None:
         self._found.append(FoundUpdate(_encode(self._at), kind, load))
 
     async def news(self) -> News:
@@ -86,7 +86,7 @@ class _Look:
         checksum = 0 if details == details_of(None) else zlib.crc32(self._head.label) + 1
         if checksum != self._at.details:
             self._at.details = checksum
-            self._tell("details", partial(details_of, self._head))
+            self._emit("details", partial(details_of, self._head))
 
     async def _edits(self) -> bool:
         """Tell the edits of messages that the reader has. Return whether there are more."""
@@ -102,7 +102,7 @@ class _Look:
             is_last = index + 1 == len(new) or new[index + 1][0] > revision
             self._at.edits = revision if is_last else self._at.edits
             for entry in entries:  # none, if its owner was forgotten
-                self._tell("edit", partial(message_of, entry, self._chat._migrations))
+                self._emit("edit", partial(message_of, entry, self._chat._migrations))
             if is_last and index >= PAGE:
                 return True
         self._at.edits = max(edits.values(), default=0)  # later messages come with their edits
@@ -115,7 +115,7 @@ class _Look:
             self._at.messages = entry.position
             for question in versions_of(entry)[0].answers if self._at.answers else ():
                 self._at.answers.pop(question, None)
-            self._tell("message", partial(message_of, entry, self._chat._migrations))
+            self._emit("message", partial(message_of, entry, self._chat._migrations))
         return more
 
     async def _answers(self) -> bool:
@@ -123,7 +123,7 @@ class _Look:
         unfinished, seen = await self._chat._unfinished(self._head, self._revision, None), self._at.answers
         for question in [each for each in seen if each not in unfinished]:
             del seen[question]
-            self._tell("dropped", partial(Part, question, ""))
+            self._emit("dropped", partial(Part, question, ""))
         for question, (attempt, claim) in unfinished.items():
             is_new = question not in seen or seen[question][0] != attempt
             _, offset, was_cut_off = (0, 0, False) if is_new else seen[question]
@@ -133,10 +133,10 @@ class _Look:
             end = offset + len(text)
             if text or is_new:
                 seen[question] = attempt, end, False
-                self._tell("part", partial(Part, question, text, offset))
+                self._emit("part", partial(Part, question, text, offset))
             if claim is None:
                 seen[question] = attempt, end, True
-                self._tell("cut off", partial(Part, question, "", end, True))
+                self._emit("cut off", partial(Part, question, "", end, True))
         return any(each.claim is not None for each in unfinished.values())
 
 
@@ -149,7 +149,7 @@ def follow(chat: AsyncConversation, after: str | int | None) -> AsyncFollower:
         head = None if has_expired else await chat._log.head(revision=revision)
         if is_gone(head, position.messages, position.mark):
             return DELETED
-        return News() if head is None else await _Look(chat, head, position, revision).news()
+        return News() if head is None else await _Poll(chat, head, position, revision).news()
 
     kind = chat._owner, None if chat._migrations is None else tuple(map(id, chat._migrations))
     return AsyncFollower(chat._store, [chat._log.head_key], look, position_of(after, _decode), kind)

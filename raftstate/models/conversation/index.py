@@ -36,12 +36,12 @@ from raftstate.models.conversation.notes import drop_all
 from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Delete, Put
 
-CARDS, RECENT, OWNED, PENDING = (f"conversation {each}" for each in ("card", "recent", "of", "pending"))
+INDEX_ROWS, RECENT, OWNED, PENDING = (f"conversation {each}" for each in ("card", "recent", "of", "pending"))
 NAME_BYTES_MAX = 100
 """In keys, a longer name, owner or id is replaced by its hash. So two of them fit into a key, even if they
 consist of zeros, which take two bytes each.
 """
-_ENDS_WITH_CARD_MAX = 3
+_ENDS_WITH_ROW_MAX = 3
 """How often an erase tries to take the card along. Each message moves the card, so the erase of a busy
 conversation would be refused for ever. After that it deletes the card in a step of its own.
 """
@@ -88,7 +88,7 @@ class ConversationIndex:
         self.component = component(name, "conversation")
         self._store = owned_conversation(store, name, follows=True)
         self._what = f"conversation {name!r}"
-        self._key = pack((CARDS, self.component))
+        self._key = pack((INDEX_ROWS, self.component))
         self.seen: IndexRow | None = None
         """The card as it was last read, or is about to be written."""
 
@@ -115,7 +115,7 @@ class ConversationIndex:
         self.seen = None if row is None else decode_row(row.value, IndexRow, f"the card of {self._what}")
         return row
 
-    def card_of(self, head: LogHead | None) -> IndexRow | None:
+    def row_of(self, head: LogHead | None) -> IndexRow | None:
         """Return `seen` if it describes the log with this head."""
         return self.seen if head and self.seen and self.seen.branch == head.branch else None
 
@@ -124,11 +124,11 @@ class ConversationIndex:
 
         `moves`: whether the conversation becomes its owner's newest.
         """
-        card, owner = self.card_of(head), decode_row(head.label, Label, self._what).owner
-        keep_ms = (card.keep_ms if card else FOR_EVER) if self._keep_ms is None else self._keep_ms
+        index_row, owner = self.row_of(head), decode_row(head.label, Label, self._what).owner
+        keep_ms = (index_row.keep_ms if index_row else FOR_EVER) if self._keep_ms is None else self._keep_ms
         if owner is None and keep_ms == FOR_EVER:
             return self._replace(None)
-        at_us = card.at_us if card and not moves else microseconds(at)
+        at_us = index_row.at_us if index_row and not moves else microseconds(at)
         return self._replace(IndexRow(self._name, keep_ms, records.now_ms(), owner, head.branch, at_us))
 
     def _replace(self, new: IndexRow | None) -> Change:
@@ -145,12 +145,17 @@ class ConversationIndex:
             operations.append(Put(after, self._name.encode()))
         return Change((same,), tuple(operations))
 
-    def list_key(self, card: IndexRow | None) -> Any:
+    def list_key(self, index_row: IndexRow | None) -> Any:
         """Return the key that lists a card among its owner's newest; None: it has no owner."""
-        if card is None or card.owner is None:
+        if index_row is None or index_row.owner is None:
             return None
         return pack(
-            (RECENT, owner_component(card.owner, "conversation", self._store), -card.at_us, self.component)
+            (
+                RECENT,
+                owner_component(index_row.owner, "conversation", self._store),
+                -index_row.at_us,
+                self.component,
+            )
         )
 
     def owned_key(self, owner: str) -> bytes:
@@ -168,7 +173,7 @@ class ConversationIndex:
             await self.refresh(timeout)
             return (
                 change + self._replace(None)
-                if change.operations and attempts <= _ENDS_WITH_CARD_MAX
+                if change.operations and attempts <= _ENDS_WITH_ROW_MAX
                 else change
             )
 
@@ -195,11 +200,11 @@ class ConversationIndex:
         """Return compares that hold while the conversation of the card just read has expired; None: it has
         not.
         """
-        card = self.seen
-        if row is None or card is None or not card.is_due:
+        index_row = self.seen
+        if row is None or index_row is None or not index_row.is_due:
             return None
         seen = await self.log().stored(timeout)
-        if seen.head is None or seen.head.branch != card.branch or seen.revision > row.mod_revision:
+        if seen.head is None or seen.head.branch != index_row.branch or seen.revision > row.mod_revision:
             return None
         # Edits write to the rows of messages.
         spans = seen.head.spans(seen.head.length - GUARDED_KEYS_MAX + 1)
@@ -227,7 +232,7 @@ class ConversationIndex:
 
     async def clear_others(self, timeout: float | None) -> None:
         """Look at a few conversations, and delete those that have expired."""
-        prefix = (CARDS, self.component)
+        prefix = (INDEX_ROWS, self.component)
         await clear_few(
             self._store, prefix, lambda name: ConversationIndex(self._store, name).clear(timeout), timeout
         )
@@ -238,11 +243,15 @@ class ConversationIndex:
         """
         own, log = ConversationIndex(self._store, self._name), self.log()
         row, seen = await own.refresh(timeout), await log.stored(timeout)
-        card = own.card_of(seen.head)
+        index_row = own.row_of(seen.head)
         is_longer = row is not None and seen.revision > row.mod_revision
-        if card and not is_longer and (not card.is_due or await own._expired(row, timeout) is not None):
+        if (
+            index_row
+            and not is_longer
+            and (not index_row.is_due or await own._expired(row, timeout) is not None)
+        ):
             return
-        if row is not None and card is None:
+        if row is not None and index_row is None:
             await log.clean(timeout=timeout)
         if seen.head is None:
             change = own._replace(None)

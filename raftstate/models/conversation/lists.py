@@ -21,7 +21,7 @@ from raftstate.models.base.tuples import Element, pack, prefix_range, unpack
 from raftstate.models.codec.codec import decode_row
 from raftstate.models.conversation.details import details_of
 from raftstate.models.conversation.index import (
-    CARDS,
+    INDEX_ROWS,
     OWNED,
     PENDING,
     RECENT,
@@ -135,8 +135,8 @@ async def _summary(store: Store, owner: str, row: Row, timeout: float | None) ->
         return None
     log = index_rows.log()
     head = await log.head(timeout=timeout)
-    card = index_rows.card_of(head)
-    if head is None or card is None or card.owner != owner:
+    index_row = index_rows.row_of(head)
+    if head is None or index_row is None or index_row.owner != owner:
         return None
     try:
         last = await last_entry(log, head, timeout)
@@ -168,4 +168,4 @@ async def clear_conversations(store: Store, timeout: float | None) -> int:
 
     await clear_notes(store, timeout)
     await clear_all(_names(store, (OWNED,), None, timeout), add)
-    return await clear_all(names(store, CARDS, timeout=timeout), tend)
+    return await clear_all(names(store, INDEX_ROWS, timeout=timeout), tend)

@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.base import records
 from raftstate.models.base.change import Change, commit, commit_all
-from raftstate.models.base.chunks import ID_BYTES, PIECE_BYTES, Chunks, ChunkWriter, tidy_up
+from raftstate.models.base.chunks import CHUNK_BYTES, ID_BYTES, Chunks, ChunkWriter, clean_up
 from raftstate.models.base.ownership import owned, unowned
 from raftstate.models.base.records import ListRow, Record, Records
 from raftstate.models.base.store import Store
@@ -32,7 +32,7 @@ from raftstate.protocol.operations import Delete
 _PLACE = ("file",)
 _LISTED_BYTES = 150
 """How much of a name orders the list. Even as zeros, it fits into a key beside the name's own component."""
-_TAIL_PIECES_MAX = 32
+_TAIL_CHUNKS_MAX = 32
 """So many small pieces are joined. That fits into a commit of `together` on an etcd."""
 _EXPIRED_BY_THE_WAY = 4
 """How many expired files go with each new one: more than one, so that they can't pile up."""
@@ -95,7 +95,7 @@ class Files:
         self._store = store
         self.timeout = timeout
         self.heads = Records(store, _PLACE, FileRecord, _lists, what="file")
-        self.pieces = Chunks(store, _PLACE)
+        self.chunks = Chunks(store, _PLACE)
 
     def key(self, name: str) -> bytes:
         """Return the key of a file's head. Raises InvalidArgumentError if the name is invalid."""
@@ -142,7 +142,7 @@ class Files:
             written = {each.key for each in change.operations}
             puts = self.heads.change(None, new).operations
             change += Change((), tuple(each for each in puts if each.key not in written))
-        return change if old is None else change + self.pieces.release(old.content, old.size, old.count)
+        return change if old is None else change + self.chunks.release(old.content, old.size, old.count)
 
     async def put(
         self, name: str, draft: ChunkWriter, rest: bytes, keep_ms: int, *, must_be_new: bool
@@ -155,7 +155,7 @@ class Files:
             old = await self.heads.stored(name, timeout=self.timeout)
             if must_be_new and old is not None and not old.has_expired:
                 raise exists_already(name)
-            change = self._replacing(old, _stamped(head)) + self.pieces.put(draft.id, draft.size, rest)
+            change = self._replacing(old, _stamped(head)) + self.chunks.put(draft.id, draft.size, rest)
             # Without its note, the content is not looked at by each `clear`.
             return change + await draft.intact() + Change((), (Delete(draft.note),) if draft.count else ())
 
@@ -181,24 +181,24 @@ class Files:
         revision = await commit(self._store, prepare, timeout=self.timeout)
         assert new is not None
         if new.size == len(data):
-            await self.tidy_up()
+            await self.clean_up()
         return replace(new, revision=revision)
 
     async def _grown(self, head: FileRecord, data: bytes) -> tuple[FileRecord, Change]:
         """Return a head with more data, and the change of its pieces."""
         grown = _stamped(replace(head, size=head.size + len(data), count=head.count + bool(data)))
-        put = self.pieces.put(head.content, head.size, data)
+        put = self.chunks.put(head.content, head.size, data)
         if not data:
             return grown, put
-        if head.tail_bytes + len(data) > PIECE_BYTES:
+        if head.tail_bytes + len(data) > CHUNK_BYTES:
             return replace(grown, tail_count=1, tail_bytes=len(data)), put
-        if head.tail_count >= _TAIL_PIECES_MAX:
+        if head.tail_count >= _TAIL_CHUNKS_MAX:
             start = head.size - head.tail_bytes
-            tail = await self.pieces.read_all(head.content, start, head.size, self.timeout)
+            tail = await self.chunks.read_all(head.content, start, head.size, self.timeout)
             if tail is not None:
-                cut = self.pieces.cut(head.content, start, head.size)
+                cut = self.chunks.cut(head.content, start, head.size)
                 joined = replace(grown, count=grown.count - head.tail_count, tail_count=0, tail_bytes=0)
-                return joined, cut + self.pieces.put(head.content, start, tail + data)
+                return joined, cut + self.chunks.put(head.content, start, tail + data)
         return replace(grown, tail_count=head.tail_count + 1, tail_bytes=head.tail_bytes + len(data)), put
 
     async def delete(self, name: str) -> bool:
@@ -213,19 +213,19 @@ class Files:
             return Change() if old is None else self._replacing(old, None)
 
         if await commit(self._store, prepare, timeout=self.timeout):
-            await self.tidy_up()
+            await self.clean_up()
         return was_there
 
-    async def tidy_up(self) -> None:
+    async def clean_up(self) -> None:
         """Delete a few expired files, and the contents that no file has. Errors are only logged."""
         others = Files(unowned(self._store), self.timeout)
 
         async def clear() -> None:
             await others._expire(_EXPIRED_BY_THE_WAY)
-            await others.pieces.clear(self.timeout)
+            await others.chunks.clear(self.timeout)
 
         if not self._store.is_one_commit:  # the commit should not depend on other files
-            await tidy_up(clear())
+            await clean_up(clear())
 
     async def clear(self) -> int:
         """Delete all expired files, and the contents that no file has. Return the number of the files."""
@@ -233,7 +233,7 @@ class Files:
         while more:
             count, more = await self._expire(_EXPIRED_AT_ONCE)
             deleted += count
-        await self.pieces.clear(self.timeout)
+        await self.chunks.clear(self.timeout)
         return deleted
 
     async def _expire(self, limit: int) -> tuple[int, bool]:

@@ -28,7 +28,7 @@ def follow(store: Store, name: str, after: str | int | None) -> AsyncFollower:
             return DELETED
         if offset == head.size:
             return News()
-        data = await files.pieces.read(head.content, offset, head.size, None, revision)
+        data = await files.chunks.read(head.content, offset, head.size, None, revision)
         if not data:
             raise DataLossError(f"file {name!r} is damaged: the piece at byte {offset:,} is missing")
         end = offset + len(data)

@@ -19,7 +19,7 @@ from raftstate.errors import (
     InvalidArgumentError,
     OutOfRangeError,
 )
-from raftstate.models.base.chunks import PIECE_BYTES, ChunkWriter
+from raftstate.models.base.chunks import CHUNK_BYTES, ChunkWriter
 from raftstate.models.base.store import Store
 from raftstate.models.files.files import FileRecord, Files, exists_already
 
@@ -241,10 +241,10 @@ class AsyncFileReader(_Open):
     async def _fetch(self, head: FileRecord) -> bytes:
         asked = head.content, self._fetched, head.size, self._files.timeout
         try:
-            data = await self._files.pieces.read(*asked, self._revision)
+            data = await self._files.chunks.read(*asked, self._revision)
         except OutOfRangeError:
             self._revision = None  # compacted; the pieces are still there unless the file was replaced
-            data = await self._files.pieces.read(*asked)
+            data = await self._files.chunks.read(*asked)
         if data:
             return data
         now = await self._files.heads.stored(self.name, timeout=self._files.timeout)
@@ -274,7 +274,7 @@ class AsyncFileWriter(_Open):
         self._keep_ms = keep_ms
         self._buffer = bytearray()
         self._encoder = None if text is None else codecs.getincrementalencoder(text.encoding)(text.errors)
-        self._draft = ChunkWriter(files.pieces, files.key(name), f"file {name!r}", files.timeout)
+        self._draft = ChunkWriter(files.chunks, files.key(name), f"file {name!r}", files.timeout)
         self._head: FileRecord | None = None
         self._has_appended = False
         self._failure: BaseException | None = None
@@ -321,15 +321,15 @@ class AsyncFileWriter(_Open):
         self._check_usable()
         view = memoryview(data).cast("B")
         self.written += len(view)
-        for start in range(0, len(view), PIECE_BYTES):
-            self._buffer.extend(view[start : start + PIECE_BYTES])
-            if len(self._buffer) > PIECE_BYTES:
+        for start in range(0, len(view), CHUNK_BYTES):
+            self._buffer.extend(view[start : start + CHUNK_BYTES])
+            if len(self._buffer) > CHUNK_BYTES:
                 yield
 
     async def spill(self) -> None:
         """Send what is more than a piece."""
         async with self._lock:
-            await self._send(PIECE_BYTES)
+            await self._send(CHUNK_BYTES)
 
     async def flush(self) -> None:
         """With "a": add what was written to the file, durably. Otherwise do nothing."""
@@ -357,7 +357,7 @@ class AsyncFileWriter(_Open):
                 return
             try:
                 self._check_whole()
-                await self._send(PIECE_BYTES)
+                await self._send(CHUNK_BYTES)
                 rest, must_be_new = bytes(self._buffer), self.mode[0] == "x"
                 await self._files.put(self.name, self._draft, rest, self._keep_ms, must_be_new=must_be_new)
             finally:
@@ -373,7 +373,7 @@ class AsyncFileWriter(_Open):
     async def _end(self) -> None:
         self._buffer.clear()
         await self._draft.end()
-        await self._files.tidy_up()
+        await self._files.clean_up()
 
     def _check_usable(self) -> None:
         self._check_open()
@@ -390,15 +390,15 @@ class AsyncFileWriter(_Open):
         self._check_whole()
         try:
             while len(self._buffer) > left_max:
-                piece = bytes(self._buffer[:PIECE_BYTES])
-                if self.appends and len(self._buffer) > PIECE_BYTES:
-                    piece = piece[: piece.rfind(b"\n") + 1] or piece  # others may append between two pieces
-                del self._buffer[: len(piece)]
+                chunk = bytes(self._buffer[:CHUNK_BYTES])
+                if self.appends and len(self._buffer) > CHUNK_BYTES:
+                    chunk = chunk[: chunk.rfind(b"\n") + 1] or chunk  # others may append between two pieces
+                del self._buffer[: len(chunk)]
                 if self.appends:
                     self._has_appended = True
-                    self._head = await self._files.append(self.name, piece, self._keep_ms, self._head)
+                    self._head = await self._files.append(self.name, chunk, self._keep_ms, self._head)
                 else:
-                    await self._draft.add(piece)
+                    await self._draft.add(chunk)
         except BaseException as error:
             self._buffer.clear()
             self._failure = None if self.appends else error

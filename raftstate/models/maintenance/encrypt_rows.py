@@ -25,7 +25,7 @@ from raftstate.models.base.ttl import WRITTEN, Stamp
 from raftstate.models.base.tuples import Element, pack, prefix_range, unpack
 from raftstate.models.codec.codec import decode_row
 from raftstate.models.conversation.index import (
-    CARDS,
+    INDEX_ROWS,
     OWNED,
     PENDING,
     RECENT,
@@ -92,7 +92,7 @@ class Mover:
 
     async def _owner(self, row: Row, names: tuple[Element, ...]) -> str | None:
         kind, second, third = (*names, None, None)[:3]
-        if kind in ("conversation", CARDS, PENDING, NOTES):
+        if kind in ("conversation", INDEX_ROWS, PENDING, NOTES):
             head = await self._store.get(pack(("conversation", second, "head")))
             if head is None:
                 return None
@@ -141,13 +141,13 @@ class Mover:
     async def _conversation_list(self, row: Row) -> Change:
         """Replace a row that lists a conversation by the row that lists it now."""
         kind, *_, name = unpack(row.key)
-        key = pack((CARDS, name) if kind == RECENT else ("conversation", name, "head"))
+        key = pack((INDEX_ROWS, name) if kind == RECENT else ("conversation", name, "head"))
         found = await self._store.get(key)
         puts = []
         if found is not None and kind == RECENT:
-            card = decode_row(found.value, IndexRow, "the card of a conversation")
-            if listed := ConversationIndex(self._store, card.name).list_key(card):
-                puts.append(Put(listed, card.name.encode(), owner=card.owner))
+            index_row = decode_row(found.value, IndexRow, "the card of a conversation")
+            if listed := ConversationIndex(self._store, index_row.name).list_key(index_row):
+                puts.append(Put(listed, index_row.name.encode(), owner=index_row.owner))
         elif found is not None and (owner := owner_named_in(found)) is not None:
             listed = pack((OWNED, owner_component(owner, "conversation", self._store), name))
             label = msgspec.msgpack.decode(decode_row(found.value, LogHead, "a conversation").label)[:2]

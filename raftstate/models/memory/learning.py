@@ -26,9 +26,9 @@ from raftstate.models.memory.writes import Draft, Fact, write
 Model = Callable[[str], Any]
 """Takes a prompt. Returns a language model's answer, or a list of facts."""
 
-_LETTERS_MAX = 24_000
+_CHARACTERS_MAX = 24_000
 """For the messages in one prompt: some 6,000 tokens. A longer message is cut."""
-_QUERY_LETTERS_MAX = 2_000
+_QUERY_CHARACTERS_MAX = 2_000
 _PROMPT = """\
 You keep the long-term memory about {owner}. Read the new messages, and pick the facts that will matter \
 in later conversations: preferences, circumstances, decisions. Leave out small talk, and what is known \
@@ -58,7 +58,7 @@ class Chat(Protocol):
         ...
 
 
-class _Said(msgspec.Struct):
+class _ExtractedFact(msgspec.Struct):
     text: str
     kind: str | None = None
     because: str | None = None
@@ -95,7 +95,7 @@ async def learn(
     place = "learned", id_component(chat.name, "conversation", "name")
     learned: dict[str, MemoryRecord] = {}
     while True:
-        await caller.step(rows.meet_owner())
+        await caller.step(rows.pin_owner_key())
         row = await caller.step(rows.read(rows.key(*place)))
         noted = None if row is None else row.value
         last, shown = _shown(await _unread(opened, chat, noted))
@@ -103,7 +103,7 @@ async def learn(
             return [*learned.values()]
         lessons: list[_Lesson] = []
         if shown:
-            known = await related(shown[-_QUERY_LETTERS_MAX:])
+            known = await related(shown[-_QUERY_CHARACTERS_MAX:])
             answer = await caller.call("model", model, _prompt(rows.owner, known, shown))
             lessons = await _lessons(opened, _facts_in(answer), known, keep_ms)
         note = msgspec.msgpack.encode(_note_of(last))
@@ -130,8 +130,8 @@ def _shown(messages: list[Message]) -> tuple[Message | None, str]:
     """Return the last message that fits into a prompt, and the text of all up to it."""
     last, shown = None, ""
     for message in messages:
-        line = "" if is_instruction(message.content) else f"{_line(message.content)[:_LETTERS_MAX]}\n"
-        if shown and len(shown) + len(line) > _LETTERS_MAX:
+        line = "" if is_instruction(message.content) else f"{_line(message.content)[:_CHARACTERS_MAX]}\n"
+        if shown and len(shown) + len(line) > _CHARACTERS_MAX:
             break
         last, shown = message, shown + line
     return last, shown.strip()
@@ -154,25 +154,25 @@ def _prompt(owner: str, known: list[MemoryRecord], shown: str) -> str:
     return _PROMPT.format(owner=owner, known="\n".join(lines) or "(nothing)", messages=shown)
 
 
-def _facts_in(answer: object) -> list[_Said]:
+def _facts_in(answer: object) -> list[_ExtractedFact]:
     """Return the facts in a model's answer. Models often put words or a code fence around the list."""
     try:
         listed = answer
         if isinstance(answer, str):
             listed, _ = json.JSONDecoder().raw_decode(answer, answer.index("["))
-        facts = msgspec.convert(listed, list[str | _Said], strict=False)
+        facts = msgspec.convert(listed, list[str | _ExtractedFact], strict=False)
     except (ValueError, RecursionError, msgspec.ValidationError) as error:
         raise InvalidArgumentError(
             f"the model must answer with a JSON list of facts, and it answered {answer!r:.200} ({error}); the"
             " next call shows it these messages again",
             field="model",
         ) from error
-    said = [_Said(each) if isinstance(each, str) else each for each in facts]
+    said = [_ExtractedFact(each) if isinstance(each, str) else each for each in facts]
     return [each for each in said if each.text.strip()]
 
 
 async def _lessons(
-    opened: Opened, facts: list[_Said], known: list[MemoryRecord], keep_ms: int | None
+    opened: Opened, facts: list[_ExtractedFact], known: list[MemoryRecord], keep_ms: int | None
 ) -> list[_Lesson]:
     given = [record_of(each.text, each.kind or FACT, each.because or None, None) for each in facts]
     vectors = await opened.vectors([each.text for each in given])

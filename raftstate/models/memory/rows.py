@@ -152,7 +152,7 @@ class MemoryRows(Records[MemoryRecord]):
                 self._met = self._met or (row.owner if row else None)
                 return row
 
-    async def meet_owner(self) -> None:
+    async def pin_owner_key(self) -> None:
         """Find the place, and keep to the owner's present key. So what is read next is not stored after a
         forget.
         """

@@ -44,10 +44,10 @@ class JobFinder:
         """When to read the lists with times again."""
         self._due_s = math.inf
         """When the next delayed job or schedule is due, as far as known."""
-        self._look_s = math.inf
+        self._poll_s = math.inf
         """When to look again, even if nothing is added."""
 
-    async def look(self, count: int) -> list[JobRecord]:
+    async def poll(self, count: int) -> list[JobRecord]:
         """Return up to `count` jobs and schedules that are due, the most urgent first."""
         rows, now_s = self._rows, self._now_s()
         limit = min(_ROWS_MAX, 2 * count * len(self.workers))
@@ -61,7 +61,7 @@ class JobFinder:
         if reads_timed:
             self._timed_s, self._due_s = now_s + TIMED_S, math.inf
             due = [row for page in pages[1:] for row in page.kvs if self._note_due(row.key)]
-        self._look_s = math.inf if reads_timed else self._timed_s
+        self._poll_s = math.inf if reads_timed else self._timed_s
         if due:
             self._timed_s = now_s  # there may be more behind them
         jobs = await rows.of(self._for_this_worker([*due, *pages[0].kvs]))
@@ -88,7 +88,7 @@ class JobFinder:
         """Return the rows that this worker may claim, in the order in which it should."""
         now_s, before = self._now_s(), self._seen_s
         self._seen_s = {row.key: before.get(row.key, now_s) for row in rows if not self._is_own(row.key)}
-        self._look_s = min(self._look_s, min(self._seen_s.values(), default=math.inf) + OTHERS_S)
+        self._poll_s = min(self._poll_s, min(self._seen_s.values(), default=math.inf) + OTHERS_S)
         left_s = [(row, now_s - self._seen_s.get(row.key, -math.inf)) for row in rows]
         others = [row for row, seconds in left_s if OTHERS_S <= seconds < OWN_FIRST_S]
         # If all busy workers took the earliest of these, most of their claims would be lost.
@@ -104,7 +104,7 @@ class JobFinder:
         """
         rows = self._rows
         at_once = rows.key("waiting", "now")
-        limit = asyncio.timeout_at(min(until_s, self._look_s, self._due_s))
+        limit = asyncio.timeout_at(min(until_s, self._poll_s, self._due_s))
         watch = rows.store.watch(prefix=rows.key("waiting"), start_revision=self._revision + 1, kinds="put")
         # After a time-out or a compaction, the next look finds whatever there is.
         with suppress(TimeoutError, OutOfRangeError):
@@ -117,7 +117,7 @@ class JobFinder:
                         return [rows.decode(event.value, event.revision)]
                     else:
                         seen_s = self._seen_s.setdefault(event.key, self._now_s())
-                        self._look_s = min(self._look_s, seen_s + OTHERS_S)
+                        self._poll_s = min(self._poll_s, seen_s + OTHERS_S)
                     if not limit.expired():
-                        limit.reschedule(min(until_s, self._look_s, self._due_s))
+                        limit.reschedule(min(until_s, self._poll_s, self._due_s))
         return []

@@ -44,7 +44,7 @@ def _status(job: JobRecord) -> JobStatus:
 def follow(rows: JobRows, id: str, after: str | None) -> AsyncFollower:
     """Return a follower of a job."""
 
-    async def look(text: str, revision: int) -> News:
+    async def poll(text: str, revision: int) -> News:
         at, found = _Position(*numbers_in(text, 4)), []
         row = await rows.store.get(rows.key_of(id), revision=revision)
         job = None if row is None else rows.decode(row.value, row.mod_revision)
@@ -71,4 +71,4 @@ def follow(rows: JobRows, id: str, after: str | None) -> AsyncFollower:
         return News(found, is_over=has_ended)
 
     position = position_of(after, partial(numbers_in, count=4))
-    return AsyncFollower(rows.store, [rows.key_of(id), rows.key_in(id)], look, position)
+    return AsyncFollower(rows.store, [rows.key_of(id), rows.key_in(id)], poll, position)

@@ -116,10 +116,10 @@ class JobRunner:
         self._key = self._rows.key("workers", self._id)
         self._finder = JobFinder(self._rows, self._id)
         await self._sign()
-        self._taking = self._spawn(self._patiently(lambda: self._take_jobs(until_empty)))
+        self._taking = self._spawn(self._retrying(lambda: self._take_jobs(until_empty)))
         for work in (self._follow_workers, self._clear_expired):
-            self._spawn(self._patiently(work))
-        self._spawn(self._mind_lease(self._taking))
+            self._spawn(self._retrying(work))
+        self._spawn(self._monitor_lease(self._taking))
 
     async def _sign(self) -> None:
         name = f"process {os.getpid()} on {socket.gethostname()}".encode()
@@ -160,7 +160,7 @@ class JobRunner:
         if isinstance(error, Exception) and not self.over.done():
             self.over.set_result(error)
 
-    async def _patiently(self, work: Callable[[], Awaitable[object]]) -> None:
+    async def _retrying(self, work: Callable[[], Awaitable[object]]) -> None:
         """Do some work, again and again while the store is out."""
         while True:
             try:
@@ -190,7 +190,7 @@ class JobRunner:
                     async with asyncio.timeout_at(check_s):
                         await self._try_ended.wait()
                 continue
-            jobs = await self._finder.look(room)
+            jobs = await self._finder.poll(room)
             if not jobs and until_empty and not self._tries and await self._rows.is_empty():
                 if not self.over.done():
                     self.over.set_result(None)
@@ -220,7 +220,7 @@ class JobRunner:
             each.task = self._spawn(self._run(each, mine))
             each.task.add_done_callback(lambda _: self._forget(job.id))
             if self._looks != looks:  # that look did not know of this job
-                self._spawn(self._patiently(lambda: self._stop_if_taken(each)))
+                self._spawn(self._retrying(lambda: self._stop_if_taken(each)))
 
     def _has_lease(self) -> bool:
         """Return False if the lease may have ended, as after a pause of this process."""
@@ -288,7 +288,7 @@ class JobRunner:
             self._only_to_record.add(job.id)
             self._try_ended.set()
         # Nobody else takes the job of a worker that is alive.
-        await self._patiently(lambda: self._rows.move(job, after))
+        await self._retrying(lambda: self._rows.move(job, after))
 
     def _done(self, job: JobRecord, result: object) -> JobRecord:
         try:
@@ -332,10 +332,10 @@ class JobRunner:
             with suppress(OutOfRangeError):  # after a compaction, begin anew
                 async with rows.store.watch(prefix=rows.key("workers")) as watch:
                     while True:
-                        await self._look_at_workers()
+                        await self._check_workers()
                         await anext(watch)
 
-    async def _look_at_workers(self) -> None:
+    async def _check_workers(self) -> None:
         rows, tries = self._rows, list(self._tries.values())
         self._looks += 1
         listed = [rows.elements(row.key)[1] async for row in scan(rows.store, *rows.span("workers"))]
@@ -364,7 +364,7 @@ class JobRunner:
             if await rows.move(job, replace(after, due_ms=0)):  # all workers try
                 self._log_failure(after)
 
-    async def _mind_lease(self, taking: asyncio.Task[None]) -> None:
+    async def _monitor_lease(self, taking: asyncio.Task[None]) -> None:
         """Wind the shift up as soon as the lease may have ended, because it is not renewed after that.
 
         Jobs of groups are stopped, since the next ones may begin. The others go on: if the whole cluster is
@@ -376,7 +376,7 @@ class JobRunner:
             if each.job.group is not None:
                 each.stop()
         await self._until_none_runs(None)
-        await self._patiently(self._requeue_all)
+        await self._retrying(self._requeue_all)
         raise error
 
     async def _clear_expired(self) -> None:

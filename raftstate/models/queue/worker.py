@@ -20,16 +20,16 @@ class AsyncWorker:
 
     Args:
         name: the queue's name.
-        new_shift: returns the work under a new lease.
+        new_runner: returns the work under a new lease.
         grace_s: how long jobs may still run when the worker ends, in seconds.
         until_empty: end when no job waits or runs.
     """
 
     def __init__(
-        self, name: str, new_shift: Callable[[], JobRunner], grace_s: float, until_empty: bool
+        self, name: str, new_runner: Callable[[], JobRunner], grace_s: float, until_empty: bool
     ) -> None:
         self._name = name
-        self._new_shift = new_shift
+        self._new_runner = new_runner
         self._grace_s = grace_s
         self._until_empty = until_empty
         self._sigterm = Sigterm()
@@ -40,7 +40,7 @@ class AsyncWorker:
     async def __aenter__(self) -> Self:
         if self._runner is not None:
             raise FailedPreconditionError("this worker has begun before; make a new one")
-        runner = self._runner = self._new_shift()
+        runner = self._runner = self._new_runner()
         self._sigterm.begin(asyncio.current_task())
         try:
             # Without patience: a wrong URL or a missing right should show at once.
@@ -84,11 +84,11 @@ class AsyncWorker:
                 log.error("queue %r: the worker has ended: %s", self._name, error)
                 raise error
             log.warning("queue %r: the worker has lost its lease, and its jobs: %s", self._name, error)
-            runner = await self._begin_anew()
+            runner = await self._restart()
 
-    async def _begin_anew(self) -> JobRunner:
+    async def _restart(self) -> JobRunner:
         while True:
-            runner = self._runner = self._new_shift()
+            runner = self._runner = self._new_runner()
             try:
                 await runner.begin(self._until_empty)
             except (LeaseNotFoundError, *OUTAGES):

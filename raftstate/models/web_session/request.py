@@ -23,9 +23,9 @@ from raftstate.models.web_session.rows import (
     SessionRecord,
     SessionRows,
     StoredSession,
-    has_letters,
     hashed,
-    random_letters,
+    is_token,
+    random_token,
 )
 from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Delete, Get, Put
@@ -47,7 +47,7 @@ class SessionRequest:
         self.rows = rows
         self.keep_ms = keep_ms
         self.migrations = migrations
-        id = id if has_letters(id, HANDLE_LENGTH + SECRET_LENGTH) else ""
+        id = id if is_token(id, HANDLE_LENGTH + SECRET_LENGTH) else ""
         self.handle, self.secret = id[:HANDLE_LENGTH], id[HANDLE_LENGTH:]
         """The secret is empty if the session comes from a list."""
         self.owner: str | None = None
@@ -80,7 +80,7 @@ class SessionRequest:
         self.owner = None
 
     def _take_new_id(self) -> None:
-        self.handle, self.secret = random_letters(HANDLE_LENGTH), random_letters(SECRET_LENGTH)
+        self.handle, self.secret = random_token(HANDLE_LENGTH), random_token(SECRET_LENGTH)
         self.record, self._seen, self._has_new_secret = None, {}, False
 
     def _opens(self, record: SessionRecord) -> bool:
@@ -91,7 +91,7 @@ class SessionRequest:
         if self.owner not in (None, owner):
             self._abandoned = self.handle if self.record else self._abandoned
             self.begin(contents)
-        self.owner, self.secret, self._has_new_secret = owner, random_letters(SECRET_LENGTH), True
+        self.owner, self.secret, self._has_new_secret = owner, random_token(SECRET_LENGTH), True
 
     async def end(self, contents: Contents) -> bool:
         """Delete the session, and begin a new one. Return whether it was still stored."""

@@ -57,13 +57,13 @@ class StoredSession(NamedTuple):
     rows: dict[str, Row]
 
 
-def random_letters(length: int) -> str:
+def random_token(length: int) -> str:
     """Return a handle or a secret."""
     return b32encode(token_bytes(length)).decode().lower()[:length]
 
 
-def has_letters(text: str, length: int) -> bool:
-    """Return whether `random_letters` may have made a text."""
+def is_token(text: str, length: int) -> bool:
+    """Return whether `random_token` may have made a text."""
     return len(text) == length and _LETTERS.fullmatch(text) is not None
 
 

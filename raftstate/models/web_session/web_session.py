@@ -25,22 +25,22 @@ _KEEP_S_MAX = 100 * 365 * 86_400
 class _Session(Contents):
     """The part of a session that sends nothing."""
 
-    def __init__(self, visit: SessionRequest) -> None:
+    def __init__(self, session_request: SessionRequest) -> None:
         super().__init__()
-        self._visit = visit
+        self._request = session_request
 
     @property
     def _opened(self) -> SessionRequest:
         self._check_open()
-        return self._visit
+        return self._request
 
     @property
     def id(self) -> str:
         """The secret text for the visitor's cookie. Read it after the save, since a login changes it. Empty
         for a session from a list.
         """
-        visit = self._opened
-        return visit.handle + visit.secret if visit.secret else ""
+        session_request = self._opened
+        return session_request.handle + session_request.secret if session_request.secret else ""
 
     @property
     def handle(self) -> str:
@@ -95,7 +95,7 @@ class AsyncWebSession(_Session):
     """
 
     async def __aenter__(self) -> Self:
-        await self._visit.load(self)
+        await self._request.load(self)
         return self
 
     async def __aexit__(
@@ -117,7 +117,7 @@ class AsyncWebSession(_Session):
             FailedPreconditionError: a program with more migrations has saved the session.
             RaftstateError: otherwise as `AsyncClient.put`.
         """
-        return await self._visit.save(self)
+        return await self._request.save(self)
 
     async def end(self) -> bool:
         """Log out: delete the session at once. No request that is still under way can bring it back. This
@@ -126,20 +126,20 @@ class AsyncWebSession(_Session):
         Returns:
             Whether the session was still stored.
         """
-        return await self._visit.end(self)
+        return await self._request.end(self)
 
 
 class WebSession(_Session):
     """A session for threads; see `AsyncWebSession`. `Client.session` makes it."""
 
     def __init__(self, inner: AsyncWebSession, run: Run) -> None:
-        super().__init__(inner._visit)
+        super().__init__(inner._request)
         self._run = run
         if inner._is_open:
             self._fill(inner._saved)
 
     def __enter__(self) -> Self:
-        self._run(self._visit.load(self))
+        self._run(self._request.load(self))
         return self
 
     def __exit__(
@@ -150,11 +150,11 @@ class WebSession(_Session):
 
     def save(self) -> bool:
         """Write what has changed; see `AsyncWebSession.save`."""
-        return self._run(self._visit.save(self))
+        return self._run(self._request.save(self))
 
     def end(self) -> bool:
         """Log out; see `AsyncWebSession.end`."""
-        return self._run(self._visit.end(self))
+        return self._run(self._request.end(self))
 
 
 def session(
@@ -175,8 +175,10 @@ def session(
             f"keep must be a timedelta or a number of seconds, above 0 and up to 100 years; got {keep!r:.80}",
             field="keep",
         )
-    visit = SessionRequest(SessionRows(store, timeout), id or "", round(keep_s * 1_000), _checked(migrations))
-    return AsyncWebSession(visit)
+    session_request = SessionRequest(
+        SessionRows(store, timeout), id or "", round(keep_s * 1_000), _checked(migrations)
+    )
+    return AsyncWebSession(session_request)
 
 
 async def sessions(
@@ -197,7 +199,7 @@ async def by_handle(rows: SessionRows, handle: str, migrations: Migrations | Non
     if found is None or found.record.has_expired:
         return None
     listed = AsyncWebSession(SessionRequest(rows, "", found.record.keep_ms, migrations))
-    listed._visit.take(found, listed)
+    listed._request.take(found, listed)
     return listed
 
 

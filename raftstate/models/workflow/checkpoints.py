@@ -15,7 +15,7 @@ from raftstate.models.base.chain import Link, Packed, stored_bytes
 from raftstate.models.base.tuples import unpack
 from raftstate.models.codec import codec
 from raftstate.models.codec.datetimes import is_datetime
-from raftstate.models.workflow.large_rows import bytes_in_pieces
+from raftstate.models.workflow.large_rows import bytes_in_chunks
 
 Kind = Literal["base", "delta"]
 
@@ -113,7 +113,7 @@ def read_row(key: bytes, value: bytes, revision: int) -> tuple[Checkpoint, Check
     """Return a row's checkpoint, as a description and as stored. Raises DataLossError."""
     checkpoint_id = id_of_key(key)
     record = decode_record(f"checkpoint {checkpoint_id}", value)
-    stored = len(value) + bytes_in_pieces(record.payload)
+    stored = len(value) + bytes_in_chunks(record.payload)
     try:
         return describe(checkpoint_id, revision, record, stored), record
     except DataLossError as error:

@@ -62,7 +62,7 @@ async def _delete_rest(rows: CheckpointRows, events: AsyncEvents, timeout: float
     if await events.exist(timeout):
         await events.clean(timeout)
     await delete_in_batches(rows.store, *_steps(rows), timeout)
-    await rows.pieces.clear(timeout)
+    await rows.chunks.clear(timeout)
 
 
 def _steps(rows: CheckpointRows) -> tuple[bytes, bytes]:

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from raftstate.errors import DataLossError, InvalidArgumentError
 from raftstate.models.base.change import Change, commit
-from raftstate.models.base.chunks import ID_BYTES, PIECE_BYTES, Chunks, ChunkWriter, tidy_up
+from raftstate.models.base.chunks import CHUNK_BYTES, ID_BYTES, Chunks, ChunkWriter, clean_up
 from raftstate.models.base.store import Row
 from raftstate.protocol.operations import Put
 
@@ -40,25 +40,25 @@ class Planned(NamedTuple):
     beside: Change = Change()
 
 
-def bytes_in_pieces(payload: bytes) -> int:
+def bytes_in_chunks(payload: bytes) -> int:
     """Return the size of what a stored payload refers to; 0: it is no reference."""
     is_reference = len(payload) == _REFERENCE.size and payload.startswith(_MARK)
     return _REFERENCE.unpack(payload)[2] if is_reference else 0
 
 
 async def whole_payload(
-    pieces: Chunks, row: Row, payload: bytes, what: str, timeout: float | None
+    chunks: Chunks, row: Row, payload: bytes, what: str, timeout: float | None
 ) -> bytes | None:
     """Return the payload of a row, from its pieces if it has any. None: the row has changed; read it again.
 
     Raises DataLossError if a piece is missing. `what`: the row's name in that error.
     """
-    if not bytes_in_pieces(payload):
+    if not bytes_in_chunks(payload):
         return payload
     _, id, size = _REFERENCE.unpack(payload)
-    whole = await pieces.read_all(id, 0, size, timeout)
+    whole = await chunks.read_all(id, 0, size, timeout)
     if whole is None:
-        now = await pieces.store.get(row.key, timeout=timeout)
+        now = await chunks.store.get(row.key, timeout=timeout)
         if now is not None and now.mod_revision == row.mod_revision:
             raise DataLossError(f"{what} is stored in pieces, and one of them is missing")
     return whole
@@ -74,8 +74,8 @@ class RowWriter:
         timeout: seconds for each request to the store.
     """
 
-    def __init__(self, pieces: Chunks, key: bytes, what: str, timeout: float | None) -> None:
-        self._pieces = pieces
+    def __init__(self, chunks: Chunks, key: bytes, what: str, timeout: float | None) -> None:
+        self._chunks = chunks
         self._key = key
         self._what = what
         self._timeout = timeout
@@ -95,37 +95,37 @@ class RowWriter:
             planned = await plan()
             return Change() if planned is None else self._change(planned, planned.payload)
 
-        async def in_pieces() -> Change:
+        async def in_chunks() -> Change:
             planned = too_large.pop() if too_large else await plan()
-            return Change() if planned is None else await self._in_pieces(planned)
+            return Change() if planned is None else await self._in_chunks(planned)
 
         try:
-            return await commit(self._pieces.store, in_one_row, timeout=self._timeout)
+            return await commit(self._chunks.store, in_one_row, timeout=self._timeout)
         except InvalidArgumentError:
             # Only the store knows its limit: that of an etcd is a setting.
             if planned is None or len(planned.payload) <= SMALL_BYTES_MAX:
                 raise
             too_large.append(planned)
         try:
-            return await commit(self._pieces.store, in_pieces, timeout=self._timeout)
+            return await commit(self._chunks.store, in_chunks, timeout=self._timeout)
         finally:
             if self._draft is not None:
                 await self._draft.end()
-                await tidy_up(self._pieces.clear(self._timeout))
+                await clean_up(self._chunks.clear(self._timeout))
 
     def _change(self, planned: Planned, payload: bytes) -> Change:
         row = planned.encode(payload)
-        self.stored_bytes = len(row) + bytes_in_pieces(payload)
+        self.stored_bytes = len(row) + bytes_in_chunks(payload)
         return Change((), (Put(self._key, row),)) + planned.beside
 
-    async def _in_pieces(self, planned: Planned) -> Change:
+    async def _in_chunks(self, planned: Planned) -> Change:
         payload, draft = planned.payload, self._draft
         if draft is None or payload != self._drafted:
             if draft is not None:
                 await draft.end()
-            draft = self._draft = ChunkWriter(self._pieces, self._key, self._what, self._timeout)
+            draft = self._draft = ChunkWriter(self._chunks, self._key, self._what, self._timeout)
             self._drafted = payload
         change = self._change(planned, _REFERENCE.pack(_MARK, draft.id, len(payload)))
         while draft.size < len(payload):
-            await draft.add(payload[draft.size : draft.size + PIECE_BYTES])
+            await draft.add(payload[draft.size : draft.size + CHUNK_BYTES])
         return change + await draft.intact()

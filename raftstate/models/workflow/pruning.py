@@ -74,7 +74,7 @@ async def delete_checkpoints(rows: CheckpointRows, ids: Sequence[str], timeout: 
     """
     if not ids:
         return 0
-    await _say(rows, parse_id(ids[0])[0], timeout)
+    await _mark_pruned(rows, parse_id(ids[0])[0], timeout)
     doomed = set(ids)
     staying = [each for each in await rows.ids(timeout) if each not in doomed]
     for start in range(0, len(staying), TOGETHER):
@@ -87,11 +87,11 @@ async def delete_checkpoints(rows: CheckpointRows, ids: Sequence[str], timeout: 
     deletes = [Change((), (Delete(rows.key(each)),)) for each in ids if each in doomed]
     if not await commit_all(rows.store, deletes, at_once=_DELETED_AT_ONCE, timeout=timeout):
         raise claim_ended()
-    await rows.pieces.clear(timeout)
+    await rows.chunks.clear(timeout)
     return len(deletes)
 
 
-async def _say(rows: CheckpointRows, sequence: int, timeout: float | None) -> None:
+async def _mark_pruned(rows: CheckpointRows, sequence: int, timeout: float | None) -> None:
     """Forbid new checkpoints to build on those up to a sequence."""
 
     async def prepare() -> Change:

@@ -68,20 +68,22 @@ class Reporter:
         except BaseException as error:
             outcome: Outcome = "conflict" if isinstance(error, ConflictError) else "failed"
             duration_s = time.perf_counter() - begun_s
-            self._tell(Report(self._workflow, operation, outcome, duration_s, None, error, autosave))
+            self._notify(Report(self._workflow, operation, outcome, duration_s, None, error, autosave))
             raise
         if done is not None:
             duration_s = time.perf_counter() - begun_s
-            self._tell(Report(self._workflow, operation, "done", duration_s, done.checkpoint, None, autosave))
+            self._notify(
+                Report(self._workflow, operation, "done", duration_s, done.checkpoint, None, autosave)
+            )
         return done
 
-    def _tell(self, report: Report) -> None:
+    def _notify(self, report: Report) -> None:
         if self.listener is None:
             return
         if on_own_thread():
             # The listener may wait for a lock, such as a logger's, that the program holds while it waits for
             # the store.
-            _beside.submit(_call, self.listener, report)
+            _executor.submit(_call, self.listener, report)
         else:
             _call(self.listener, report)
 
@@ -97,9 +99,9 @@ def _call(listener: Listener, report: Report) -> None:
         )
 
 
-_beside = Workers("raftstate-reports")
+_executor = Workers("raftstate-reports")
 
 
 @at_end
-def _tell_the_rest() -> None:
-    _beside.submit(int).result()
+def _flush_reports() -> None:
+    _executor.submit(int).result()

@@ -75,7 +75,7 @@ class CheckpointRows:
         self.span = prefix_range((*self.prefix, "checkpoint"))
         self._key_begin = pack((*self.prefix, "checkpoint"))
         self.pruned_key = pack((*self.prefix, "pruned"))
-        self.pieces = Chunks(store, self.prefix)
+        self.chunks = Chunks(store, self.prefix)
 
     def key(self, checkpoint_id: str) -> bytes:
         """Return the key of a checkpoint. Raises InvalidArgumentError if the id is malformed."""
@@ -84,7 +84,7 @@ class CheckpointRows:
 
     def writer(self, checkpoint_id: str, timeout: float | None) -> RowWriter:
         """Return a writer for the row of a checkpoint."""
-        return RowWriter(self.pieces, self.key(checkpoint_id), self._named(checkpoint_id), timeout)
+        return RowWriter(self.chunks, self.key(checkpoint_id), self._named(checkpoint_id), timeout)
 
     def _named(self, checkpoint_id: str) -> str:
         return f"checkpoint {checkpoint_id} of {self.workflow!r}"
@@ -220,7 +220,7 @@ class CheckpointRows:
         """Return a checkpoint with its payload, even if that is in pieces; None: it does not exist."""
         while (row := await self.store.get(self.key(id), timeout=timeout)) is not None:
             checkpoint, record = self.read(row)
-            payload = await whole_payload(self.pieces, row, record.payload, self._named(id), timeout)
+            payload = await whole_payload(self.chunks, row, record.payload, self._named(id), timeout)
             if payload is not None:
                 return checkpoint, msgspec.structs.replace(record, payload=payload)
         return None

@@ -124,7 +124,7 @@ class Saver:
         async def plan() -> Planned:
             nonlocal attempts, record, chain, measured
             if attempts:
-                await self._look_again(timeout)
+                await self._reload(timeout)
             attempts += 1
             packed = await pack(encoded, self._base() if attempts <= _ATTEMPTS else None)
             record = with_state(draft, packed, self._writer)
@@ -165,7 +165,7 @@ class Saver:
             self.last = await self._load(newest, timeout)
         self.sequence = parse_id(newest)[0] if newest is not None else 0
 
-    async def _look_again(self, timeout: float | None) -> None:
+    async def _reload(self, timeout: float | None) -> None:
         """Read the last checkpoint's chain again: a prune may have stored it whole."""
         self._pruned = await self._rows.pruned(timeout)
         if self.last is not None:

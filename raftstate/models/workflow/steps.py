@@ -27,7 +27,7 @@ from raftstate.models.workflow.large_rows import (
     SMALL_BYTES_MAX,
     Planned,
     RowWriter,
-    bytes_in_pieces,
+    bytes_in_chunks,
     whole_payload,
 )
 from raftstate.models.workflow.rows import CheckpointRows
@@ -162,14 +162,14 @@ async def put_step(rows: CheckpointRows, record: StepRecord, timeout: float | No
     async def plan() -> Planned:
         return Planned(record.payload, partial(step_row, record))
 
-    await RowWriter(rows.pieces, key, _named(record), timeout).commit(plan)
+    await RowWriter(rows.chunks, key, _named(record), timeout).commit(plan)
 
 
 async def get_step(rows: CheckpointRows, key: bytes, timeout: float | None) -> StepRecord | None:
     """Return a step with its payload, even if that is in pieces; None: it has no result."""
     while (row := await rows.store.get(key, timeout=timeout)) is not None:
         record = _decode(row.value)
-        payload = await whole_payload(rows.pieces, row, record.payload, _named(record), timeout)
+        payload = await whole_payload(rows.chunks, row, record.payload, _named(record), timeout)
         if payload is not None:
             return msgspec.structs.replace(record, payload=payload)
     return None
@@ -218,7 +218,7 @@ async def copy_steps(
     async for row in scan(source.store, *prefix_range((*source.prefix, "step")), timeout=timeout):
         if row.create_revision <= revision:
             record: StepRecord | None = _decode(row.value)
-            if record is not None and bytes_in_pieces(record.payload):
+            if record is not None and bytes_in_chunks(record.payload):
                 record = await get_step(source, row.key, timeout)
             if record is not None:
                 await put_step(target, msgspec.structs.replace(record, workflow=target.workflow), timeout)

@@ -113,10 +113,10 @@ class Node(DriverPart):
 
     def leader_changed(self, leader: int) -> None:
         """See `DriverPart.leader_changed`."""
-        self.fitness_changed()
+        self.health_changed()
 
-    def fitness_changed(self) -> None:
-        """See `DriverPart.fitness_changed`."""
+    def health_changed(self) -> None:
+        """See `DriverPart.health_changed`."""
         if self._rpc is not None:
             self._rpc.health_changed()
 
@@ -240,7 +240,7 @@ class Node(DriverPart):
             self._clock,
             rate_bytes_per_s=self._settings.scrub_rate_bytes_per_s,
             on_damage=lambda error, hidden: self.integrity.damaged(error, hidden=hidden),
-            on_log_damage=self.driver.look_at_log,
+            on_log_damage=self.driver.check_log_damage,
             on_log_lost=self.driver.halt,
             may_scrub=lambda: not self.integrity.quarantined and not self.driver.is_installing,
         )
@@ -417,7 +417,7 @@ class Node(DriverPart):
     def _why_not_copied(self) -> str:
         if self.driver.is_installing or self.driver.applied.is_blank:
             return "another node's state is being installed here"
-        return self.driver.fitness.why_not_read()
+        return self.driver.health.why_not_read()
 
     def _log_needed_from(self) -> int | None:
         """Return the first index that must stay in the log: for copies that will replace the state, and, as
@@ -438,7 +438,7 @@ class Node(DriverPart):
     def _need_snapshot(self, min_index: int) -> None:
         # The other nodes can't supply more than the damaged part of the log. This is so rare that an operator
         # decides, because starting over takes a vote from the cluster for a while.
-        self.driver.fitness.limit(
+        self.driver.health.limit(
             LOST,
             f"entries of this node's log, up to {min_index}, are damaged, and the other nodes have compacted "
             "them. Stop the node, move its data away, and replace it: `raftstate member replace "

@@ -58,7 +58,7 @@ def peer_addresses(
     return found | {id: (announced[id].peer_address,) for id in strangers}
 
 
-def with_told_addresses(settings: NodeSettings, members: Sequence[Member]) -> NodeSettings:
+def with_advertised_addresses(settings: NodeSettings, members: Sequence[Member]) -> NodeSettings:
     """Return the settings with `advertise` and `advertise_peer` filled in: the addresses that this node
     announces.
 
@@ -68,7 +68,7 @@ def with_told_addresses(settings: NodeSettings, members: Sequence[Member]) -> No
     """
     own = next((member for member in members if member.id == settings.node_id), None)
     told = {
-        advertise: _told_address(getattr(settings, advertise), configured, recorded)
+        advertise: _advertised_address(getattr(settings, advertise), configured, recorded)
         for advertise, configured, recorded in (
             ("advertise", settings.member.client_address, own.client_address if own else None),
             ("advertise_peer", settings.member.peer_address, own.peer_address if own else None),
@@ -77,7 +77,7 @@ def with_told_addresses(settings: NodeSettings, members: Sequence[Member]) -> No
     return settings.model_copy(update=told)
 
 
-def _told_address(advertised: str | None, configured: str, recorded: str | None) -> str:
+def _advertised_address(advertised: str | None, configured: str, recorded: str | None) -> str:
     if advertised is not None and not is_wildcard(split_address(advertised)[0]):
         return advertised
     # An address at which the cluster has found this node is better than a loopback default.

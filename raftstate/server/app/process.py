@@ -17,7 +17,7 @@ from raftstate._util.logs import get_logger
 from raftstate.config.settings import NodeSettings
 from raftstate.errors import StorageError
 from raftstate.server.app.node import Node
-from raftstate.server.app.parameters import with_told_addresses
+from raftstate.server.app.parameters import with_advertised_addresses
 from raftstate.server.app.security import warn_if_open
 from raftstate.server.app.startup import open_stores
 from raftstate.server.node.environment import GoneError
@@ -90,7 +90,9 @@ async def serve(settings: NodeSettings, *, ready: Callable[[], None] | None = No
 
 def reachable(settings: NodeSettings) -> NodeSettings:
     """Return the settings with the announced addresses, and warn about addresses that may not work."""
-    found = with_told_addresses(settings, noted_members(settings.data_path, settings.cluster.cluster_id))
+    found = with_advertised_addresses(
+        settings, noted_members(settings.data_path, settings.cluster.cluster_id)
+    )
     clients = (found.client_listener, found.client_address, settings.client_address, settings.advertise)
     peers = (found.peer_listener, found.own_peer_address, settings.own_peer_address, settings.advertise_peer)
     for listen, advertise, addresses in (

@@ -43,7 +43,7 @@ def erase_alone(keyspace: Keyspace, key: bytes) -> bool:
         if kind == ChangeKind.DELETE:
             deletions.append((revision, sub))
     for at in deletions:
-        _erase_life(keyspace, key, at)
+        _erase_versions(keyspace, key, at)
     return existed
 
 
@@ -59,7 +59,7 @@ def erase_deleted(keyspace: Keyspace) -> list[bytes]:
     return keys
 
 
-def _erase_life(keyspace: Keyspace, key: bytes, deletion: tuple[int, int]) -> None:
+def _erase_versions(keyspace: Keyspace, key: bytes, deletion: tuple[int, int]) -> None:
     """Remove the values of the puts before a deletion, back to the key's creation or the compaction."""
     tables, at = keyspace.tables, deletion
     while True:

@@ -154,7 +154,7 @@ class Keyspace:
             self.leases.move(key, old_lease, lease)
         return previous
 
-    def bury(self, found: Sequence[tuple[bytes, IndexRow]], first_sub: int) -> None:
+    def delete_keys(self, found: Sequence[tuple[bytes, IndexRow]], first_sub: int) -> None:
         """Delete keys, given with their current index rows.
 
         `first_sub`: the number of the first of these changes in its revision, as in `put`.
@@ -191,7 +191,7 @@ class Keyspace:
     def delete_range(self, key: bytes, range_end: bytes) -> int | Fault:
         """Delete all keys of a range, as a separate command that wants no pairs. Return their number.
 
-        It writes the same rows as `bury`, but faster, because all other writers wait. It can't be undone,
+        It writes the same rows as `delete_keys`, but faster, because all other writers wait. It can't be undone,
         because the rows go straight to the tables.
 
         Returns a RESOURCE_EXHAUSTED fault, with nothing deleted, if the batch has covered too many keys, and
@@ -202,7 +202,7 @@ class Keyspace:
         self.flush()
         self.budget.begin_command()
         found = list(islice(self.tables.scan(_INDEX, *covers(key, range_end)), self.budget.deletes_end))
-        fault = self.budget.meet_deletes(len(found)) or self.check_range_delete(found)
+        fault = self.budget.count_deletes(len(found)) or self.check_range_delete(found)
         if fault is not None or not found:
             return fault or 0
         self.revision += 1
@@ -257,7 +257,7 @@ class Keyspace:
         """
         live = self.find(key)
         if live is not None:
-            self.bury([(key, live)], 0)
+            self.delete_keys([(key, live)], 0)
         # A compaction keeps the changes at its own revision. That must not be the deletion, which names the
         # key. Without a compaction, this change tells readers that the history before it was altered.
         self.revision += 1

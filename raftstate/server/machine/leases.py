@@ -36,7 +36,7 @@ DUE_AT_ONCE_MAX = 1_000
 again.
 """
 
-_LOOKED_AT_ONCE_MAX = 2_000
+_EXAMINED_AT_ONCE_MAX = 2_000
 """The maximum number of entries that `Leases.due` examines in one call, about 3 ms. If many leases were
 renewed, it may take several calls to find the expired ones.
 """
@@ -157,7 +157,7 @@ class Leases:
         one thread may call this.
         """
         found: dict[int, int] = {}
-        for _ in range(_LOOKED_AT_ONCE_MAX):
+        for _ in range(_EXAMINED_AT_ONCE_MAX):
             if not self._due or self._due[0][0] > clock_ms or len(found) == DUE_AT_ONCE_MAX:
                 break
             due_ms, id = heappop(self._due)

@@ -168,12 +168,12 @@ class HttpServer:
             method, target = _request_line(head)
             response = await self._respond(method, target, head)
         except TimeoutError:
-            response = _said(HTTPStatus.REQUEST_TIMEOUT, f"no request within {HEAD_S_MAX:g} s")
+            response = _text_response(HTTPStatus.REQUEST_TIMEOUT, f"no request within {HEAD_S_MAX:g} s")
         except _BadRequestError as error:
-            response, allow = _said(error.status, str(error)), error.allow
+            response, allow = _text_response(error.status, str(error)), error.allow
         except Exception:
             log.exception("a scrape or probe failed")
-            response = _said(HTTPStatus.INTERNAL_SERVER_ERROR, "see the node's log")
+            response = _text_response(HTTPStatus.INTERNAL_SERVER_ERROR, "see the node's log")
         lines = [
             f"HTTP/1.1 {response.status.value} {response.status.phrase}",
             f"Content-Type: {response.content_type}",
@@ -207,7 +207,7 @@ class HttpServer:
         return await handler(query)
 
 
-def _said(status: HTTPStatus, what: str) -> Response:
+def _text_response(status: HTTPStatus, what: str) -> Response:
     return Response(status, f"{what}\n".encode())
 
 

@@ -220,19 +220,19 @@ def raftstate_server_leader_silent_seconds(p: Parts) -> Found:
 @gauge("kind")
 def raftstate_server_alarms(p: Parts) -> Found:
     """1 for each problem of this node, by kind. `raftstate status` explains them."""
-    return [((kind,), 1) for kind in sorted({*p.driver.fitness.limits})]
+    return [((kind,), 1) for kind in sorted({*p.driver.health.limits})]
 
 
 @gauge()
 def raftstate_server_may_lead(p: Parts) -> Found:
     """1: this node can become the leader."""
-    return int(p.driver.fitness.may_lead)
+    return int(p.driver.health.may_lead)
 
 
 @gauge()
 def raftstate_server_may_read(p: Parts) -> Found:
     """1: this node can serve reads."""
-    return int(p.driver.fitness.may_read)
+    return int(p.driver.health.may_read)
 
 
 @gauge("server_id", "cluster_id", "name")

@@ -51,4 +51,4 @@ def ready(driver: Driver) -> Iterator[Check]:
         else "",
     )
     blank = "this node is joining the cluster and has no data yet" if driver.applied.is_blank else ""
-    yield Check("readable", driver.fitness.why_not_read() or blank)
+    yield Check("readable", driver.health.why_not_read() or blank)

@@ -55,12 +55,12 @@ class Health:
         limit = Limit(reason, may_lead, may_read, at_need, may_write)
         if self._limits.get(what) != limit:
             self._limits[what] = limit
-            self._tell()
+            self._notify()
 
     def lift(self, what: str) -> None:
         """Withdraw a problem. Harmless if there is none."""
         if self._limits.pop(what, None) is not None:
-            self._tell()
+            self._notify()
 
     @property
     def limits(self) -> Mapping[str, Limit]:
@@ -80,7 +80,7 @@ class Health:
         """Return why writes of clients are refused; empty: they are not."""
         return "; ".join(limit.reason for limit in self._limits.values() if not limit.may_write)
 
-    def _tell(self) -> None:
+    def _notify(self) -> None:
         limits = self._limits.values()
         self.may_lead = all(limit.may_lead for limit in limits)
         self.may_lead_at_need = all(limit.may_lead or limit.at_need for limit in limits)

@@ -123,7 +123,7 @@ class LocalService(DriverPart):
         """The port and the token for streams over plain TCP; 0: none."""
         self._leader_changes: list[Callable[[int], None]] = []
         driver.add(self)
-        self.fitness_changed()  # the state may have been found wrong before
+        self.health_changed()  # the state may have been found wrong before
 
     # -- notifications from the driver
 
@@ -192,7 +192,7 @@ class LocalService(DriverPart):
     @property
     def may_read(self) -> bool:
         """Whether the node may serve its data."""
-        return self._driver.fitness.may_read and not self._driver.applied.is_blank
+        return self._driver.health.may_read and not self._driver.applied.is_blank
 
     def leader(self) -> tuple[int, str]:
         """Return (id, client address) of the leader; (0, ""): unknown."""
@@ -324,15 +324,15 @@ class LocalService(DriverPart):
             self.open_reads -= 1
 
     def _require_shown(self) -> None:
-        if not self._driver.fitness.may_read:
+        if not self._driver.health.may_read:
             raise self._hidden()
 
     def _hidden(self) -> DataLossError:
-        return DataLossError(f"this node can't serve reads: {self._driver.fitness.why_not_read()}")
+        return DataLossError(f"this node can't serve reads: {self._driver.health.why_not_read()}")
 
-    def fitness_changed(self) -> None:
-        """See `DriverPart.fitness_changed`."""
-        if self._driver.fitness.may_read:
+    def health_changed(self) -> None:
+        """See `DriverPart.health_changed`."""
+        if self._driver.health.may_read:
             self.watch_hub.show()
         else:
             self.watch_hub.withhold(self._hidden())
@@ -409,7 +409,7 @@ class LocalService(DriverPart):
         applied = self._driver.applied
         member = applied.member(raft.id)
         scrub_age_ms, scrub_period_ms = self._scrubber.times_ms()
-        alarms = self._driver.fitness.alarms
+        alarms = self._driver.health.alarms
         if self._driver.halted is not None:
             alarms = (f"halted: {self._driver.halted}", *alarms)
         return cluster_pb2.StatusResponse(
@@ -500,7 +500,7 @@ class LocalService(DriverPart):
             raise self._error(refused(Code.NO_LEADER, self._driver.leadership.describe_leader()))
         if before == target_id:
             return before
-        if why := self._why_no_heir(target_id):
+        if why := self._why_no_successor(target_id):
             raise FailedPreconditionError(why)
         changed: asyncio.Future[int] = asyncio.get_running_loop().create_future()
 
@@ -514,19 +514,21 @@ class LocalService(DriverPart):
             async with asyncio.timeout(timeout_s):
                 return await changed
         except TimeoutError:
-            known = self._why_no_heir(target_id) or self._driver.leadership.describe_leader()
+            known = self._why_no_successor(target_id) or self._driver.leadership.describe_leader()
             message = f"leadership was not handed over within {timeout_s:.1f} s; {known}"
             raise FailedPreconditionError(message) from None
         finally:
             self._leader_changes.remove(watch)
 
-    def _why_no_heir(self, target_id: int) -> str:
+    def _why_no_successor(self, target_id: int) -> str:
         """Return why nobody can take over from this node; empty: somebody can, or this node does not lead.
         `target_id`: see `transfer_leader`.
         """
         raft, applied = self._driver.raw.raft, self._driver.applied
         heirs = {target_id} if target_id else {*applied.conf_state.voters} - {raft.id}
-        if raft.state is not CoreRole.LEADER or any(self._driver.upkeep.knows(heir) for heir in heirs):
+        if raft.state is not CoreRole.LEADER or any(
+            self._driver.upkeep.knows(successor) for successor in heirs
+        ):
             return ""
         names = ", ".join(member.name for member in applied.members if member.id in heirs)
         if not names:

@@ -97,7 +97,7 @@ class LocalReader:
 
         Raises the errors of `get`, and `ResourceExhaustedError` if a sorted range has too many keys.
         """
-        return await self._beside(
+        return await self._on_thread(
             lambda: self._reader.range(
                 start,
                 end,
@@ -120,7 +120,7 @@ class LocalReader:
             return None
         keys: list[bytes] = []
         if keys_bytes_max:
-            keys = await self._beside(lambda: self._reader.lease_keys(lease_id, keys_bytes_max))
+            keys = await self._on_thread(lambda: self._reader.lease_keys(lease_id, keys_bytes_max))
         return status, keys
 
     async def leases(
@@ -130,7 +130,7 @@ class LocalReader:
         `owner`: only leases of this user; None: all.
         """
         clock_ms = self._lease_clock_ms()
-        return await self._beside(lambda: self._reader.leases(above, limit, clock_ms, owner))
+        return await self._on_thread(lambda: self._reader.leases(above, limit, clock_ms, owner))
 
     def _here(self, call: Callable[[], T]) -> T:
         """Run the read at once, on the loop."""
@@ -142,7 +142,7 @@ class LocalReader:
         self._require_shown()
         return found
 
-    async def _beside(self, call: Callable[[], T]) -> T:
+    async def _on_thread(self, call: Callable[[], T]) -> T:
         """Run the read on the thread.
 
         The transaction must outlive the read, so even a cancelled caller waits for it.

@@ -140,13 +140,13 @@ class Raft:
             if term < self.term:
                 self._answer_older_term(message)
                 return
-            if not self._meet_newer_term(message):
+            if not self._handle_newer_term(message):
                 return
         handler = _HANDLERS[self.state].get(message.type)
         if handler is not None:
             handler(self, message)
 
-    def _meet_newer_term(self, message: Message) -> bool:
+    def _handle_newer_term(self, message: Message) -> bool:
         """Adopt the term of `message` if it binds this node. Return whether to handle the message."""
         kind = message.type
         if (

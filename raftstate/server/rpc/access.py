@@ -35,7 +35,7 @@ RIGHTS_MS_MAX = 700
 """The maximum age of the rights by which a request is judged. With the time to serve a call, it is below a
 second.
 """
-LOOK_S = 0.2
+POLL_S = 0.2
 """How often to check whether users or roles have changed, while streams are open."""
 CONFIRM_S = 0.5
 """How long to wait for the leader to confirm the rights. Clients wait longer than this, and ask again."""
@@ -156,7 +156,7 @@ class Caller:
             return
         try:
             async with asyncio.timeout(None) as self._scope:
-                with self._gate.minding(self):
+                with self._gate.tracking(self):
                     yield
         except TimeoutError:
             if self._why_cut is None:
@@ -187,7 +187,7 @@ class Gate:
         self.service = service
         self._secret_hash = hash_of(secret) if secret else b""
         self._streaming: set[Caller] = set()
-        self._minding: asyncio.Task[None] | None = None
+        self._tracking: asyncio.Task[None] | None = None
         self.origins: dict[str, str] = {}
         """The real addresses of connections relayed within this machine; see `tls_listener.relay`."""
 
@@ -211,25 +211,25 @@ class Gate:
         return name if name in users else None
 
     @contextmanager
-    def minding(self, caller: Caller) -> Iterator[None]:
+    def tracking(self, caller: Caller) -> Iterator[None]:
         """Make sure that a caller's stream ends soon after the caller has lost the right to it."""
         self._streaming.add(caller)
-        if self._minding is None:
-            self._minding = asyncio.get_running_loop().create_task(
-                self._mind(self.service.users), name="raftstate-access"
+        if self._tracking is None:
+            self._tracking = asyncio.get_running_loop().create_task(
+                self._recheck_callers(self.service.users), name="raftstate-access"
             )
         try:
             yield
         finally:
             self._streaming.discard(caller)
 
-    async def _mind(self, seen: Users) -> None:
+    async def _recheck_callers(self, seen: Users) -> None:
         """Check the callers of all streams again whenever users or roles have changed since `seen`. A stream
         itself only checks before it sends something, so a silent one would stay open.
         """
         try:
             while self._streaming:
-                await asyncio.sleep(LOOK_S)
+                await asyncio.sleep(POLL_S)
                 if self.service.users is seen:
                     continue
                 seen = self.service.users
@@ -240,7 +240,7 @@ class Gate:
                         if caller in self._streaming:  # it may have ended meanwhile
                             caller.cut(error)
         finally:
-            self._minding = None
+            self._tracking = None
 
 
 def user_of_certificate(name: str) -> str:

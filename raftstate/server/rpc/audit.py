@@ -49,7 +49,7 @@ def note(
         user=user or caller.name,
         address=caller.address,
         call=method,
-        request=_told(request),
+        request=_describe(request),
         outcome=outcome,
     )
 
@@ -74,7 +74,7 @@ def note_refused(caller: Caller, faults: Mapping[int, Fault], batch: pipeline_pb
             note(caller, f"KV/{kind.title()}", getattr(command, kind), fault)
 
 
-def _told(message: Message) -> str:
+def _describe(message: Message) -> str:
     """Return a request on one line."""
     parts = []
     for field, value in message.ListFields():
@@ -87,5 +87,5 @@ def _told(message: Message) -> str:
 
 def _value(value: object) -> str:
     if isinstance(value, Message):
-        return f"({_told(value)})"
+        return f"({_describe(value)})"
     return name_key(value) if isinstance(value, bytes) else str(value)

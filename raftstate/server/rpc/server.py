@@ -125,8 +125,8 @@ class RpcServer:
                     raise problem
                 port = open_port(address, port)
             except (RuntimeError, OSError) as error:
-                for door in self._doors:
-                    door.close()
+                for acceptor in self._doors:
+                    acceptor.close()
                 name = "" if address == host else f", an address of {host}"
                 option = "--listen HOST:PORT, or ?listen=HOST:PORT for an embedded store"
                 raise listen_error(
@@ -141,7 +141,7 @@ class RpcServer:
 
     async def start(self) -> None:
         """Start answering, and report the node's health with the health service."""
-        await self._say_health()
+        await self._publish_health()
         self._following = asyncio.create_task(self._follow_health())
         await self._server.start()
 
@@ -152,20 +152,20 @@ class RpcServer:
     async def stop_serving(self) -> None:
         """Report with the health service that nothing is served any more."""
         self._stopping = True
-        await self._say_health()
+        await self._publish_health()
 
     async def stop(self, grace_s: float) -> None:
         """Accept no more calls, wait up to `grace_s` seconds for the open ones, and cancel the rest."""
         if self._following is not None:
             self._following.cancel()
             await asyncio.wait([self._following])
-        for door in self._doors:
-            door.stop_accepting()
+        for acceptor in self._doors:
+            acceptor.stop_accepting()
         await self._health.enter_graceful_shutdown()
         await asyncio.gather(self._server.stop(grace_s), self.streams.stop(grace_s))
-        for door in self._doors:
-            door.close()
-            await door.wait_closed()
+        for acceptor in self._doors:
+            acceptor.close()
+            await acceptor.wait_closed()
 
     async def _follow_health(self) -> None:
         """Report changes of the node's health."""
@@ -174,7 +174,7 @@ class RpcServer:
                 async with asyncio.timeout(self._grace_s()):
                     await self._changed.wait()
             self._changed.clear()
-            await self._say_health()
+            await self._publish_health()
 
     def _grace_s(self) -> float | None:
         """Return how many more seconds a lost leader still counts; None: no leader was lost."""
@@ -210,7 +210,7 @@ class RpcServer:
         }
         return {health.OVERALL_HEALTH: all(able.values()), **able}
 
-    async def _say_health(self) -> None:
+    async def _publish_health(self) -> None:
         statuses = health_pb2.HealthCheckResponse
         for name, can in self._health_now().items():
             if self._said.get(name) is not can:

@@ -38,7 +38,7 @@ MOVE_WAIT_S = 3.0
 """How long a command that is too new waits for the cluster to move to its machine version. A new cluster
 begins with an old version, and moves soon after it has elected a leader.
 """
-_MOVE_LOOK_S = 0.02
+_MOVE_POLL_S = 0.02
 
 Result = TypeVar("Result", BatchResult, Registered, Cancelled, Closed, DoneItem)
 Done = TypeVar("Done", TxnDone, LeaseDone)
@@ -124,10 +124,10 @@ async def refuse_too_new(
     if not too_new(batch, service.machine_version):
         return {}
     await service.freshness.confirm(timeout_s)
-    for _ in range(round(min(MOVE_WAIT_S, timeout_s / 2) / _MOVE_LOOK_S)):
+    for _ in range(round(min(MOVE_WAIT_S, timeout_s / 2) / _MOVE_POLL_S)):
         if service.machine_version == MACHINE_VERSION:
             break
-        await asyncio.sleep(_MOVE_LOOK_S)
+        await asyncio.sleep(_MOVE_POLL_S)
     return too_new(batch, service.machine_version)
 
 

@@ -154,8 +154,8 @@ def _require_readable(path: Path) -> None:
     try:
         descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         try:
-            while piece := len(os.pread(descriptor, _READ_BYTES, at)):
-                at += piece
+            while chunk := len(os.pread(descriptor, _READ_BYTES, at)):
+                at += chunk
         finally:
             os.close(descriptor)
     except OSError as error:

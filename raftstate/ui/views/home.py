@@ -91,8 +91,8 @@ class Home(msgspec.Struct, frozen=True):
 
 async def home(visitor: Visitor) -> Home:
     """Show the nodes, what is wrong and how to mend it, the load, jobs, the last backup, and users."""
-    pulse, contents = visitor.pulse, Contents()
-    findings, here = list(_findings(visitor)), [] if pulse.error else pulse.nodes
+    poller, contents = visitor.poller, Contents()
+    findings, here = list(_findings(visitor)), [] if poller.error else poller.nodes
     if not any(each.check in ("cluster", "leader") and each.verdict is Verdict.FAILED for each in findings):
         try:
             async with asyncio.timeout(_CONTENTS_S_MAX):
@@ -113,26 +113,26 @@ async def home(visitor: Visitor) -> Home:
     return Home(
         verdict=worst_first[0].verdict,
         checks=worst_first,
-        nodes=_nodes(pulse.nodes, here),
+        nodes=_nodes(poller.nodes, here),
         keys=max((node.keys for node in here if not node.restricted), default=None),
-        samples=list(pulse.samples),
-        is_open=not visitor.user if pulse.nodes else None,
+        samples=list(poller.samples),
+        is_open=not visitor.user if poller.nodes else None,
         rights=[str(right) for right in visitor.rights or ()],
         contents=contents,
     )
 
 
 def _findings(visitor: Visitor) -> list[Finding]:
-    pulse = visitor.pulse
-    if isinstance(pulse.error, UnimplementedError):
+    poller = visitor.poller
+    if isinstance(poller.error, UnimplementedError):
         return [note("cluster", "the store is an etcd", "etcdctl shows how its nodes are")]
-    if pulse.error is not None:
+    if poller.error is not None:
         advice = "start its nodes (raftstate dev), or name their client ports (raftstate ui --url)"
-        return [failed("cluster", pulse.error.message, advice)]
-    assert pulse.look is not None
-    findings = list(cluster.judge(pulse.look))
+        return [failed("cluster", poller.error.message, advice)]
+    assert poller.look is not None
+    findings = list(cluster.judge(poller.look))
     if engine_of(visitor.client.endpoints).has("users"):
-        addresses = {member.client_address for node in pulse.nodes for member in node.members}
+        addresses = {member.client_address for node in poller.nodes for member in node.members}
         findings.append(access.judge_users(not visitor.user, addresses, visitor.has_tls))
     return findings
 
@@ -173,7 +173,7 @@ async def _queues(visitor: Visitor) -> Page[jobs.Queue] | None:
 
 
 async def _backup(visitor: Visitor) -> tuple[Check | None, datetime | None]:
-    keys, ids = span_of(backup_note.PREFIX), {node.cluster_id for node in visitor.pulse.nodes}
+    keys, ids = span_of(backup_note.PREFIX), {node.cluster_id for node in visitor.poller.nodes}
     if visitor.readable(keys) != [keys] or not ids:
         return None, None
     pair = await visitor.client.get(backup_note.LAST_KEY)

@@ -123,12 +123,12 @@ async def job(visitor: Visitor, *, queue: Name, id: Name) -> Job:
         result=await found.result(visitor.client.timeout_s) if found.status == "done" else None,
         error=found.error,
         traceback=found.traceback,
-        timeline=timeline(_life(found, logged), notes),
+        timeline=timeline(_lifecycle(found, logged), notes),
         lines_left_out=len(lines) - len(logged),
     )
 
 
-def _life(job: AsyncJob, logged: list[Entry]) -> Iterator[Entry]:
+def _lifecycle(job: AsyncJob, logged: list[Entry]) -> Iterator[Entry]:
     yield Entry(job.created_at, "status", "added")
     if job.started_at is not None:
         yield Entry(job.started_at, "try", f"{job.tries} began")

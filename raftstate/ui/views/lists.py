@@ -35,9 +35,9 @@ T = TypeVar("T")
 
 LIMIT = 50
 LOOKS_MAX = 2_000
-_LOOK_S = 0.12
+_POLL_S = 0.12
 """No further portion is looked at after this time."""
-_PORTION = 50
+_BATCH_SIZE = 50
 _ROWS_AT_ONCE = 100
 UNREADABLE = (DataLossError, InvalidArgumentError)
 """What a damaged row raises, and a key that no model has written."""
@@ -96,27 +96,27 @@ async def page(
 
     items: list[T] = []
     damaged: list[Damage] = []
-    looked, ends_at = 0, time.monotonic() + _LOOK_S
+    looked, ends_at = 0, time.monotonic() + _POLL_S
     async with aclosing(_listed(visitor, spans, source, after)) as listed:
         ahead = await anext(listed, None)
         while ahead is not None:
-            portion: list[tuple[S, str]] = []
-            while ahead is not None and len(portion) < _PORTION:
-                portion.append(ahead)
+            batch: list[tuple[S, str]] = []
+            while ahead is not None and len(batch) < _BATCH_SIZE:
+                batch.append(ahead)
                 ahead = await anext(listed, None)
-            found = await asyncio.gather(*(shown_or_damage(thing) for thing, _ in portion))
-            for item, (_, place) in zip(found, portion, strict=True):
+            found = await asyncio.gather(*(shown_or_damage(thing) for thing, _ in batch))
+            for item, (_, place) in zip(found, batch, strict=True):
                 looked += 1
                 if isinstance(item, Damage):
                     damaged.append(item)
                 elif item is not None:
                     items.append(item)
                 if len(items) == limit:
-                    is_last = ahead is None and place == portion[-1][1]
+                    is_last = ahead is None and place == batch[-1][1]
                     return Page(items, damaged, None if is_last else place, looked, False)
             is_filtered = len(items) < looked
             if ahead is not None and is_filtered and (looked >= LOOKS_MAX or time.monotonic() > ends_at):
-                return Page(items, damaged, portion[-1][1], looked, True)
+                return Page(items, damaged, batch[-1][1], looked, True)
     return Page(items, damaged, None, looked, False)
 
 

@@ -220,7 +220,7 @@ async def test_everything_is_copied_again_if_changes_were_compacted(
     await client.put("a", b"1")
     await client.compact((await client.put("a", b"2")).revision)
     told: list[str] = []
-    async with begin_backup(client, files, tell=told.append) as backup:
+    async with begin_backup(client, files, warn=told.append) as backup:
         second = await backup.take()
     assert second.base_revision > first.last
     assert "history_retention_s" in told[0]
@@ -236,7 +236,7 @@ async def test_backups_continue_after_the_last_part_was_damaged(
     files.write(chain.path(chain.changes[-1]), b"x" * chain.changes[-1].bytes)
     await client.put("a", b"1")
     told: list[str] = []
-    async with begin_backup(client, files, tell=told.append) as backup:
+    async with begin_backup(client, files, warn=told.append) as backup:
         chain = await backup.take()
     assert "is damaged" in told[0]
     assert restored(files, tmp_path / "restored") == await pairs(client, chain.last)
@@ -250,7 +250,7 @@ async def test_backups_continue_beside_a_chain_whose_list_is_damaged(
     content, left = files.read(chain.file("chain")), files.list(chain.folder)
     files.write(chain.file("chain"), content[:100])
     told: list[str] = []
-    async with begin_backup(client, files, tell=told.append) as backup:
+    async with begin_backup(client, files, warn=told.append) as backup:
         assert await backup.prune(1) == []
         new = await backup.take()
     assert len(told) == 1
@@ -276,7 +276,7 @@ async def test_a_chain_with_a_missing_or_truncated_part_is_not_extended(
     chain = await take(client, files)
     lose(files, chain.path(chain.base[0]), is_cut=is_cut)
     told: list[str] = []
-    async with begin_backup(client, files, tell=told.append) as backup:
+    async with begin_backup(client, files, warn=told.append) as backup:
         chain = await backup.take()
     assert "is missing or truncated; everything is copied again" in told[0]
     assert restored(files, tmp_path / "restored") == await pairs(client, chain.last)
@@ -343,7 +343,7 @@ async def test_parts_that_a_restore_reads_are_not_removed_when_changes_are_merge
 async def test_old_backups_are_removed_unless_there_are_readers(client: AsyncClient, files: Files) -> None:
     catalog = Catalog(files)
     told: list[str] = []
-    async with begin_backup(client, files, tell=told.append) as backup:
+    async with begin_backup(client, files, warn=told.append) as backup:
         chains = [await backup.take(full=True) for _ in range(3)]
         with catalog.reading():
             assert await backup.prune(1) == []

@@ -212,7 +212,7 @@ async def test_keys_that_an_earlier_release_copied_are_named_and_not_restored(
         old = await take(client, files)
     await client.erase(ANN, keep_other_history=True)
     told = []
-    async with begin_backup(client, files, tell=told.append) as backup:
+    async with begin_backup(client, files, warn=told.append) as backup:
         await backup.take()
         assert "--keep 1" in told[0]
         assert await values(files, tmp_path / "old", old.last) == {BOB: BOBS}

@@ -48,14 +48,14 @@ async def copying(
     client: AsyncClient,
     files: Files,
     at: str,
-    tell: Callable[[str], None] = lambda what: None,
+    warn: Callable[[str], None] = lambda what: None,
     *,
     full: bool = True,
 ) -> AsyncIterator[asyncio.Task[Chain]]:
     """Start a full copy, and block it within this context where it writes a path that contains `at`."""
     with pytest.MonkeyPatch.context() as patch:
         halted = HaltedWrites(files, at)
-        async with begin_backup(client, files, tell=tell) as backup:
+        async with begin_backup(client, files, warn=warn) as backup:
             patch.setattr(files, "write", halted.write)
             task = asyncio.create_task(backup.take(full=full, store_s=0.05))
             try:
@@ -200,7 +200,7 @@ async def test_the_old_chain_gets_the_changes_if_there_is_no_room_for_a_new_copy
     else:
         write(f"{old.folder}/changes-of-a-backup-that-was-killed", b"x" * used)
     revision = (await client.put("a", os.urandom(1_000))).revision
-    async with begin_backup(client, files, tell=told.append) as backup:
+    async with begin_backup(client, files, warn=told.append) as backup:
         chain = await backup.take()
     assert left != "nothing" or "No space left on device. Until a new full copy succeeds" in told[0]
     assert Catalog(files).chains() == [chain]

@@ -19,7 +19,7 @@ from raftstate.admin.offline.check import check
 from raftstate.admin.offline.recover import recover
 from raftstate.config.folder import settings_alone
 from raftstate.config.sources import load_settings
-from raftstate.server.app.parameters import with_told_addresses
+from raftstate.server.app.parameters import with_advertised_addresses
 from raftstate.server.node.members.member_cache import noted_members
 from raftstate.supervisor import free_ports
 from tests.admin.offline.folders import stopped
@@ -83,7 +83,7 @@ def test_a_recovered_node_keeps_the_address_that_its_cluster_knew(tmp_path: Path
     recover(folder)
     settings = load_settings(file)
     noted = noted_members(folder / "data", settings.cluster.cluster_id)
-    assert with_told_addresses(settings, noted).client_address == "10.1.2.3:7001"
+    assert with_advertised_addresses(settings, noted).client_address == "10.1.2.3:7001"
 
 
 @contextmanager

@@ -111,7 +111,7 @@ def test_timing_a_slow_disk_ends_early_and_leaves_no_files(tmp_path: Path) -> No
 
 
 def test_a_folder_that_can_not_be_written_in_is_a_failure(tmp_path: Path) -> None:
-    finding = disk.look_at_syncs(tmp_path / "absent")
+    finding = disk.check_syncs(tmp_path / "absent")
     assert (finding.verdict, finding.advice) == (
         FAILED,
         "let the user that runs the node own the data directory",
@@ -143,11 +143,11 @@ def test_a_port_is_free_used_by_a_listener_or_blocked() -> None:
     with socket.socket() as holder:
         holder.bind(("127.0.0.1", 0))
         port = holder.getsockname()[1]
-        assert host.look_at_port("client port", "127.0.0.1", port).verdict is FAILED
+        assert host.check_port("client port", "127.0.0.1", port).verdict is FAILED
         holder.listen()
-        assert host.look_at_port("client port", "127.0.0.1", port).verdict is NOTE
-    assert host.look_at_port("client port", "127.0.0.1", port).verdict is OK
-    elsewhere = host.look_at_port("client port", "203.0.113.1", 80)
+        assert host.check_port("client port", "127.0.0.1", port).verdict is NOTE
+    assert host.check_port("client port", "127.0.0.1", port).verdict is OK
+    elsewhere = host.check_port("client port", "203.0.113.1", 80)
     assert (elsewhere.verdict, elsewhere.found) == (WARNING, "203.0.113.1 is no address of this machine")
 
 
@@ -289,7 +289,7 @@ def test_the_exit_code_is_1_if_a_check_failed(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("RAFTSTATE_URL", raising=False)
-    monkeypatch.setattr(disk, "look_at_syncs", lambda folder: Finding("sync latency", OK, "quick"))
+    monkeypatch.setattr(disk, "check_syncs", lambda folder: Finding("sync latency", OK, "quick"))
     monkeypatch.setattr(disk, "judge_space", lambda free, total: Finding("disk space", OK, "much"))
     monkeypatch.setattr(disk, "judge_mount", lambda mount: Finding("file system", OK, "a good one"))
     config = LocalCluster(tmp_path / "c", nodes=1, port=0).config

@@ -47,7 +47,7 @@ def test_progress_prints_one_line_per_member_and_fails_until_all_are_done(
 def test_wait_prints_changes_until_all_members_are_done(
     run: Run, client: FakeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(erase, "_LOOK_S", 0)
+    monkeypatch.setattr(erase, "_POLL_S", 0)
     client.progress = [
         members("pending", "unreachable"),
         members("pending", "unreachable"),
@@ -132,6 +132,6 @@ def test_defragment_waits_for_the_rebuild(
         ]
 
     monkeypatch.setattr(client, "status", look)
-    monkeypatch.setattr(erase, "_LOOK_S", 0)
+    monkeypatch.setattr(erase, "_POLL_S", 0)
     assert run("defragment", "n2") == (1, b"", "raftstate: gone\n")
     assert looks == [None, "h:2", "h:2", "h:2"]

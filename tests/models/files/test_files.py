@@ -46,8 +46,8 @@ class Memory(MemoryStore, FileCalls):
 @pytest.fixture
 def tiny(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (chunks, files, objects):
-        monkeypatch.setattr(module, "PIECE_BYTES", 64)
-    monkeypatch.setattr(chunks, "_FEW_PIECES", 2)
+        monkeypatch.setattr(module, "CHUNK_BYTES", 64)
+    monkeypatch.setattr(chunks, "_FEW_CHUNKS", 2)
 
 
 @pytest.fixture

@@ -101,7 +101,7 @@ async def test_a_look_past_jobs_that_are_not_due_reads_few_rows_and_writes_nothi
 
     before = (await store.put("k", b"")).revision
     monkeypatch.setattr(store, "range", note)
-    assert await JobFinder(queue._rows, 1).look(4) == []
+    assert await JobFinder(queue._rows, 1).poll(4) == []
     assert sum(len(page.kvs) for page in pages) == 1
     assert (await read("k")).revision == before
 

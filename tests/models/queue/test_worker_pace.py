@@ -28,7 +28,7 @@ async def test_a_worker_prefers_its_own_share_but_not_to_urgent_jobs_or_for_long
     monkeypatch.setattr(finder, "_now_s", lambda: now_s)
 
     async def look() -> list[str]:
-        return [job.id for job in await finder.look(5)]
+        return [job.id for job in await finder.poll(5)]
 
     assert await look() == ["own-1", "own-2"]
     now_s = OTHERS_S
@@ -45,7 +45,7 @@ async def test_one_look_finds_all_delayed_jobs_that_are_due(
     for id, delay, priority in (("first", 1, 0), ("urgent", 2, 1), ("not due", 9, 2)):
         await queue.add(id=id, delay=delay, priority=priority)
     clock.now_s += 2
-    assert [job.id for job in await JobFinder(queue._rows, 1).look(4)] == ["urgent", "first"]
+    assert [job.id for job in await JobFinder(queue._rows, 1).poll(4)] == ["urgent", "first"]
 
 
 async def test_the_next_job_begins_while_an_end_is_recorded_but_ends_do_not_pile_up(

@@ -25,7 +25,7 @@ def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[raftstate
     for module in (checkpoints, steps):
         monkeypatch.setattr(module, "ROW_BYTES_MAX", 2_000)
     for module in (chunks, large_rows):
-        monkeypatch.setattr(module, "PIECE_BYTES", 1_000)
+        monkeypatch.setattr(module, "CHUNK_BYTES", 1_000)
     for module in (large_rows, steps):
         monkeypatch.setattr(module, "SMALL_BYTES_MAX", 500)
     with raftstate.connect(f"embedded:{tmp_path / 'store'}", timeout=60) as store:

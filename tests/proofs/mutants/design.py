@@ -56,11 +56,11 @@ MUTANTS: tuple[Mutant, ...] = (
             "keys_at_once_max=KEYS_ON_LOOP_MAX\n                )\n",
             "keys_at_once_max=KEYS_ON_LOOP_MAX\n                )\n"
             "                start = len(results) - len(work.entries)\n"
-            "                for portion in work.portions:\n"
-            "                    end = start + len(portion.entries)\n"
-            "                    portion.done(results[max(0, start) : max(0, end)])\n"
+            "                for batch in work.batches:\n"
+            "                    end = start + len(batch.entries)\n"
+            "                    batch.done(results[max(0, start) : max(0, end)])\n"
             "                    start = end\n"
-            "                work.portions = []\n",
+            "                work.batches = []\n",
         ),
         caught_by="test_no_answer_is_sent_before_its_transaction_has_committed",
     ),

@@ -91,8 +91,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "the slots of dead readers are cleared only once, at the start",
         Edit(
             "raftstate/server/node/files/disk_space.py",
-            "if self._looks % READERS_LOOKS == 0:",
-            "if self._looks == 0:",
+            "if self._polls % POLLS_PER_READER_CHECK == 0:",
+            "if self._polls == 0:",
         ),
         caught_by="test_the_reader_slot_of_a_process_that_died_is_freed_by_a_later_check",
     ),

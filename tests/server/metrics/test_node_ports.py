@@ -115,7 +115,7 @@ async def test_an_alarm_has_a_metric_and_makes_the_node_unready(tmp_path: Path) 
         address = node.service.metrics_address
         await put(node, b"k")  # the node leads once it has answered
         assert await get(address, "/readyz") == (200, "ok\n")
-        node.driver.fitness.limit("state", "the state is damaged", may_read=False)
+        node.driver.health.limit("state", "the state is damaged", may_read=False)
         _, text = await get(address, "/metrics")
         assert '\nraftstate_server_alarms{kind="state"} 1.0\n' in text
         assert "\nraftstate_server_may_read 0.0\n" in text
@@ -131,7 +131,7 @@ async def test_an_alarm_has_a_metric_and_makes_the_node_unready(tmp_path: Path) 
             ],
         )
         assert await get(address, "/livez") == (200, "ok\n")
-        node.driver.fitness.lift("state")
+        node.driver.health.lift("state")
         assert (await get(address, "/readyz"))[0] == 200
 
 

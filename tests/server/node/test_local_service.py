@@ -367,7 +367,7 @@ async def test_while_a_thread_applies_entries_the_node_reports_the_state_before_
         await rig.write(puts(*keys[at : at + 500]))
     digest, revision, applied_index = rig.node.status().digest, rig.node.revision, rig.node.applied_index
     looked: list[bool] = []
-    rig.driver.upkeep.look = lambda _now_ns, _index: looked.append(  # type: ignore[method-assign]
+    rig.driver.upkeep.check = lambda _now_ns, _index: looked.append(  # type: ignore[method-assign]
         rig.applier.is_busy
     )
     apply = rig.machine.apply
@@ -442,7 +442,7 @@ async def test_a_read_under_way_returns_nothing_once_the_state_is_known_to_be_wr
 ) -> None:
     await rig.put(b"a", b"1")
     async with reader(rig, mode) as state:
-        rig.driver.fitness.limit("state", "it is odd", may_lead=False, may_read=False)
+        rig.driver.health.limit("state", "it is odd", may_lead=False, may_read=False)
         with pytest.raises(DataLossError, match="it is odd"):
             state.get(b"a")
         with pytest.raises(DataLossError, match="it is odd"):
@@ -450,7 +450,7 @@ async def test_a_read_under_way_returns_nothing_once_the_state_is_known_to_be_wr
     with pytest.raises(DataLossError, match="it is odd"):
         async with reader(rig, mode):
             pass
-    rig.driver.fitness.lift("state")
+    rig.driver.health.lift("state")
     async with reader(rig, mode) as state:
         assert state.get(b"a") is not None
 

@@ -87,11 +87,11 @@ def read_at_the_old_leader(cluster: Cluster, schedule: Callable[[Cluster], None]
     """Let another node lead and commit an entry. Then read at the old leader, which does not know of the
     entry. The cluster checks that an answer would cover it."""
     schedule(cluster)
-    heir = cluster.leader()
-    assert heir in (HEIR, THIRD)
-    assert cluster.propose(heir, b"after")
+    successor = cluster.leader()
+    assert successor in (HEIR, THIRD)
+    assert cluster.propose(successor, b"after")
     cluster.settle()
-    assert cluster.has_applied(heir, b"after")
+    assert cluster.has_applied(successor, b"after")
     assert cluster.members[OLD].node.raft.state is Role.LEADER
     cluster.read(OLD)
     cluster.settle()
@@ -106,9 +106,9 @@ def test_an_old_leader_does_not_answer_a_read_that_needs_a_round_of_heartbeats(
     read_at_the_old_leader(cluster, schedule)
     assert cluster.reads_answered == 0
     cluster.partition()
-    heir = cluster.leader()
-    assert heir is not None
-    cluster.tick(heir)
+    successor = cluster.leader()
+    assert successor is not None
+    cluster.tick(successor)
     cluster.settle()
     cluster.read(OLD)
     cluster.settle()

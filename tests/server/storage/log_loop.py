@@ -77,7 +77,7 @@ class HeldCommits:
     def wait_for_one(self) -> None:
         assert self.started.acquire(timeout=30)
 
-    def let_go(self, count: int = 1) -> None:
+    def release(self, count: int = 1) -> None:
         self.released.release(count)
 
 

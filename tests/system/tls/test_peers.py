@@ -75,8 +75,8 @@ async def test_a_peer_without_tls_gets_a_clear_refusal(port: int) -> None:
 async def test_a_new_node_without_tls_logs_that_it_needs_certificates(
     port: int, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(first_start, "TELL_FIRST_S", 0.0)
-    monkeypatch.setattr(first_start, "TELL_S", 0.0)
+    monkeypatch.setattr(first_start, "REPORT_FIRST_S", 0.0)
+    monkeypatch.setattr(first_start, "REPORT_S", 0.0)
     monkeypatch.setattr(first_start, "ASK_S", 0.01)
     local = LocalPeer(CLUSTER, 2, 1, machine_version=1, wiped=True)
     peers = {1: (f"{LOOPBACK}:{port}",)}

@@ -189,7 +189,7 @@ class Log:
         # Use the cached head for one attempt only. If that is refused, read it again.
         seen, self._seen = self._seen, None
         is_fresh = seen is None
-        seen = seen or fresh or await self._look(timeout)
+        seen = seen or fresh or await self._read_head(timeout)
         head = seen.head or LogHead(self._label, 1, 0, token_bytes(8))
         asked = [id for id, _ in items if id is not None]
         entries = await self._find(asked, head, head.branches if is_fresh else head.past, timeout)
@@ -401,7 +401,7 @@ class Log:
         """
 
         async def prepare() -> Change:
-            seen = await self._look(timeout)
+            seen = await self._read_head(timeout)
             first = 0 if seen.head is None else min(before, seen.head.length + 1)
             if seen.head is None or first <= seen.head.first:
                 return Change()
@@ -434,7 +434,7 @@ class Log:
                 raise claim_ended()
         return sorted(labels)
 
-    async def _look(self, timeout: float | None) -> Seen:
+    async def _read_head(self, timeout: float | None) -> Seen:
         return self._checked(await self.stored(timeout))
 
     def _checked(self, seen: Seen) -> Seen:

@@ -243,7 +243,7 @@ def _delete(keyspace: Keyspace, serial: int, command: DeleteCommand) -> Answer |
     if command.range_end and not command.prev_kv:
         count = keyspace.delete_range(command.key, command.range_end)
         return count if isinstance(count, Fault) else Answer(serial, keyspace.revision, deleted=count)
-    step = Step(keyspace, looks_at_tables=bool(command.range_end))
+    step = Step(keyspace, reads_tables=bool(command.range_end))
     done = step.delete(command.key, command.range_end, command.prev_kv)
     if isinstance(done, Fault):
         return done
@@ -293,9 +293,9 @@ def _revoke(keyspace: Keyspace, serial: int, id: int) -> Answer | Fault:
     lease = keyspace.leases.find_to_renew_or_end(id)
     if isinstance(lease, Fault):
         return lease
-    fault = keyspace.budget.meet_lease(lease.key_count)
+    fault = keyspace.budget.count_lease_keys(lease.key_count)
     if fault is not None:
         return fault
-    step = Step(keyspace, looks_at_tables=False)
+    step = Step(keyspace, reads_tables=False)
     deleted = step.revoke(lease)
     return Answer(serial, keyspace.revision, deleted=deleted)

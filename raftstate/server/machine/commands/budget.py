@@ -145,7 +145,7 @@ class Budget:
         """Scan limit for keys that are read or compared, like `deletes_end`."""
         return self._end(self._reads_left)
 
-    def meet_deletes(self, count: int) -> Fault | None:
+    def count_deletes(self, count: int) -> Fault | None:
         """Count the keys of a range delete. Return a fault if the batch has covered too many.
 
         Raises `LongApply`.
@@ -160,8 +160,8 @@ class Budget:
             "range_end",
         )
 
-    def meet_lease(self, count: int) -> Fault | None:
-        """Count the keys of a revoked lease, like `meet_deletes`."""
+    def count_lease_keys(self, count: int) -> Fault | None:
+        """Count the keys of a revoked lease, like `count_deletes`."""
         self.spend(count)
         left, self._deletes_left = self._deletes_left, max(0, self._deletes_left - count)
         if count <= left:
@@ -172,7 +172,7 @@ class Budget:
             "id",
         )
 
-    def meet_reads(self, count: int) -> Fault | None:
+    def count_reads(self, count: int) -> Fault | None:
         """Count the keys of a transaction's range. Return a fault if the batch has covered too many.
 
         Raises `LongApply`.
@@ -188,7 +188,7 @@ class Budget:
             "range_end",
         )
 
-    def meet_past(self, rows: int) -> None:
+    def count_past_rows(self, rows: int) -> None:
         """Count the rows examined by a read of the past.
 
         Raises `ReadsSpentError`, `LongApply`.

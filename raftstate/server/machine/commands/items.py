@@ -232,7 +232,7 @@ class Items:
                 f"lease {lease.id} may end at lease clock {lease.due_ms} ms, got {item.at_ms} ms",
             )
         keyspace.budget.spend(lease.key_count)
-        Step(keyspace, looks_at_tables=False).revoke(lease)
+        Step(keyspace, reads_tables=False).revoke(lease)
         return Done()
 
     def _compact_to(self, keyspace: Keyspace, item: CompactTo) -> Done | Fault:

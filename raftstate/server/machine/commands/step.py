@@ -31,11 +31,11 @@ class Step:
 
     Args:
         keyspace: the keys that it reads and writes.
-        looks_at_tables: whether it reads ranges or the past.
+        reads_tables: whether it reads ranges or the past.
     """
 
-    def __init__(self, keyspace: Keyspace, *, looks_at_tables: bool) -> None:
-        if looks_at_tables:
+    def __init__(self, keyspace: Keyspace, *, reads_tables: bool) -> None:
+        if reads_tables:
             keyspace.flush()
         keyspace.budget.begin_command()
         self.tables: ReadTables = _View(keyspace)
@@ -144,7 +144,7 @@ class Step:
         """
         if range_end:
             found, count = self.find_range(key, range_end, self._budget.deletes_end)
-            fault = self._budget.meet_deletes(count) or self._keyspace.check_range_delete(found)
+            fault = self._budget.count_deletes(count) or self._keyspace.check_range_delete(found)
             if fault is not None:
                 return fault
         else:
@@ -159,7 +159,7 @@ class Step:
                 fault = self._budget.check_pairs()
                 if fault is not None:
                     return fault
-        self._bury(found)
+        self._delete_keys(found)
         return len(found), pairs
 
     def revoke(self, lease: Lease) -> int:
@@ -177,14 +177,14 @@ class Step:
             found.append((key, live))
         if len(found) != lease.key_count:
             raise DataLossError(f"lease {lease.id} holds {lease.key_count} keys, and {len(found)} were found")
-        self._bury(found)
+        self._delete_keys(found)
         self._keyspace.leases.end(lease)
         return len(found)
 
-    def _bury(self, found: list[tuple[bytes, IndexRow]]) -> None:
+    def _delete_keys(self, found: list[tuple[bytes, IndexRow]]) -> None:
         gathered, first_sub = self._keyspace.live, len(self._written)
         self._written += [(key, live, key in gathered) for key, live in found]
-        self._keyspace.bury(found, first_sub)
+        self._keyspace.delete_keys(found, first_sub)
         if found:
             # Only the keys in between are sorted again, and the range covered them anyway.
             start = bisect_left(self._keys, found[0][0])
@@ -237,7 +237,7 @@ class _Past(_View):
         """The key whose milestone was counted last."""
 
     def get(self, table: Table, key: bytes) -> bytes | None:
-        self._budget.meet_past(1)
+        self._budget.count_past_rows(1)
         return super().get(table, key)
 
     def scan(
@@ -246,11 +246,11 @@ class _Past(_View):
         budget = self._budget
         for key, row in super().scan(table, start, end):
             if table is not Table.MILESTONES:
-                budget.meet_past(1)
+                budget.count_past_rows(1)
             elif key[-MILESTONE_REVISION_BYTES:] <= self._compacted or self._is_counted(key):
                 budget.spend(1)
             else:
-                budget.meet_past(1)
+                budget.count_past_rows(1)
             yield key, row
 
     def _is_counted(self, row_key: bytes) -> bool:

@@ -71,8 +71,8 @@ class _Run:
     def __init__(self, keyspace: Keyspace, txn: TxnCommand) -> None:
         self._compares = txn.compares[:]
         self._success, self._failure = operations_of(txn.success), operations_of(txn.failure)
-        looks_at_tables = _looks_at_tables(self._compares, self._success + self._failure)
-        self.step = Step(keyspace, looks_at_tables=looks_at_tables)
+        reads_tables = _reads_tables(self._compares, self._success + self._failure)
+        self.step = Step(keyspace, reads_tables=reads_tables)
         self._keyspace = keyspace
         self._budget = keyspace.budget
 
@@ -110,7 +110,7 @@ class _Run:
             key = compare.key
             if compare.range_end:
                 found, count = self.step.find_range(key, compare.range_end, self._budget.reads_end)
-                fault = self._budget.meet_reads(count)
+                fault = self._budget.count_reads(count)
                 if fault is not None:
                     return fault
             else:
@@ -196,7 +196,7 @@ class _Run:
         if operation.revision:
             return self._find_past(operation)
         found, count = self.step.find_range(operation.key, operation.range_end, self._budget.reads_end)
-        return self._budget.meet_reads(count) or [(key, live, None) for key, live in found]
+        return self._budget.count_reads(count) or [(key, live, None) for key, live in found]
 
     def _find_past(self, operation: RangeOp) -> list[FoundRow] | Fault:
         start, end = covers(operation.key, operation.range_end)
@@ -221,7 +221,7 @@ def sort_of(order: int, target: int) -> Sort | None:
     return Sort(SortTarget(target), order == SORT_ORDER_DESCEND)
 
 
-def _looks_at_tables(compares: list[Compare], operations: list[Operation]) -> bool:
+def _reads_tables(compares: list[Compare], operations: list[Operation]) -> bool:
     for each in (*compares, *operations):
         if isinstance(each, PutCommand):
             continue

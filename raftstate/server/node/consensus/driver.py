@@ -88,7 +88,7 @@ class Driver:
         now_ns = world.clock.monotonic_ns()
         self.lease_clock = LeaseClock(now_ns, machine.lease_clock_ms)
         self.parts: list[DriverPart] = []
-        self.fitness = Health(self._fitness_changed)
+        self.health = Health(self._health_changed)
         """The problems that keep this node from leading or from serving its data."""
         self.leadership = Leadership(self)
         self.requests = Requests(self)
@@ -100,7 +100,7 @@ class Driver:
         """The machine's state at `applied_index`."""
         self._turn_scheduled = False
         self._taking_turn = False
-        self._minds_deadlines = False
+        self._deadline_check_scheduled = False
         self.halted: BaseException | None = None
         self.running = True
         """False once the driver was stopped or has halted."""
@@ -118,7 +118,7 @@ class Driver:
         self.snapshots = Snapshots(
             raw,
             world,
-            self.fitness,
+            self.health,
             cluster_id=machine.cluster_id,
             applied_index=lambda: self.applied_index,
             is_blank=lambda: self.applied.is_blank,
@@ -143,14 +143,14 @@ class Driver:
         self.parts.append(part)
         self._handlers.update(part.handlers)
 
-    def _fitness_changed(self) -> None:
+    def _health_changed(self) -> None:
         for part in self.parts:
-            self.guard(part.fitness_changed)
+            self.guard(part.health_changed)
 
-    def look_at_room(self) -> None:
-        """See `DriverPart.look_at_room`."""
+    def check_disk_space(self) -> None:
+        """See `DriverPart.check_disk_space`."""
         for part in self.parts:
-            self.guard(part.look_at_room)
+            self.guard(part.check_disk_space)
 
     def _snapshot_damaged(self) -> None:
         for part in self.parts:
@@ -164,8 +164,8 @@ class Driver:
 
     def start(self) -> None:
         """Start ticking. A sole voter stands for election at once, because it has nobody to wait for."""
-        self.look_at_log()
-        self.raw.raft.may_campaign = self.fitness.may_lead
+        self.check_log_damage()
+        self.raw.raft.may_campaign = self.health.may_lead
         if self.applied.conf_state.voters == (self.raw.raft.id,):
             self.guard(self.raw.campaign)
         self._schedule_tick()
@@ -197,14 +197,14 @@ class Driver:
 
     # -- damage to the log
 
-    def met_damage(self, error: Damaged) -> None:
+    def handle_damage(self, error: Damaged) -> None:
         """Handle a damaged log record that was found by a read. The operation that needed the record did not
         happen, and will be repeated.
         """
         log.error("damaged log record", node=self.raw.raft.id, error=str(error))
-        self.look_at_log()
+        self.check_log_damage()
 
-    def look_at_log(self) -> None:
+    def check_log_damage(self) -> None:
         """Adapt to changes in the known damage to the log."""
         damaged = self.world.log_disk.damaged
         if damaged is self.damaged:
@@ -253,7 +253,7 @@ class Driver:
         self.world.applier.apply_now()
         self.reads.wait_for(index, timeout_ns, self.applied_index, done)
         self.ask_for_commits()
-        self._mind_deadlines()
+        self._schedule_deadline_check()
 
     def ask_for_commits(self) -> None:
         """As a follower, let the leader tell each new commit index at once for a while; see `Appends`."""
@@ -415,7 +415,7 @@ class Driver:
             return
         self.ticked_ns = self._clock.monotonic_ns()
         self.lease_clock.step(self.ticked_ns)
-        self.look_at_log()
+        self.check_log_damage()
         if not self.world.applier.is_busy:
             self.upkeep.note_revision(self.ticked_ns)
         self.raw.raft.may_campaign = self.leadership.may_campaign
@@ -432,28 +432,28 @@ class Driver:
         self._schedule_tick()
         self.turn()
 
-    def _mind_deadlines(self) -> None:
+    def _schedule_deadline_check(self) -> None:
         """Look at the deadlines soon, if anything is waiting. An idle node needs no timer for them."""
-        if not self._minds_deadlines and (self.requests.has_deadlines or self.reads.is_waiting):
-            self._minds_deadlines = True
-            self._clock.call_later(DEADLINES_NS / 1e9, self._look_at_deadlines)
+        if not self._deadline_check_scheduled and (self.requests.has_deadlines or self.reads.is_waiting):
+            self._deadline_check_scheduled = True
+            self._clock.call_later(DEADLINES_NS / 1e9, self._check_deadlines)
 
-    def _look_at_deadlines(self) -> None:
-        self._minds_deadlines = False
+    def _check_deadlines(self) -> None:
+        self._deadline_check_scheduled = False
         if self.running:
             self.requests.expire()
             self.reads.expire(self.applied_index)
             if self.requests.held or self.reads.unasked:
                 self.schedule_turn()
-            self._mind_deadlines()
+            self._schedule_deadline_check()
 
     def _lead_tick(self) -> None:
         now_ns = self._clock.monotonic_ns()
         self.leadership.heard_leader()
-        if not self.leadership.look():
+        if not self.leadership.check():
             return
         if not self.world.applier.is_busy:
-            self.guard(self.upkeep.look, now_ns, self.applied_index)
+            self.guard(self.upkeep.check, now_ns, self.applied_index)
         if now_ns >= self._stamp_due_ns:
             self._stamp_due_ns = now_ns + STAMP_NS
             self._send_stamp()
@@ -509,7 +509,7 @@ class Driver:
             self.guard(self._take_turn)
         finally:
             self._taking_turn = False
-        self._mind_deadlines()
+        self._schedule_deadline_check()
 
     def _take_turn(self) -> None:
         raw = self.raw
@@ -528,7 +528,7 @@ class Driver:
             except Damaged as error:
                 # From now on, the core leaves out the damaged entry and all behind it, and returns the rest
                 # of its work.
-                self.met_damage(error)
+                self.handle_damage(error)
                 self.schedule_turn()
                 return
             if ready.read_states:
@@ -555,7 +555,7 @@ class Driver:
             if raft.lead != NONE:
                 self.leadership.led_by(raft.lead)
                 self.requests.led_by(raft.lead)
-                self.reads.led_anew()
+                self.reads.leader_changed()
                 if self.is_followed():
                     self.ask_for_commits()
                 log.info("leader", node=raft.id, leader=raft.lead, term=raft.term)
@@ -585,6 +585,6 @@ class Driver:
 
     def _failed(self, error: Exception) -> None:
         if isinstance(error, Damaged):
-            self.met_damage(error)
+            self.handle_damage(error)
         else:
             self.halt(error)

@@ -27,9 +27,9 @@ class DriverPart:
     def leader_changed(self, leader: int) -> None:
         """This node has learned of another leader; NONE: it doesn't know one any more."""
 
-    def fitness_changed(self) -> None:
+    def health_changed(self) -> None:
         """A problem that keeps this node from leading or from serving its data has appeared, changed or gone:
-        see `Driver.fitness`.
+        see `Driver.health`.
         """
 
     def applied(self, results: Sequence[EntryResult]) -> None:
@@ -57,7 +57,7 @@ class DriverPart:
     def snapshot_damaged(self) -> None:
         """A follower found damage in this node's snapshot. The cause may be damage in this node's state."""
 
-    def look_at_room(self) -> None:
+    def check_disk_space(self) -> None:
         """Measure the free disk space and set `Requests.gate`, because the gate's allowance is used up."""
 
     def link_lost(self, peer: int) -> None:

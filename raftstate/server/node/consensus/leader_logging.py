@@ -9,9 +9,9 @@ from raftstate.server.raft.types import NONE
 
 log = get_logger("raftstate.node.consensus.leader_news")
 
-TELL_FIRST_S, TELL_S_MAX = 5, 640
+REPORT_FIRST_S, REPORT_S_MAX = 5, 640
 """The time without a leader before the first warning; an election takes a second or two. The next warnings
-come after twice that time, and so on, at most `TELL_S_MAX` apart.
+come after twice that time, and so on, at most `REPORT_S_MAX` apart.
 """
 
 
@@ -21,7 +21,7 @@ class LeaderLogging(DriverPart):
     def __init__(self, driver: Driver) -> None:
         self._driver = driver
         self._lead = NONE
-        self._tell_s = TELL_FIRST_S
+        self._report_s = REPORT_FIRST_S
         driver.add(self)
 
     def ticked(self) -> None:
@@ -30,9 +30,9 @@ class LeaderLogging(DriverPart):
         if driver.raw.raft.lead != NONE:
             return
         silent_s = (driver.ticked_ns - driver.leadership.leader_heard_ns) // 1_000_000_000
-        if silent_s < self._tell_s:
+        if silent_s < self._report_s:
             return
-        self._tell_s += min(self._tell_s, TELL_S_MAX)
+        self._report_s += min(self._report_s, REPORT_S_MAX)
         own = driver.raw.raft.id
         not_reached = [
             member.name
@@ -50,4 +50,4 @@ class LeaderLogging(DriverPart):
             member = self._driver.applied.member(leader)
             log.info(f"leadership handed to {member.name if member else leader}", node=own)
         self._lead = leader
-        self._tell_s = TELL_FIRST_S
+        self._report_s = REPORT_FIRST_S

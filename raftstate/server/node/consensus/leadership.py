@@ -126,15 +126,15 @@ class Leadership:
         """
         if self._log_stalled_ns():
             return False
-        if self._driver.fitness.may_lead:
+        if self._driver.health.may_lead:
             return True
         # If all disks are full, a leader at least makes reads possible. Healthier nodes had their chance.
         return (
-            self._driver.fitness.may_lead_at_need
+            self._driver.health.may_lead_at_need
             and self._clock.monotonic_ns() - self.leader_heard_ns > self._need_ns
         )
 
-    def look(self) -> bool:
+    def check(self) -> bool:
         """At a leader's tick: hand leadership over if this node can't do its job and there are other voters.
 
         Returns whether it still leads. False: it stepped down, because nobody took leadership for too long.
@@ -151,20 +151,20 @@ class Leadership:
         offered, self._offered = self._offered, NONE
         if offered != NONE and self._holds_all(offered):  # the log has not grown since the offer
             self._declined.add(offered)
-        if not stalled_ns and self._driver.fitness.may_lead:
+        if not stalled_ns and self._driver.health.may_lead:
             return True
         if not stalled_ns and self._raw.raft.election_elapsed < self._raw.raft.heartbeat_ticks:
             return True  # activity is counted anew at each election timeout; nobody was heard yet
         self._declined &= self._answering()
         # Nodes that were asked before and still don't lead may be no healthier than this one.
-        heir = self._most_up_to_date(but=self._asked)
-        if heir not in self._asked:
+        successor = self._most_up_to_date(but=self._asked)
+        if successor not in self._asked:
             if stalled_ns:
                 log.warning("log write stalled; handing leadership over", stalled_ms=stalled_ns // 1_000_000)
-            self._asked.add(heir)
-            self._offered = heir
+            self._asked.add(successor)
+            self._offered = successor
             self._asks_again_ns = self._clock.monotonic_ns() + self._rest_ns
-            self.transfer(heir)
+            self.transfer(successor)
             return True
         could = {peer for peer in self._answering() if self._holds_all(peer)}
         rests = self._clock.monotonic_ns() < self._asks_again_ns and could <= self._declined
@@ -172,12 +172,12 @@ class Leadership:
             self._asked.clear()
             self._rest_ns = min(2 * self._rest_ns, self._rest_ns_max)
             return True
-        if self._driver.fitness.may_lead_at_need or not self._can_be_spared():
+        if self._driver.health.may_lead_at_need or not self._can_be_spared():
             return True
         # Step down even without a successor. The problem of this node may also keep the others from catching
         # up, for example if only this node has an entry and that is damaged.
         log.warning(
-            "nobody took leadership over; stepping down", reason="; ".join(self._driver.fitness.alarms)
+            "nobody took leadership over; stepping down", reason="; ".join(self._driver.health.alarms)
         )
         self._driver.guard(self._raw.step_down)
         return False

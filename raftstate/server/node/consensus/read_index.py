@@ -121,7 +121,7 @@ class Reads:
         self._ask([])
         return True
 
-    def led_anew(self) -> None:
+    def leader_changed(self) -> None:
         """Let `ask` ask the new leader, although the previous one has not answered."""
         if self._round is not None and not self._round.reads:
             self._round = None

@@ -95,7 +95,7 @@ class ReadyWork:
                 if driver.running:  # otherwise the write was cancelled because the node is stopping
                     driver.halt(error)
                 return
-            driver.look_at_log()
+            driver.check_log_damage()
             if self._held_back is not None:
                 self._held_back += message.responses
                 return
@@ -132,7 +132,7 @@ class ReadyWork:
         try:
             self._raw.step(response)
         except Damaged as error:
-            self._driver.met_damage(error)
+            self._driver.handle_damage(error)
         except StepPeerNotFound:
             # This node is not in its current configuration any more, so its response doesn't count.
             log.debug("own response ignored", type=response.type.name)
@@ -175,7 +175,7 @@ class ReadyWork:
 
     def _installed(self, index: int) -> None:
         driver = self._driver
-        driver.look_at_log()  # the damaged records may be gone with the old log
+        driver.check_log_damage()  # the damaged records may be gone with the old log
         driver.came_to(index)
         driver.lease_clock.raise_to(driver.applied.lease_clock_ms)
         for part in driver.parts:
@@ -213,7 +213,7 @@ class ReadyWork:
                 driver.guard(self._membership_changed)
             driver.guard(self._applied, message.responses, results)
             if conf_states:
-                self.appends.tell_all()  # after the answers, because this node may have been removed
+                self.appends.send_all()  # after the answers, because this node may have been removed
             if driver.has_work:
                 driver.schedule_turn()
 
@@ -235,7 +235,7 @@ class ReadyWork:
         for part in driver.parts:
             part.applied(results)
         # If the state can't be trusted, neither can its results.
-        driver.requests.applied(results, withheld=driver.fitness.why_not_read())
+        driver.requests.applied(results, withheld=driver.health.why_not_read())
         driver.reads.applied(driver.applied_index)
         if self._raw.raft.state is Role.LEADER:
             driver.upkeep.applied(self._world.clock.monotonic_ns(), driver.applied_index)

@@ -67,7 +67,7 @@ class Appends:
         if not self._network.send(message.to, message):
             self._raw.report_unreachable(message.to)
 
-    def tell_all(self) -> None:
+    def send_all(self) -> None:
         """Send what was left out, because all followers need the newest commit index."""
         for message in self._left_out.values():
             self._network.send(message.to, message)

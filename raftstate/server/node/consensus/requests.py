@@ -145,7 +145,7 @@ class Requests:
         self._raw = driver.raw
         self._network = driver.world.network
         self._now_ns = driver.world.clock.monotonic_ns
-        self.gate = Gate(driver.look_at_room)
+        self.gate = Gate(driver.check_disk_space)
         """Decides which writes are proposed here when disk space is low."""
         self.held: list[Request] = []
         """Requests that wait for a leader or for their turn."""
@@ -183,9 +183,9 @@ class Requests:
         `forwarded`: another node sent it, so it is refused rather than forwarded again. Returns the request,
         which can be abandoned; None: it was refused.
         """
-        if not self._driver.fitness.may_write:
+        if not self._driver.health.may_write:
             self.tally.refused += not forwarded
-            reply(refused(Code.NO_LEADER, self._driver.fitness.why_not_write()))
+            reply(refused(Code.NO_LEADER, self._driver.health.why_not_write()))
             return None
         size = _size(item)
         if self.held_bytes + size > HELD_BYTES_MAX:
@@ -438,7 +438,7 @@ class Requests:
                 stamp_ms = last_stamp(raft_log.slice(index, index + 1, 0))
             except Damaged as error:
                 # This node hands over at once. Until then its clock may be late, which ends no lease early.
-                self._driver.met_damage(error)
+                self._driver.handle_damage(error)
                 continue
             if stamp_ms is not None:
                 return stamp_ms

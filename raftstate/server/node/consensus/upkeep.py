@@ -33,7 +33,7 @@ GRACE_NS = 2_000_000_000
 """Nothing expires for this long after an election or a stall, because renewals may still be waiting in the
 sockets.
 """
-LOOK_NS = 250_000_000
+CHECK_NS = 250_000_000
 """The interval between checks for expired leases. It is short compared to a second, the unit of leases'
 lifetimes.
 """
@@ -90,7 +90,7 @@ class RevisionAges:
 
 class Upkeep:
     """Makes the leader's own proposals. The methods that use the machine must not be called while a thread is
-    applying entries: `note_revision`, `look` and `applied`.
+    applying entries: `note_revision`, `check` and `applied`.
     """
 
     def __init__(self, driver: Driver) -> None:
@@ -141,15 +141,15 @@ class Upkeep:
     def began_to_lead(self, now_ns: int) -> None:
         """Start anew, because this node has become leader. `now_ns` is monotonic."""
         self._leads_since_ns = now_ns
-        self._look_due_ns = self._tick_due_ns = 0
+        self._check_due_ns = self._tick_due_ns = 0
         # The index of the last proposal of each kind. Until it is applied, there is no other of its kind.
         self._tick_index = self._leases_index = self._compaction_index = self._move_index = 0
 
-    def look(self, now_ns: int, applied_index: int) -> None:
+    def check(self, now_ns: int, applied_index: int) -> None:
         """Propose what is due. Called with every heartbeat."""
-        if now_ns < self._look_due_ns:
+        if now_ns < self._check_due_ns:
             return
-        self._look_due_ns = now_ns + LOOK_NS
+        self._check_due_ns = now_ns + CHECK_NS
         if self._move_index <= applied_index:
             self._propose_move()
         if self._compaction_index <= applied_index:

@@ -59,11 +59,11 @@ class Admitted:
 class Gate:
     """Lets writes through, or refuses them. Belongs to the driver's thread.
 
-    `look`: called when `left_bytes` are used up. It must measure the free space and call `set`.
+    `check`: called when `left_bytes` are used up. It must measure the free space and call `set`.
     """
 
-    def __init__(self, look: Callable[[], None]) -> None:
-        self._look = look
+    def __init__(self, check: Callable[[], None]) -> None:
+        self._check_space = check
         self.writes = Writes.ALL
         self.reason = ""
         """Why some writes are refused: a sentence for users that says what still works and what to do."""
@@ -74,7 +74,7 @@ class Gate:
     def is_open(self) -> bool:
         """Whether all writes are let through. This may measure the free space first."""
         if self.left_bytes <= 0:
-            self._look()
+            self._check_space()
         return self.writes is Writes.ALL
 
     def set(self, writes: Writes, reason: str, left_bytes: int) -> None:

@@ -42,7 +42,7 @@ KEYS_ON_LOOP_MAX = 2_000
 of client transactions count as one key. This takes about 20 ms. A longer transaction runs on a thread."""
 
 
-class _Portion(msgspec.Struct, frozen=True):
+class _Batch(msgspec.Struct, frozen=True):
     entries: Sequence[Entry]
     conf_states: Mapping[int, ConfState]
     done: Callable[[list[EntryResult]], None]
@@ -51,12 +51,10 @@ class _Portion(msgspec.Struct, frozen=True):
 class _Work:
     """Portions of entries that share a transaction."""
 
-    def __init__(self, portions: list[_Portion]) -> None:
-        self.portions = portions
-        self.entries = [entry for portion in portions for entry in portion.entries]
-        self.conf_states = {
-            index: state for portion in portions for index, state in portion.conf_states.items()
-        }
+    def __init__(self, batches: list[_Batch]) -> None:
+        self.batches = batches
+        self.entries = [entry for batch in batches for entry in batch.entries]
+        self.conf_states = {index: state for batch in batches for index, state in batch.conf_states.items()}
 
 
 @dataclass(slots=True)
@@ -141,11 +139,11 @@ class StateApplier:
             made=self.checkpoints.take_if_due,
             failed=self._sweep_failed,
         )
-        self._waiting: list[_Portion] = []
+        self._waiting: list[_Batch] = []
         self._lazy_timer: Timer | None = None
         self.commands_applied = 0
         """Number of commands applied since the start."""
-        self._told = (machine.revision, machine.compacted_revision)
+        self._notified = (machine.revision, machine.compacted_revision)
         self.is_stalled = False
         """Whether damage keeps entries from being applied until the state is replaced."""
         self.full: str | None = None
@@ -157,7 +155,7 @@ class StateApplier:
 
     def start(self) -> None:
         """Continue a sweep that was in progress when the node stopped."""
-        self._sweep.go_on()
+        self._sweep.resume()
 
     @property
     def is_busy(self) -> bool:
@@ -180,7 +178,7 @@ class StateApplier:
         lazily: bool,
     ) -> None:
         """See `environment.Applier.apply`."""
-        self._waiting.append(_Portion(entries, conf_states, done))
+        self._waiting.append(_Batch(entries, conf_states, done))
         if not lazily:
             self.apply_now()
         elif self._lazy_timer is None:
@@ -209,14 +207,14 @@ class StateApplier:
         except LongApply:
             # This could block the event loop for so long that followers miss heartbeats.
             self._queue.end_on_thread(
-                lambda: self._apply_anew(work), lambda result: self._worked(work, began_ns, result)
+                lambda: self._apply_again(work), lambda result: self._worked(work, began_ns, result)
             )
         except Exception as error:  # noqa: BLE001 - not swallowed: it halts the node, or is tried again
             self._worked(work, began_ns, error)
         else:
             self._worked(work, began_ns, results)
 
-    def _apply_anew(self, work: _Work) -> list[EntryResult]:
+    def _apply_again(self, work: _Work) -> list[EntryResult]:
         # This undoes the attempt on the loop. With many leases, that takes long, too.
         with self._state.read() as tables:
             self._machine.load(tables)
@@ -224,18 +222,18 @@ class StateApplier:
             return self._machine.apply(tables, work.entries, work.conf_states)
 
     def _may_write(self) -> bool:
-        """Return whether a transaction may begin now. If not, `_go_on` is called when that changes."""
+        """Return whether a transaction may begin now. If not, `_resume` is called when that changes."""
         return not self.is_stalled and not self._waits_for_room and self.checkpoints.may_write()
 
-    def _go_on(self) -> None:
+    def _resume(self) -> None:
         self.apply_now()
-        self._sweep.go_on()
+        self._sweep.resume()
 
     def _worked(self, work: _Work, began_ns: int, result: list[EntryResult] | BaseException) -> None:
         """Handle the end of a transaction. If it was committed, send its answers: readers see it by now.
         Otherwise, its entries wait until they can be applied."""
         if isinstance(result, BaseException):
-            self._waiting[:0] = work.portions
+            self._waiting[:0] = work.batches
             if isinstance(result, DataLossError):
                 self._stall(result)
             else:
@@ -248,28 +246,28 @@ class StateApplier:
         self.log.applied(work.entries[-1].index, payload_bytes(work.entries))
         # If the state was replaced, the new one may already contain the first entries. These have no results.
         start = len(result) - len(work.entries)
-        for portion in work.portions:
-            end = start + len(portion.entries)
-            portion.done(result[max(0, start) : max(0, end)])
+        for batch in work.batches:
+            end = start + len(batch.entries)
+            batch.done(result[max(0, start) : max(0, end)])
             start = end
         self._sweep.applied()
-        self._tell()
-        self._sweep.go_on()
+        self._notify()
+        self._sweep.resume()
         self.checkpoints.applied(commands)
 
-    def _tell(self) -> None:
+    def _notify(self) -> None:
         now = (self._machine.revision, self._machine.compacted_revision)
-        if now != self._told:
-            if now[1] != self._told[1]:
+        if now != self._notified:
+            if now[1] != self._notified[1]:
                 self._sweep.compacted()
-            self._told = now
+            self._notified = now
             self._events.changed()
 
     # -- other jobs
 
     def _checkpointed(self) -> None:
         self.log.cut()
-        self._go_on()
+        self._resume()
 
     def replace(
         self, adopt: Callable[[], None], done: Done, *, bring_up: Callable[[], None] | None = None
@@ -297,12 +295,12 @@ class StateApplier:
                 done(failure)
                 return
             if bring_up is None:
-                self.log.begin_anew(self._machine.applied_index)
+                self.log.restart(self._machine.applied_index)
             self.is_stalled = False
-            self.checkpoints.begin_anew()
+            self.checkpoints.restart()
             done(None)
-            self._tell()
-            self._go_on()
+            self._notify()
+            self._resume()
             self.checkpoints.take_if_due()
 
         self.checkpoints.end(begin)
@@ -354,7 +352,7 @@ class StateApplier:
 
     def _try_again(self) -> None:
         self._waits_for_room = False
-        self._go_on()
+        self._resume()
         if not self._waiting:
             self._has_room()
 

@@ -63,7 +63,7 @@ class Checkpoints:
         self.is_under_way = False
         self._then: Job | None = None
         """The switch to another state. It waits for the checkpoint in progress, and no other one begins."""
-        self._will_look = False
+        self._check_scheduled = False
         self._commands = 0
         self._began_ns = self._durable_as_of_ns = clock.monotonic_ns()
         self.seconds = Histogram()
@@ -100,16 +100,16 @@ class Checkpoints:
         ):
             self.take()
         else:
-            self._look_later()
+            self._check_later()
 
-    def _look_later(self) -> None:
-        def look() -> None:
-            self._will_look = False
+    def _check_later(self) -> None:
+        def check() -> None:
+            self._check_scheduled = False
             self._queue.put(self.take_if_due)
 
-        if not self._will_look:
-            self._will_look = True
-            self._clock.call_later(CHECKPOINT_NS / 1e9, look)
+        if not self._check_scheduled:
+            self._check_scheduled = True
+            self._clock.call_later(CHECKPOINT_NS / 1e9, check)
 
     def take(self) -> None:
         """Begin a checkpoint, unless one is in progress, the state is about to be replaced, or the node is
@@ -122,7 +122,7 @@ class Checkpoints:
         except ResourceExhaustedError as error:
             # No reader slot is free. One soon will be, and a later checkpoint does no harm.
             log.warning("checkpoint postponed", reason=str(error))
-            self._look_later()
+            self._check_later()
             return
         except Exception as error:  # noqa: BLE001 - not swallowed: it halts the node
             self._on_halt(error)
@@ -169,7 +169,7 @@ class Checkpoints:
         if not self.is_under_way:
             self._queue.put(then)
 
-    def begin_anew(self) -> None:
+    def restart(self) -> None:
         """Go on with another state, which has a checkpoint."""
         self._then = None
         self._began_ns = self._clock.monotonic_ns()

@@ -33,7 +33,7 @@ log = get_logger("raftstate.node.files.defragment")
 
 REST_S = 0.002
 """Pause of the thread after a millisecond or two of work. So the event loop gets about half of the time."""
-AUTO_LOOK_S = 60.0
+AUTO_CHECK_S = 60.0
 """Interval between checks whether half of a large file is free."""
 AUTO_RETRY_S = 3_600.0
 """Delay after an automatic rewrite that failed."""
@@ -92,7 +92,7 @@ class Defragmenter:
     def start(self) -> None:
         """Begin to check regularly whether half of a large file is free."""
         if self._bytes_min:
-            self._clock.call_later(AUTO_LOOK_S, self._look)
+            self._clock.call_later(AUTO_CHECK_S, self._poll)
 
     def free_bytes(self) -> int:
         """Return how many bytes of the state's file nothing uses. Raises `StorageError`."""
@@ -100,10 +100,10 @@ class Defragmenter:
             used_bytes = sum(map(tables.stored_bytes, Table))
         return max(0, self._state.size_bytes() - used_bytes)
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         if self._closing:
             return
-        self._clock.call_later(AUTO_LOOK_S, self._look)
+        self._clock.call_later(AUTO_CHECK_S, self._poll)
         size_bytes = self._state.size_bytes()
         if (
             size_bytes <= self._bytes_min
@@ -113,11 +113,11 @@ class Defragmenter:
         ):
             return
         try:
-            self.begin("defragment", self._looked)
+            self.begin("defragment", self._polled)
         except RaftstateError as error:
-            self._looked(error)
+            self._polled(error)
 
-    def _looked(self, result: Rewritten | RaftstateError) -> None:
+    def _polled(self, result: Rewritten | RaftstateError) -> None:
         if isinstance(result, RaftstateError):
             log.warning("not defragmented", reason=str(result))
             self._auto_after_ns = self._clock.monotonic_ns() + int(AUTO_RETRY_S * 1e9)
@@ -176,7 +176,7 @@ class Defragmenter:
             try:
                 prepared, clean_index = await self._thread.call(self._copy, copied)
             except BaseException:
-                self._rebuilder.let_log_go()
+                self._rebuilder.release_log()
                 raise
             await self._rebuilder.rebuild_from(prepared, check)
             result = Rewritten(clean_index, bytes_before, self._state.size_bytes())

@@ -47,12 +47,12 @@ from raftstate.server.storage.state.state import StateStore
 
 log = get_logger("raftstate.node.files.disk_space")
 
-LOOK_S = 1.0
-LOOK_NEAR_S = 0.2
+POLL_S = 1.0
+POLL_NEAR_S = 0.2
 """Interval between measurements while a limit holds, or the room is less than `NEAR_SOFT_FLOORS` soft floors.
-Otherwise it is `LOOK_S`."""
+Otherwise it is `POLL_S`."""
 NEAR_SOFT_FLOORS = 4
-READERS_LOOKS = 10
+POLLS_PER_READER_CHECK = 10
 """The readers are checked with every tenth measurement."""
 OLD_READER_NS = 60_000_000_000
 """A reader in another process is reported when it has read the same old commit for so long. Its process may
@@ -69,7 +69,7 @@ before it frees others, and pages that somebody still reads can't be used again 
 ROOM_PER_BYTE = 4
 """The most room that a byte of a value takes. It is written to the log and to the state, and each of these
 writes changes other pages, too."""
-LOOK_BYTES_MIN = 256 << 10
+CHECK_BYTES_MIN = 256 << 10
 """So many bytes may be proposed between two measurements, however little room is left. A measurement takes
 about 0.1 ms."""
 SLACK_PART = 4
@@ -153,7 +153,7 @@ class _Limit:
     def __init__(self) -> None:
         self.holds = False
 
-    def look(self, room: int, floor: int, slack: int) -> bool:
+    def check(self, room: int, floor: int, slack: int) -> bool:
         """Return whether the limit holds with the room that is left now."""
         self.holds = room < floor + (slack if self.holds else 0)
         return self.holds
@@ -177,7 +177,7 @@ class SpacePolicy:
         if disk is not None:
             found["disk"] = disk
         quota = limits.quota_bytes
-        if self._quota.look(quota - seen.state.used_bytes, 1, quota // REST_PART // SLACK_PART):
+        if self._quota.check(quota - seen.state.used_bytes, 1, quota // REST_PART // SLACK_PART):
             found["quota"] = Verdict(
                 Writes.FREEING,
                 f"the state takes {_size(seen.state.used_bytes)}, its quota is {_size(quota)}: no puts and "
@@ -185,7 +185,7 @@ class SpacePolicy:
                 "with a larger quota_bytes or state_map_bytes",
             )
         rest = seen.log.map_bytes - limits.log_bytes
-        if self._log.look(limits.log_bytes - seen.log.used_bytes, 1, rest // SLACK_PART):
+        if self._log.check(limits.log_bytes - seen.log.used_bytes, 1, rest // SLACK_PART):
             found["log"] = Verdict(
                 Writes.FREEING,
                 f"the log takes {_size(seen.log.used_bytes)} of its map of {_size(seen.log.map_bytes)}: no "
@@ -205,8 +205,8 @@ class SpacePolicy:
 
     def _judge_disk(self, seen: Measured, limits: Limits) -> Verdict | None:
         room, soft, hard = seen.room_bytes, limits.soft_floor_bytes, limits.hard_floor_bytes
-        is_hard = self._hard.look(room, hard, hard // SLACK_PART)
-        is_soft = self._soft.look(room, soft, soft // SLACK_PART)
+        is_hard = self._hard.check(room, hard, hard // SLACK_PART)
+        is_soft = self._soft.check(room, soft, soft // SLACK_PART)
         full = seen.log_full or seen.state_full
         if full is not None:
             return Verdict(
@@ -270,7 +270,7 @@ class DiskWatch(DriverPart):
         self._told: dict[str, tuple[Writes, bool]] = {}
         """For each limit that holds: which writes it allows, and whether this node may lead."""
         self._old_reader = ""
-        self._looks = 0
+        self._polls = 0
         self._closed = False
         self.measured: Measured | None = None
         """The last measurement."""
@@ -278,20 +278,20 @@ class DiskWatch(DriverPart):
 
     def start(self) -> None:
         """Measure at once, so that no write is taken before, and then regularly."""
-        self._reserve_if_there_is_room(self._look_now())
-        self._look_later()
+        self._reserve_if_there_is_room(self._measure_now())
+        self._check_later()
 
-    def look_at_room(self) -> None:
-        """See `DriverPart.look_at_room`."""
-        self._look_now()
+    def check_disk_space(self) -> None:
+        """See `DriverPart.check_disk_space`."""
+        self._measure_now()
 
-    def _look_now(self) -> Measured | None:
+    def _measure_now(self) -> Measured | None:
         """Measure on the event loop, because the result is needed at once."""
         try:
             seen = self._measure()
         except RaftstateError as error:
             log.warning("room not measured", reason=str(error))
-            self._driver.requests.gate.left_bytes = LOOK_BYTES_MIN
+            self._driver.requests.gate.left_bytes = CHECK_BYTES_MIN
             return None
         self._found(seen)
         return seen
@@ -308,37 +308,37 @@ class DiskWatch(DriverPart):
         """The limits at the last measurement."""
         return self._judge.limits
 
-    def _look_later(self) -> None:
+    def _check_later(self) -> None:
         if not self._closed:
-            delay_s = LOOK_NEAR_S if self._told or self._is_near() else LOOK_S
-            self._timer = self._clock.call_later(delay_s, self._look)
+            delay_s = POLL_NEAR_S if self._told or self._is_near() else POLL_S
+            self._timer = self._clock.call_later(delay_s, self._poll)
 
     def _is_near(self) -> bool:
         if self.measured is None or self._judge.limits is None:
             return True
         return self.measured.room_bytes < NEAR_SOFT_FLOORS * self._judge.limits.soft_floor_bytes
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         if not self._closed:
-            self._looking = self._thread.call(self._look_around)
-            self._looking.add_done_callback(self._looked)
+            self._looking = self._thread.call(self._inspect)
+            self._looking.add_done_callback(self._polled)
 
-    def _looked(self, looking: asyncio.Future[Measured]) -> None:
+    def _polled(self, polling: asyncio.Future[Measured]) -> None:
         if self._closed:
-            looking.exception()
+            polling.exception()
             return
         try:
-            self._found(looking.result())
+            self._found(polling.result())
         except RaftstateError as error:
             log.warning("room not measured", reason=str(error))
-        self._look_later()
+        self._check_later()
 
-    def _look_around(self) -> Measured:
+    def _inspect(self) -> Measured:
         """Measure, check the readers if that is due, and look after the reserve. Runs on the thread."""
         seen = self._measure()
-        if self._looks % READERS_LOOKS == 0:
-            self._look_at_readers()
-        self._looks += 1
+        if self._polls % POLLS_PER_READER_CHECK == 0:
+            self._check_readers()
+        self._polls += 1
         self._reserve_if_there_is_room(seen)
         return seen
 
@@ -372,20 +372,20 @@ class DiskWatch(DriverPart):
         if not self._reserve.held and seen.log_full is None and seen.disk.free_bytes > wanted:
             self._reserve.make()
 
-    def _look_at_readers(self) -> None:
+    def _check_readers(self) -> None:
         cleared = self._state.clear_dead_readers()
         if cleared:
             log.warning("dead readers cleared", count=cleared)
-        self._old_reader = self._readers.look(*self._state.readers())
+        self._old_reader = self._readers.check(*self._state.readers())
 
     def _found(self, seen: Measured) -> None:
         self.measured = seen
-        fitness = self._driver.fitness
+        health = self._driver.health
         found = self._judge.judge(seen)
         alone = len(self._driver.applied.conf_state.voters) == 1
         for name in self._told.keys() - found.keys():
             log.info("enough room again", limit=name)
-            fitness.lift(f"room: {name}")
+            health.lift(f"room: {name}")
             del self._told[name]
         for name, verdict in found.items():
             holds = (verdict.writes, verdict.may_lead or alone)
@@ -394,20 +394,20 @@ class DiskWatch(DriverPart):
             self._told[name] = holds
             log.warning("little room", limit=name, reason=verdict.reason)
             may_lead = verdict.may_lead or alone
-            fitness.limit(f"room: {name}", verdict.reason, may_lead=may_lead, at_need=True)
+            health.limit(f"room: {name}", verdict.reason, may_lead=may_lead, at_need=True)
         strictest = max(found.values(), key=lambda verdict: verdict.writes, default=None)
         raft, gate = self._driver.raw.raft, self._driver.requests.gate
         if strictest is None:
             # The measurement does not include entries that are still on their way to the disk.
             left_bytes = self._judge.left_bytes(seen) // ROOM_PER_BYTE - raft.uncommitted_bytes
-            gate.set(Writes.ALL, "", max(left_bytes, LOOK_BYTES_MIN))
+            gate.set(Writes.ALL, "", max(left_bytes, CHECK_BYTES_MIN))
         else:
             gate.set(strictest.writes, f"node {raft.id}, the leader: {strictest.reason}", UNLIMITED)
-        self._applier.log.mind_space(short="disk" in found or "log" in found)
+        self._applier.log.set_space_short(short="disk" in found or "log" in found)
         if seen.old_reader:
-            fitness.limit("readers", seen.old_reader)
+            health.limit("readers", seen.old_reader)
         else:
-            fitness.lift("readers")
+            health.lift("readers")
 
 
 class OldReaders:
@@ -417,7 +417,7 @@ class OldReaders:
         self._now_ns = now_ns
         self._since: dict[Reader, int] = {}
 
-    def look(self, readers: list[Reader], newest: int) -> str:
+    def check(self, readers: list[Reader], newest: int) -> str:
         """Return a sentence about the reader that has stood still the longest. Empty: none has for a minute.
 
         `newest`: the id of the newest commit. A reader of that commit keeps no pages from being used.

@@ -34,7 +34,7 @@ from raftstate.server.storage.state.erased import read_erased
 
 log = get_logger("raftstate.node.files.erase")
 
-LOOK_S = 0.25
+POLL_S = 0.25
 """Interval between checks for the next step."""
 QUIET_NS = 1_000_000_000
 """The steps begin when there was no new erase for so long, so that erases in a row share them."""
@@ -83,7 +83,7 @@ class Eraser(DriverPart):
 
     def start(self) -> None:
         """Begin the regular checks. They also continue what an earlier run has left."""
-        self._timer = self._clock.call_later(LOOK_S, self._look)
+        self._timer = self._clock.call_later(POLL_S, self._poll)
 
     def close(self) -> None:
         """Stop the regular checks."""
@@ -114,10 +114,10 @@ class Eraser(DriverPart):
         # If the log was replayed on the new state, an erase in it has left the values in free pages.
         self._clean_index = 0
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         if self._closing:
             return
-        self._timer = self._clock.call_later(LOOK_S, self._look)
+        self._timer = self._clock.call_later(POLL_S, self._poll)
         now_ns = self._clock.monotonic_ns()
         if self._machine.last_erase_index > self.erased_index and not self._busy and now_ns >= self._retry_ns:
             try:

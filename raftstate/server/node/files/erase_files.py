@@ -104,9 +104,9 @@ class NodeFiles:
     def alarm(self, reason: str) -> None:
         """Tell operators why erased data is still in files. Empty: withdraw that."""
         if reason:
-            self._driver.fitness.limit(_LIMIT, reason)
+            self._driver.health.limit(_LIMIT, reason)
         else:
-            self._driver.fitness.lift(_LIMIT)
+            self._driver.health.lift(_LIMIT)
 
     def close(self) -> None:
         """End the thread."""

@@ -67,13 +67,13 @@ class LogCompaction:
         self._applied_bytes += size_bytes
         self._sizes.append((index, self._applied_bytes))
 
-    def begin_anew(self, index: int) -> None:
+    def restart(self, index: int) -> None:
         """Take note that the log was emptied, and continues after the entry `index`."""
         self._cut_to = self.boundary = self._last_outside = index
         self._cut_bytes = self._applied_bytes
         self._sizes.clear()
 
-    def mind_space(self, *, short: bool) -> None:
+    def set_space_short(self, *, short: bool) -> None:
         """Take note whether disk space is short. If so, cut the log at once, with the small margin."""
         self.space_is_short = short
         if short:

@@ -40,7 +40,7 @@ log = get_logger("raftstate.node.files.state_swap")
 
 T = TypeVar("T")
 
-PORTION_BYTES = 64 << 10
+BATCH_BYTES = 64 << 10
 """Entries in one transaction: about 200 small writes. The thread and the event loop share the interpreter for
 these few milliseconds."""
 PAUSE_S = 0.001
@@ -59,7 +59,7 @@ come faster than they can be applied twice. Then the node applies nothing else u
 REACH_S = 60.0
 """How long to wait for this node to apply the entries that the copy contains. The copy may be ahead, because
 the cluster went on while it was made."""
-LOOK_S = 0.02
+POLL_S = 0.02
 REWRITE = "rewrite"
 """Owner of a copy that this node makes of its own state."""
 REPAIR = "repair"
@@ -96,13 +96,13 @@ class Replay:
             FailedPreconditionError: the log does not have an entry any more that is needed.
             StorageError: the disk failed.
         """
-        for entries in self._portions(to_index, LAST_BYTES):
+        for entries in self._batches(to_index, LAST_BYTES):
             self._apply(entries)
 
     def run_paced(self, to_index: int, pause: Callable[[], None]) -> None:
         """Do the same as `run`, but in small transactions, with pauses and checkpoints in between. `pause`
         may raise an error to stop."""
-        for entries in self._portions(to_index, PORTION_BYTES):
+        for entries in self._batches(to_index, BATCH_BYTES):
             self._apply(entries)
             if self._opened.dirtied_bytes >= CHECKPOINT_BYTES:
                 self.checkpoint()
@@ -112,7 +112,7 @@ class Replay:
         """Make the generation durable. Blocks on the disk."""
         self._opened.checkpoint(self.applied_index)
 
-    def _portions(self, to_index: int, bytes_max: int) -> Iterator[list[Entry]]:
+    def _batches(self, to_index: int, bytes_max: int) -> Iterator[list[Entry]]:
         while self.applied_index < to_index:
             first = self.applied_index + 1
             try:
@@ -177,10 +177,10 @@ class StateRebuilder:
 
     def hold_log(self, index: int, owner: str = REWRITE) -> None:
         """Keep the log from `index` on, because a copy is being made or fetched. This lasts until
-        `rebuild_from` ends for the same owner, or until `let_log_go`."""
+        `rebuild_from` ends for the same owner, or until `release_log`."""
         self._needed_from[owner] = index
 
-    def let_log_go(self, owner: str = REWRITE) -> None:
+    def release_log(self, owner: str = REWRITE) -> None:
         """Stop keeping the log, because there will be no copy."""
         self._needed_from.pop(owner, None)
 
@@ -285,7 +285,7 @@ class StateRebuilder:
                     f"{self._driver.applied_index} only, {REACH_S:g} s later"
                 )
             self._require_open()
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
 
     async def _switch(
         self, prepared: PreparedGeneration, replay: Replay, switched: Callable[[], None]

@@ -36,10 +36,10 @@ class Sweep:
 
     Args:
         queue: each slice is a job of its own.
-        may_write: returns whether a transaction may begin now. If not, `go_on` must be called once it may.
+        may_write: returns whether a transaction may begin now. If not, `resume` must be called once it may.
         needs_before: see `ApplierEvents.needs_before`.
         made: called after each slice.
-        failed: called with the error if a slice fails. The sweep then rests until `go_on`.
+        failed: called with the error if a slice fails. The sweep then rests until `resume`.
     """
 
     def __init__(
@@ -78,7 +78,7 @@ class Sweep:
         """Take note of a compaction."""
         self._compactions_behind += self._is_pending
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         """Schedule the next slice after a pause, if anything is left to sweep."""
         self._is_pending = self._machine.sweep_pending
         if not self._is_pending:
@@ -110,7 +110,7 @@ class Sweep:
             if not self._machine.sweep_pending:
                 log.info("history deleted", compacted_revision=self._machine.compacted_revision)
             self._made()
-        self.go_on()
+        self.resume()
 
     def _set_pace(self, swept: int, took_ns: int) -> None:
         """Make the next slice shorter if this one took too long, or longer if it had time left."""

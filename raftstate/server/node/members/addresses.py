@@ -22,7 +22,7 @@ log = get_logger("raftstate.node.members.addresses")
 
 ANNOUNCE_NS = 500_000_000
 """The time between two announcements of addresses. A member that nobody can reach should be found soon."""
-STRANGER_NS, TELL_NS = 5_000_000_000, 60_000_000_000
+UNKNOWN_LEADER_NS, REPORT_NS = 5_000_000_000, 60_000_000_000
 """How long a leader may be unknown to this node before that is logged, and how often it is repeated. Usually
 the next entries show who the leader is.
 """
@@ -54,7 +54,7 @@ class Addresses(DriverPart):
         self._announce_due_ns = 0
         self._told = NONE
         """The leader at this node's last announcement."""
-        self._stranger_due_ns = 0
+        self._unknown_leader_due_ns = 0
         """When to log that this node can't answer the leader; 0: it can."""
         self.handlers = {Announce: self._received}
         driver.add(self)
@@ -69,8 +69,8 @@ class Addresses(DriverPart):
         now_ns = self._driver.ticked_ns
         if now_ns >= self._announce_due_ns:
             self.announce()
-            self._tell_the_silent()
-            self._tell_of_stranger(now_ns)
+            self._announce_to_silent()
+            self._log_unknown_leader(now_ns)
 
     def members_changed(self, before: AppliedState) -> None:
         """See `DriverPart.members_changed`. Forgets announced addresses once the member's record changes, or
@@ -114,15 +114,15 @@ class Addresses(DriverPart):
         if raft.state is Role.LEADER:
             self._record(UpdateMember(own.node_id, own.peer_address, own.client_address))
             return
-        for peer in self._whom_to_tell():
+        for peer in self._recipients():
             self._network.send(peer, self._here)
 
-    def _whom_to_tell(self) -> list[int]:
+    def _recipients(self) -> list[int]:
         """Return the other members, and peers that this node has met before it knew the members."""
         raft = self._driver.raw.raft
         return sorted((self._driver.upkeep.connected() | raft.tracker.progress.keys()) - {raft.id})
 
-    def _tell_the_silent(self) -> None:
+    def _announce_to_silent(self) -> None:
         """Tell this leader's address to members whose answers don't arrive.
 
         A member that was away while the leader moved would learn the address from the log, but it receives
@@ -133,7 +133,7 @@ class Addresses(DriverPart):
             return
         if raft.election_elapsed == 0:
             return  # the core has just forgotten who answered
-        for peer in self._whom_to_tell():
+        for peer in self._recipients():
             progress = raft.tracker.progress.get(peer)
             if progress is not None and not progress.recent_active:
                 self._network.send(peer, self._here)
@@ -160,7 +160,7 @@ class Addresses(DriverPart):
         if raft.state is Role.LEADER or is_to_pass_on:
             self._record(UpdateMember(sender, body.peer_address, body.client_address))
 
-    def _tell_of_stranger(self, now_ns: int) -> None:
+    def _log_unknown_leader(self, now_ns: int) -> None:
         """Log what to do about a leader that was added while this node was away. This node can't answer the
         leader, because it does not know the address.
         """
@@ -171,11 +171,11 @@ class Addresses(DriverPart):
             or applied.member(leader) is not None
             or leader in self.announced
         ):
-            self._stranger_due_ns = 0
-        elif self._stranger_due_ns == 0:
-            self._stranger_due_ns = now_ns + STRANGER_NS
-        elif now_ns >= self._stranger_due_ns:
-            self._stranger_due_ns = now_ns + TELL_NS
+            self._unknown_leader_due_ns = 0
+        elif self._unknown_leader_due_ns == 0:
+            self._unknown_leader_due_ns = now_ns + UNKNOWN_LEADER_NS
+        elif now_ns >= self._unknown_leader_due_ns:
+            self._unknown_leader_due_ns = now_ns + REPORT_NS
             log.warning(
                 "this node can't answer the leader, because it has never heard of it. Hand leadership to a"
                 " member that this node knows (`raftstate transfer-leader`), and it catches up. If there is"

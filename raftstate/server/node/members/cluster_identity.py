@@ -117,7 +117,7 @@ class ClusterIdentity:
         was_older = self._driver.applied.machine_version < BIRTH_SINCE if own is None else own.was_older
         return hello.machine_version >= BIRTH_SINCE or was_older
 
-    def is_stranger(self, hello: Hello, *, was_removed: bool) -> bool:
+    def is_foreign(self, hello: Hello, *, was_removed: bool) -> bool:
         """Return whether a caller belongs to another cluster with the same id, or this node's data are an old
         copy. `was_removed`: whether the caller was a member, and is none any more, by this node's state.
         """
@@ -152,11 +152,11 @@ class ClusterIdentity:
         )
         if not self._called_ns:
             log.warning("this node is in the wrong cluster", node=name, reason=reason)
-            self._driver.fitness.limit(_LIMIT, reason, may_read=False, may_write=False)
+            self._driver.health.limit(_LIMIT, reason, may_read=False, may_write=False)
         self._called_ns = self._driver.ticked_ns
 
     def ticked(self) -> None:
         """Serve clients again if no node of another cluster has called for a while."""
         if self._called_ns and self._driver.ticked_ns - self._called_ns > CALLS_NS:
             self._called_ns = 0
-            self._driver.fitness.lift(_LIMIT)
+            self._driver.health.lift(_LIMIT)

@@ -29,7 +29,7 @@ log = get_logger("raftstate.node.members.first_start")
 
 ASK_S = 0.5
 """The time between two questions. The leader only considers a node silent after an election timeout."""
-TELL_FIRST_S, TELL_S = 3.0, 20.0
+REPORT_FIRST_S, REPORT_S = 3.0, 20.0
 """When to log what the node is waiting for: first when machines started together should be up, then
 repeatedly.
 """
@@ -92,7 +92,7 @@ class Founders:
         self.founding = known
         return True
 
-    def tell(self) -> None:
+    def log_waiting(self) -> None:
         """Log what this node is waiting for."""
         missing, strangers = self.founding.unheard, self.founding.strangers
         if missing:
@@ -203,7 +203,7 @@ class _Asker:
     async def ask(self, links: PeerLinks) -> int:
         """Ask repeatedly, and at once when there is news."""
         loop = asyncio.get_running_loop()
-        tell_due_s = loop.time() + TELL_FIRST_S
+        report_due_s = loop.time() + REPORT_FIRST_S
         while not self._answer.done():
             self._news.clear()
             links.set_peers(self._addresses)
@@ -218,9 +218,9 @@ class _Asker:
                     links.send(peer, ReplaceReply(0, members=self._others(peer, self._founders)))
             if founding is not None and founding.is_founded:
                 return self._local.incarnation
-            if loop.time() >= tell_due_s:
-                tell_due_s = loop.time() + TELL_S
-                self._tell()
+            if loop.time() >= report_due_s:
+                report_due_s = loop.time() + REPORT_S
+                self._log_waiting()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(ASK_S):
                     await self._news.wait()
@@ -231,7 +231,7 @@ class _Asker:
         places = self._places.items()
         return tuple(Member(id, 0, founders.name(id), place, "") for id, place in places if id != peer)
 
-    def _tell(self) -> None:
+    def _log_waiting(self) -> None:
         """Log what this node is waiting for."""
         for peer, refusal in sorted(self._refusals.items()):
             log.warning("no place in the cluster yet", peer=peer, reason=refusal)
@@ -248,7 +248,7 @@ class _Asker:
             )
             return
         if self._founders is not None:
-            self._founders.tell()
+            self._founders.log_waiting()
         else:
             log.warning(
                 "no place in the cluster yet: no member that this node knows of answers. Start them, or have"

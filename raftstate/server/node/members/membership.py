@@ -49,9 +49,9 @@ from raftstate.server.raft.types import NONE, ConfChange, ConfChangeV2
 
 log = get_logger("raftstate.node.members.membership")
 
-LOOK_NS = 250_000_000
+CHECK_NS = 250_000_000
 """The time between two checks for learners that have caught up. Two checks in a row must agree."""
-LOOKS = 2
+CHECKS = 2
 LINGER_S = 0.3
 """How long a removed node continues: until the others know that the change is committed, but no longer,
 because clients may be waiting for the node.
@@ -112,8 +112,8 @@ class Membership(DriverPart):
             driver, own, self._leave, lambda id, address: self.addresses.reached_at(id, address)
         )
         self._heard_ns: dict[int, int] = {}
-        self._looks: dict[int, int] = {}
-        self._look_due_ns = 0
+        self._checks: dict[int, int] = {}
+        self._check_due_ns = 0
         self._leaving = False
         self.handlers = {ChangeMembers: self._receive_request, ChangeMembersReply: self._receive_reply}
         self.addresses = Addresses(driver, own, on_changed, self._record)
@@ -181,7 +181,7 @@ class Membership(DriverPart):
         try:
             has_committed = raft_log.term_or_zero(raft_log.applied) == raft.term
         except Damaged as error:
-            self._driver.met_damage(error)
+            self._driver.handle_damage(error)
             return Fault(
                 Code.NO_LEADER, "the leader's log is damaged, and being mended; try again in a moment"
             )
@@ -333,11 +333,11 @@ class Membership(DriverPart):
             self._flush()
         now_ns = self._clock.monotonic_ns()
         if self._raw.raft.state is Role.LEADER:
-            if now_ns >= self._look_due_ns:
-                self._look_due_ns = now_ns + LOOK_NS
-                self._look_for_promotions()
+            if now_ns >= self._check_due_ns:
+                self._check_due_ns = now_ns + CHECK_NS
+                self._check_promotions()
         else:
-            self._looks.clear()
+            self._checks.clear()
 
     def link_lost(self, peer: int) -> None:
         """See `DriverPart.link_lost`."""
@@ -390,7 +390,7 @@ class Membership(DriverPart):
         if not self._leaving:
             self._leaving = True
             log.warning("no member any more", node=self._own.node_id, reason=reason)
-            self._driver.fitness.limit("membership", reason, may_lead=False)
+            self._driver.health.limit("membership", reason, may_lead=False)
             self._driver.retire(reason)
             self._clock.call_later(LINGER_S, lambda: self._driver.halt(GoneError(reason)))
 
@@ -432,7 +432,7 @@ class Membership(DriverPart):
             if progress.recent_active and (progress.match or not progress.is_learner):
                 self._heard_ns[id] = now_ns
 
-    def _look_for_promotions(self) -> None:
+    def _check_promotions(self) -> None:
         if self._why_not_now() is not None:
             return
         view = self._view()
@@ -443,9 +443,9 @@ class Membership(DriverPart):
             and member.promote
             and not isinstance(plan(view, PromoteMember(member.name)), Fault)
         }
-        self._looks = {id: self._looks.get(id, 0) + 1 for id in ready}
+        self._checks = {id: self._checks.get(id, 0) + 1 for id in ready}
         for id, member in ready.items():
-            if self._looks[id] >= LOOKS:
+            if self._checks[id] >= CHECKS:
                 self._begin(PromoteMember(member.name), None)
                 return  # one change at a time
 

@@ -126,7 +126,7 @@ class PeerAccess:
         if hello.from_id == own.node_id:
             return Welcome(f"node {hello.from_id} is this node itself")
         was_removed = self._was_removed(hello.from_id)
-        if self.identity.is_stranger(hello, was_removed=was_removed):
+        if self.identity.is_foreign(hello, was_removed=was_removed):
             return Welcome(
                 f"node {own.node_id} is of another cluster with the same id, and does not know the caller",
                 reason=Reason.WRONG_CLUSTER,
@@ -159,7 +159,7 @@ class PeerAccess:
         sure.
         """
         # Its state may be wrong, or it may be in the wrong cluster.
-        is_sure = self._driver.fitness.may_read and self.identity.may_judge(hello)
+        is_sure = self._driver.health.may_read and self.identity.may_judge(hello)
         return reason if is_sure or hello.wiped else Reason.OTHER
 
     def takes(self, peer: int, incarnation: int, body: PeerBody) -> bool:
@@ -208,11 +208,11 @@ class PeerAccess:
         return record is not None and record.incarnation == self._own.incarnation
 
     def _note_whether_joined(self) -> None:
-        fitness = self._driver.fitness
+        health = self._driver.health
         if self.joined:
-            fitness.lift("joining")
+            health.lift("joining")
         elif not self.why_gone():
-            fitness.limit(
+            health.limit(
                 "joining",
                 f"{self._own.name} is new to the cluster, and waits for the leader to send it the data",
                 may_lead=False,

@@ -60,7 +60,7 @@ it.
 """
 SILENT_NS = 30_000_000_000
 """A node that an operator has put in the place of another may be silent for this long while it joins."""
-TELL_NS = 60_000_000_000
+REPORT_NS = 60_000_000_000
 """How often to log that somebody asks for this node's place, which happens twice a second."""
 
 REPLACE_NS_MAX = 5_000_000_000
@@ -104,7 +104,7 @@ class WipedPeers(DriverPart):
         self._silent: dict[int, _Silence] = {}
         self._silent_term = 0
         """The term in which this node, as leader, measured these silences."""
-        self._tell_due_ns = 0
+        self._report_due_ns = 0
         self.handlers = {ReplaceRequest: self._asked, ReplaceReply: self._answered}
         driver.add(self)
 
@@ -113,8 +113,8 @@ class WipedPeers(DriverPart):
         under its name.
         """
         now_ns = self._driver.ticked_ns
-        if reply.refusal and now_ns >= self._tell_due_ns:
-            self._tell_due_ns = now_ns + TELL_NS
+        if reply.refusal and now_ns >= self._report_due_ns:
+            self._report_due_ns = now_ns + REPORT_NS
             log.warning("a node without data asks to be replaced", peer=sender, answer=reply.refusal)
 
     def ticked(self) -> None:
@@ -145,7 +145,7 @@ class WipedPeers(DriverPart):
         is_answered = leads and request.id and record and given == (*asked, record.incarnation)
         refusal = "" if is_answered else self._refusal(sender, request, record)
         if refusal or record is None:
-            self._network.send(sender, ReplaceReply(0, refusal, request.id, members=self._whom_to_ask()))
+            self._network.send(sender, ReplaceReply(0, refusal, request.id, members=self._members_to_ask()))
             return
         if request.peer_address:
             self._membership.addresses.reached_at(sender, request.peer_address)
@@ -156,7 +156,7 @@ class WipedPeers(DriverPart):
             # Somebody else, or nobody, may be where the answers go. Then no node would run as the new
             # incarnation.
             next_time = f"node {sender} is replaced next"
-            self._network.send(sender, ReplaceReply(0, next_time, request.id, members=self._whom_to_ask()))
+            self._network.send(sender, ReplaceReply(0, next_time, request.id, members=self._members_to_ask()))
             return
         log.info("replacing an empty node", peer=sender, incarnation=record.incarnation + 1)
         self._under_way.add(sender)
@@ -189,7 +189,7 @@ class WipedPeers(DriverPart):
             and record.incarnation == request.incarnation
         )
 
-    def _whom_to_ask(self) -> tuple[Member, ...]:
+    def _members_to_ask(self) -> tuple[Member, ...]:
         """Return all members if this node leads, otherwise only the leader, if known."""
         raft, members = self._driver.raw.raft, self._driver.applied.members
         return tuple(each for each in members if raft.state is Role.LEADER or each.id == raft.lead)
@@ -225,10 +225,10 @@ class WipedPeers(DriverPart):
         if not is_its_own and not record.promote:  # such a learner may be silent for long
             what = f"{present}, which replaced this one, was not heard of yet"
             return f"{what}; if nobody runs it, replace it (`raftstate member replace {record.name}`)"
-        patience_ns = AWAY_NS if is_its_own else SILENT_NS
-        if silent_ns > patience_ns:
+        timeout_ns = AWAY_NS if is_its_own else SILENT_NS
+        if silent_ns > timeout_ns:
             return ""
-        return f"{present} is replaced when nothing has been heard of it for {patience_ns // 10**9} s"
+        return f"{present} is replaced when nothing has been heard of it for {timeout_ns // 10**9} s"
 
     def _silent_ns(self, peer: int, incarnation: int) -> int:
         """Return how long a member has been silent, as far as this leader knows. It starts to measure at the

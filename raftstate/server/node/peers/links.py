@@ -67,7 +67,7 @@ DIAL_DELAY_S_MAX = 0.5
 """For a peer that is down, this means two attempts per second, so it is reconnected within a second when it
 comes back.
 """
-MISSES_UNTIL_TOLD = 20
+MISSES_UNTIL_LOGGED = 20
 """After this many failed attempts, about six seconds, the peer is reported: it is not just restarting."""
 REFUSED_DELAY_S = 2.0
 """A refusal (another cluster or incarnation) lasts until somebody changes the settings."""
@@ -299,9 +299,9 @@ class PeerLinks:
                 # (UnicodeError: an impossible name, for example with an empty part.)
                 turn += 1
                 misses += 1
-                is_news = misses == MISSES_UNTIL_TOLD and channel is Channel.CONTROL
+                is_news = misses == MISSES_UNTIL_LOGGED and channel is Channel.CONTROL
                 tell = log.warning if is_news else log.debug
-                tell("peer not reached", peer=peer, address=address, error=_told(error, address))
+                tell("peer not reached", peer=peer, address=address, error=_describe(error, address))
             except _RefusedError as error:
                 is_news = error.welcome.refusal != refusal and channel is Channel.CONTROL
                 refusal = error.welcome.refusal
@@ -368,7 +368,7 @@ class PeerLinks:
             greeted = await _greet(hello, address, None)
             if hello.to_id not in self._reached_plainly:
                 self._reached_plainly.add(hello.to_id)
-                why = _told(error, address)
+                why = _describe(error, address)
                 log.warning("peer reached without TLS", peer=hello.to_id, address=address, reason=why)
         else:
             if hello.to_id in self._reached_plainly:
@@ -393,7 +393,7 @@ async def _greet(
         raise
 
 
-def _told(error: Exception, address: str) -> str:
+def _describe(error: Exception, address: str) -> str:
     """Describe an error at an address."""
     if isinstance(error, ssl.SSLError):
         return fault_of(error, address)
@@ -475,7 +475,7 @@ class _Inbound(asyncio.Protocol):
             certificate = transport.get_extra_info("peercert")
             if not names_host(certificate):
                 name = name_of(certificate)
-                self._tell_why_closed(f"its certificate ({name}) names no host, so it is not a node's")
+                self._log_why_closed(f"its certificate ({name}) names no host, so it is not a node's")
                 self._transport.abort()
                 return
         self._links._inbound.add(self)
@@ -493,7 +493,7 @@ class _Inbound(asyncio.Protocol):
                 elif links._events.takes(hello.from_id, hello.from_incarnation, body):
                     links._events.body(hello.from_id, body)
         except FrameError as error:
-            self._tell_why_closed(str(error))
+            self._log_why_closed(str(error))
             self.abort()
         if self.hello is not None:
             links.traffic[self.hello.from_id].received_bytes += len(data)
@@ -512,7 +512,7 @@ class _Inbound(asyncio.Protocol):
         if self._transport is not None:
             self._transport.abort()
 
-    def _tell_why_closed(self, reason: str) -> None:
+    def _log_why_closed(self, reason: str) -> None:
         """Log why this connection is closed. The other end connects again and again, so the same reason is a
         warning only once.
         """

@@ -28,15 +28,15 @@ class NodeRepair:
         self._tasks: set[asyncio.Task[None]] = set()
 
     def hold_log(self) -> int:
-        """Stop cutting the log until the next `rebuild` is done, or until `let_log_go`. Return the index up
+        """Stop cutting the log until the next `rebuild` is done, or until `release_log`. Return the index up
         to which the log is cut: a copy must contain all entries up to there."""
         boundary = self._log.first_index() - 1
         self._rebuilder.hold_log(boundary, REPAIR)
         return boundary
 
-    def let_log_go(self) -> None:
+    def release_log(self) -> None:
         """Let the log be cut again, because there will be no copy."""
-        self._rebuilder.let_log_go(REPAIR)
+        self._rebuilder.release_log(REPAIR)
 
     def rebuild(
         self,

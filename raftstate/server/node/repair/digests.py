@@ -114,7 +114,7 @@ class DigestExchange:
 
     def replaced(self, life: int) -> None:
         """Drop this node's digests, because its state was replaced. `life`: a new random number."""
-        self._life = life
+        self._new_run_id = life
         self._own = DigestHistory(POINTS_MAX)
         self._recent = DigestHistory(RECENT_INDEXES)
         self._compared: dict[int, _Compared] = {}
@@ -154,7 +154,7 @@ class DigestExchange:
             if own is not None:
                 self._compare(sender, index, own, theirs)
 
-    def tell(self, applied_index: int, digest: int) -> None:
+    def broadcast(self, applied_index: int, digest: int) -> None:
         """Send new digests to the peers. The present one is included, so that nodes are compared even if
         there are few writes."""
         self.note(applied_index, digest)
@@ -163,7 +163,7 @@ class DigestExchange:
             points = self._own.after(told)[-SEND_POINTS_MAX:]
             if applied_index > max(told, points[-1][0] if points else 0):
                 points.append((applied_index, digest))
-            if points and self._send(peer, Digests(self._life, points)):
+            if points and self._send(peer, Digests(self._new_run_id, points)):
                 self._told[peer] = points[-1][0]
 
     # -- results

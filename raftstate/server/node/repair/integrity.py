@@ -35,7 +35,7 @@ from raftstate.server.node.snapshots.download import NoCopyError
 
 log = get_logger("raftstate.node.repair.integrity")
 
-TELL_S = 1.0
+REPORT_S = 1.0
 """Interval between exchanges of digests. An odd node is noticed after two of them if at least 64 entries are
 applied in between, or none."""
 ATTEMPTS_MAX = 8
@@ -80,7 +80,7 @@ class Integrity(DriverPart):
         self._timer: Timer | None = None
         self.exchange = DigestExchange(
             driver.raw.raft.id,
-            self._life(),
+            self._new_run_id(),
             send=world.network.send,
             peers=self._peers,
             conf_state=lambda: driver.raw.raft.tracker.conf_state(),
@@ -91,7 +91,7 @@ class Integrity(DriverPart):
             own,
             world.network,
             world.clock,
-            lambda: driver.fitness.may_read,
+            lambda: driver.health.may_read,
             driver.upkeep.can_read_state,
         )
         self._fetch = RepairFetch(
@@ -115,7 +115,7 @@ class Integrity(DriverPart):
 
     def start(self) -> None:
         """Begin to compare digests regularly."""
-        self._timer = self._clock.call_later(TELL_S, self._look)
+        self._timer = self._clock.call_later(REPORT_S, self._poll)
 
     def stop(self) -> None:
         """Cancel fetching a copy, and remove its files. Call this after the driver has stopped.
@@ -141,7 +141,7 @@ class Integrity(DriverPart):
         """
         alone = self._is_alone()
         if alone:
-            self._say_alone(error.message, may_read=not hidden)
+            self._report_alone(error.message, may_read=not hidden)
         elif self._rebuilt:
             self._repair.mark(error.message)
             self._failed(f"the rebuilt state is damaged as well: {error.message}")
@@ -155,11 +155,11 @@ class Integrity(DriverPart):
 
     def state_installed(self) -> None:
         """See `DriverPart.state_installed`. The old state's digests are void."""
-        self.exchange.replaced(self._life())
+        self.exchange.replaced(self._new_run_id())
         if self._reason:
             self._rebuilt = True  # the snapshot's rows were verified, but its digest has yet to agree
             self._fetch.cancel("a snapshot was installed meanwhile")
-            self._tell_operators()
+            self._report_quarantine()
 
     def _odd(self, odd: Divergence) -> None:
         majority = "/".join(map(str, sorted(odd.majority)))
@@ -178,10 +178,10 @@ class Integrity(DriverPart):
         others = {*state.voters, *state.voters_outgoing, *state.learners} - {self._driver.raw.raft.id}
         return not others
 
-    def _say_alone(self, what: str, *, may_read: bool) -> None:
+    def _report_alone(self, what: str, *, may_read: bool) -> None:
         log.error("state damaged", error=what, may_read=may_read)
         shown = "rows are verified when they are read" if may_read else "no reads are answered any more"
-        self._driver.fitness.limit(
+        self._driver.health.limit(
             _LIMIT,
             f"this node's state is damaged ({what}), and no other node holds it; {shown}: restore a backup, "
             "or save what can be read",
@@ -200,11 +200,11 @@ class Integrity(DriverPart):
         if mark:
             self._repair.mark(reason)
         self._driver.snapshots.own.state_replaced()  # snapshots of this state can't be trusted either
-        self._tell_operators()
+        self._report_quarantine()
         self._driver.schedule_turn()
         self._clock.call_soon(self._rebuild)
 
-    def _tell_operators(self) -> None:
+    def _report_quarantine(self) -> None:
         what = "it answers no reads, and is rebuilt from another node"
         if self._attempts >= ATTEMPTS_MAX:
             what = f"{self._attempts} rebuilds failed, the last one: {self._last_error}; {_REPLACE}"
@@ -214,7 +214,7 @@ class Integrity(DriverPart):
             what += f"; the last attempt failed: {self._last_error}"
         # At need, this node may still lead. If its log is the longest, it votes for no other node. Without a
         # leader, there would be no new entries, and so no digests that could agree.
-        self._driver.fitness.limit(
+        self._driver.health.limit(
             _LIMIT, f"{self._reason}; {what}", may_lead=False, may_read=False, at_need=True
         )
 
@@ -227,9 +227,9 @@ class Integrity(DriverPart):
         connected = set(self._peers())
         sources = sorted((self._majority or set(self.exchange.sources())) & connected)
         if not sources:
-            # `_look` tries again.
+            # `_poll` tries again.
             self._last_error = f"no node is connected that is known to be right. {_IF_ALL}"
-            self._tell_operators()
+            self._report_quarantine()
             return
         lead = self._driver.raw.raft.lead
         # The leader comes last, because it has the most to do.
@@ -242,7 +242,7 @@ class Integrity(DriverPart):
 
     def _fetched(self, copy: PreparedState | BaseException) -> None:
         if isinstance(copy, BaseException):
-            self._repair.let_log_go()
+            self._repair.release_log()
             self._rebuild_ended(copy)
         else:
             self._repair.rebuild(copy, self._check, self._rebuild_ended)
@@ -269,9 +269,9 @@ class Integrity(DriverPart):
             return
         self._rebuilt = True
         self._driver.snapshots.own.state_replaced()
-        self.exchange.replaced(self._life())
+        self.exchange.replaced(self._new_run_id())
         log.info("state rebuilt", applied=self._driver.applied_index)
-        self._tell_operators()
+        self._report_quarantine()
 
     def _failed(self, why: str) -> None:
         self._rebuilt = False
@@ -281,7 +281,7 @@ class Integrity(DriverPart):
 
     def _pause(self, seconds: float, why: str) -> None:
         self._last_error = why
-        self._tell_operators()
+        self._report_quarantine()
         self._pausing = True
         self._clock.call_later(seconds, self._pause_over)
 
@@ -294,21 +294,21 @@ class Integrity(DriverPart):
         self._reason = self._last_error = ""
         self._majority = frozenset()
         self._rebuilt = False
-        self._driver.fitness.lift(_LIMIT)
+        self._driver.health.lift(_LIMIT)
 
     # -- digests
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         if not self._driver.running:
             return
-        self._timer = self._clock.call_later(TELL_S, self._look)
+        self._timer = self._clock.call_later(REPORT_S, self._poll)
         self._source.tick()
-        self.exchange.tell(self._driver.applied_index, self._driver.applied.digest)
+        self.exchange.broadcast(self._driver.applied_index, self._driver.applied.digest)
         dispute = self.exchange.dispute()
         if dispute and not self._reason:
-            self._driver.fitness.limit(_DISPUTE, dispute)
+            self._driver.health.limit(_DISPUTE, dispute)
         else:
-            self._driver.fitness.lift(_DISPUTE)
+            self._driver.health.lift(_DISPUTE)
         if self._rebuilt and self.exchange.agreed_index:
             self._trusted_again()
         elif not self._pausing:
@@ -321,5 +321,5 @@ class Integrity(DriverPart):
         own = self._driver.raw.raft.id
         return [peer for peer in sorted(members) if peer != own and knows(peer)]
 
-    def _life(self) -> int:
+    def _new_run_id(self) -> int:
         return self._random.getrandbits(63)

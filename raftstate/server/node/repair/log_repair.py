@@ -106,11 +106,11 @@ class Refill(DriverPart):
         """See `DriverPart.log_damaged`."""
         if not indexes:
             self._forget()
-            self._driver.fitness.lift(LIMIT)
-            self._driver.fitness.lift(LOST)
+            self._driver.health.lift(LIMIT)
+            self._driver.health.lift(LOST)
             log.info("log mended", node=self._id)
             return
-        self._driver.fitness.limit(LIMIT, self._reason(indexes), may_lead=False)
+        self._driver.health.limit(LIMIT, self._reason(indexes), may_lead=False)
         self._work()
 
     @property
@@ -260,7 +260,7 @@ class Refill(DriverPart):
             self._pause()  # the log has changed meanwhile, so nothing was repaired
             return
         self._forget()
-        self._driver.look_at_log()  # this continues with the remaining damage
+        self._driver.check_log_damage()  # this continues with the remaining damage
 
     # -- answering peers
 
@@ -277,7 +277,7 @@ class Refill(DriverPart):
         except (Compacted, Damaged) as error:
             # This log does not have the entries any more, or they are damaged here, too.
             if isinstance(error, Damaged):
-                self._driver.met_damage(error)
+                self._driver.handle_damage(error)
         boundary = raft_log.first_index() - 1
         self._network.send(
             sender,

@@ -186,14 +186,14 @@ class RepairFetch:
         self._done = done
         self._source, self._min_index = source, min_index
         self._heard_ns = self._clock.monotonic_ns()
-        self._look(self._id)
+        self._poll(self._id)
 
     def cancel(self, why: str) -> None:
         """Stop fetching, if a copy is being fetched."""
         if self._done is not None:
             self._end(FailedPreconditionError(why))
 
-    def _look(self, current: int) -> None:
+    def _poll(self, current: int) -> None:
         """Ask again for lost messages. Give up if the source does not answer."""
         if self._id != current or self._done is None:
             return
@@ -204,7 +204,7 @@ class RepairFetch:
             self._end(NoCopyError(f"node {self._source} has said nothing for {STALL_NS // 10**9} s"))
         else:
             self._ask()
-        self._clock.call_later(ASK_S, lambda: self._look(current))
+        self._clock.call_later(ASK_S, lambda: self._poll(current))
 
     def _ask(self) -> None:
         damaged_index = 0

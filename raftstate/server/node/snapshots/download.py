@@ -124,7 +124,7 @@ class Download:
 
     def _verify(self) -> None:
         self.is_pulling = False
-        self._say_alive()
+        self._send_keepalive()
 
         def verified(result: PreparedState | BaseException) -> None:
             if isinstance(result, BaseException):
@@ -144,7 +144,7 @@ class Download:
 
         self._build.finish(verified)
 
-    def _say_alive(self) -> None:
+    def _send_keepalive(self) -> None:
         self._asked_ns = self._now_ns()
         self._pull(self._size_bytes, 0)
 
@@ -154,7 +154,7 @@ class Download:
             return
         if not self.is_pulling:
             if now_ns - self._asked_ns > PULL_AGAIN_NS:
-                self._say_alive()
+                self._send_keepalive()
         elif self._worked_in_to < self._received_to:
             return  # this node's disk is slow, not the other node
         elif now_ns - self._moved_ns > STALL_NS:

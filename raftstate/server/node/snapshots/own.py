@@ -65,7 +65,7 @@ class OwnSnapshots:
     def __init__(
         self,
         world: World,
-        fitness: Health,
+        health: Health,
         *,
         applied_index: Callable[[], int],
         log_boundary: Callable[[], int],
@@ -73,7 +73,7 @@ class OwnSnapshots:
     ) -> None:
         self._disk = world.snapshot_disk
         self._now_ns = world.clock.monotonic_ns
-        self._fitness = fitness
+        self._health = health
         self._applied_index = applied_index
         self._log_boundary = log_boundary
         self._why_not = why_not
@@ -97,7 +97,7 @@ class OwnSnapshots:
             SnapshotTemporarilyUnavailable: there is none yet. One is being made, unless this node may not
                 serve its data.
         """
-        why_not = self._why_not() or self._fitness.why_not_read()
+        why_not = self._why_not() or self._health.why_not_read()
         if why_not:
             raise SnapshotTemporarilyUnavailable(f"this node offers no snapshot: {why_not}")
         self._retire_if_stale()
@@ -153,11 +153,11 @@ class OwnSnapshots:
             # continues.
             self._retry_ns = now_ns + RETRY_NS
             log.error("snapshot failed", error=str(made))
-            self._fitness.limit(ALARM, f"no snapshot can be made for followers that are behind: {made}")
+            self._health.limit(ALARM, f"no snapshot can be made for followers that are behind: {made}")
             return
         if isinstance(made, BaseException):
             raise made
-        self._fitness.lift(ALARM)
+        self._health.lift(ALARM)
         log.info("snapshot made", index=made.metadata.index, bytes=made.size_bytes)
         self._newest = OwnSnapshot(made, now_ns)
         self._retire_if_stale()

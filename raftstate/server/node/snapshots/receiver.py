@@ -75,7 +75,7 @@ class SnapshotReceiver:
         self,
         raw: RawNode,
         world: World,
-        fitness: Health,
+        health: Health,
         cluster_id: int,
         step: Callable[[Message], None],
     ) -> None:
@@ -83,7 +83,7 @@ class SnapshotReceiver:
         self._network = world.network
         self._disk = world.snapshot_disk
         self._now_ns = world.clock.monotonic_ns
-        self._fitness = fitness
+        self._health = health
         self._cluster_id = cluster_id
         self._step = step
         self._incoming: _Incoming | None = None
@@ -175,7 +175,7 @@ class SnapshotReceiver:
             return
         why_not = self._disk.why_no_room(offer.raw_bytes)
         if why_not:
-            self._fitness.limit(
+            self._health.limit(
                 ALARM, f"this node is behind, and can't take the snapshot that it needs: {why_not}"
             )
             self._answer(sender, offer, why_not)
@@ -253,7 +253,7 @@ class SnapshotReceiver:
         took_s = (self._now_ns() - incoming.began_ns) / 1e9
         self.installed_seconds.observe(took_s)
         log.info("snapshot installed", index=incoming.metadata.index, seconds=round(took_s, 2))
-        self._fitness.lift(ALARM)
+        self._health.lift(ALARM)
         self._answer(incoming.sender, incoming.offer)
 
     # -- ending a transfer
@@ -261,7 +261,7 @@ class SnapshotReceiver:
     def _failed(self, incoming: _Incoming, error: BaseException) -> None:
         reason = str(error) or type(error).__name__
         if not isinstance(error, NoCopyError):
-            self._fitness.limit(ALARM, f"this node is behind, and could not take the snapshot: {reason}")
+            self._health.limit(ALARM, f"this node is behind, and could not take the snapshot: {reason}")
         self._give_up(incoming, reason, damaged=isinstance(error, DataLossError))
         if not isinstance(error, RaftstateError):
             raise error

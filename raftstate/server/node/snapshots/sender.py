@@ -139,7 +139,7 @@ class SnapshotSender:
             # helps.
             if snapshot.index < self._raw.raft.raft_log.applied:
                 self._own.retire(snapshot)
-            self._fail(transfer, f"node {peer} can't go on from it", tell=False)
+            self._fail(transfer, f"node {peer} can't go on from it", notify_peer=False)
             return
         log.info("snapshot offered", to=peer, index=snapshot.index, bytes=snapshot.file.size_bytes)
         self._offer(transfer, now_ns)
@@ -199,7 +199,7 @@ class SnapshotSender:
             self._own.retire(transfer.snapshot)
             if transfer.upload.asked_to:  # otherwise the damage is in the follower's own log
                 self._on_damaged()
-        self._fail(transfer, f"node {peer} refuses it: {finished.reason}", tell=False)
+        self._fail(transfer, f"node {peer} refuses it: {finished.reason}", notify_peer=False)
 
     # -- time
 
@@ -215,7 +215,7 @@ class SnapshotSender:
                     self._end(transfer, "")
                     self._raw.report_snapshot(transfer.peer, ok=False)
             elif transfer.phase is _Phase.CATCHING_UP:
-                self._look_at_match(transfer, progress.match, now_ns)
+                self._check_match(transfer, progress.match, now_ns)
             elif (
                 progress.state is not ProgressState.SNAPSHOT
                 or progress.pending_snapshot != transfer.snapshot.index
@@ -227,16 +227,16 @@ class SnapshotSender:
                 else:
                     self._catch_up(transfer)
             else:
-                self._look_at_transfer(transfer, now_ns)
+                self._check_transfer(transfer, now_ns)
 
-    def _look_at_transfer(self, transfer: _Transfer, now_ns: int) -> None:
+    def _check_transfer(self, transfer: _Transfer, now_ns: int) -> None:
         if transfer.snapshot.index < self._raw.raft.raft_log.first_index() - 1:
             self._own.retire(transfer.snapshot)
             self._fail(transfer, "the log was cut behind it meanwhile")
         elif transfer.complete_ns is not None:
             mib = transfer.snapshot.file.raw_bytes >> 20
-            patience_ns = VERIFY_NS_MIN + mib * VERIFY_NS_PER_MIB
-            if now_ns - transfer.heard_ns > STALL_NS or now_ns - transfer.complete_ns > patience_ns:
+            timeout_ns = VERIFY_NS_MIN + mib * VERIFY_NS_PER_MIB
+            if now_ns - transfer.heard_ns > STALL_NS or now_ns - transfer.complete_ns > timeout_ns:
                 self._fail(transfer, "it was not installed in time")
         elif now_ns - transfer.moved_ns > STALL_NS:
             reason = f"nothing more was asked for in {STALL_NS // 1_000_000_000} s"
@@ -249,7 +249,7 @@ class SnapshotSender:
         if transfer.phase is _Phase.OFFERED and now_ns - quiet_since_ns > OFFER_NS:
             self._offer(transfer, now_ns)
 
-    def _look_at_match(self, transfer: _Transfer, match: int, now_ns: int) -> None:
+    def _check_match(self, transfer: _Transfer, match: int, now_ns: int) -> None:
         if match > transfer.match:
             transfer.match, transfer.moved_ns = match, now_ns
         behind = self._raw.raft.raft_log.committed - max(match, transfer.snapshot.index)
@@ -264,9 +264,9 @@ class SnapshotSender:
         self.sent_seconds.observe_ns(transfer.moved_ns - transfer.began_ns)
         transfer.upload.stop()
 
-    def _fail(self, transfer: _Transfer, reason: str, *, tell: bool = True) -> None:
+    def _fail(self, transfer: _Transfer, reason: str, *, notify_peer: bool = True) -> None:
         log.warning("snapshot not sent", to=transfer.peer, index=transfer.snapshot.index, reason=reason)
-        if tell:
+        if notify_peer:
             self._network.send(transfer.peer, SnapshotWithdrawn(transfer.id, reason))
         self.failed += 1
         transfer.phase = _Phase.FAILED

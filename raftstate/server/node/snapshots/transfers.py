@@ -40,7 +40,7 @@ class Snapshots:
         self,
         raw: RawNode,
         world: World,
-        fitness: Health,
+        health: Health,
         *,
         cluster_id: int,
         applied_index: Callable[[], int],
@@ -52,10 +52,10 @@ class Snapshots:
         self.cluster_id = cluster_id
         self._now_ns = world.clock.monotonic_ns
         self._is_blank = is_blank
-        self.receiver = SnapshotReceiver(raw, world, fitness, cluster_id, step)
+        self.receiver = SnapshotReceiver(raw, world, health, cluster_id, step)
         self.own = OwnSnapshots(
             world,
-            fitness,
+            health,
             applied_index=applied_index,
             log_boundary=lambda: max(raw.raft.raft_log.first_index() - 1, world.applier.log_boundary),
             why_not=self._why_no_state,

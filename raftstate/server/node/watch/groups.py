@@ -238,7 +238,7 @@ class Groups:
             self._up_to_date.add(group.kind.start, group.kind.end, group)
         if group.kind.progress_notify:
             self._noting[group] = None
-            self._look_for_notes_later()
+            self._check_notes_later()
         self.unite(group)
 
     def unite(self, group: Group) -> None:
@@ -293,7 +293,7 @@ class Groups:
         """Drop the events that a stream holds. They are read again when its client asks for news."""
         self._fill(stream)
         for group in list(stream.pending):
-            stream.let_go(group)
+            stream.release(group)
             if group.cursor != _ENDED:
                 self._fall_behind(group, group.since)
 
@@ -348,17 +348,17 @@ class Groups:
 
     # -- progress notes
 
-    def _look_for_notes_later(self) -> None:
+    def _check_notes_later(self) -> None:
         if self._notes_timer is None and self._noting:
-            self._notes_timer = self._clock.call_later(_NOTES_NS / 1e9, self._look_for_notes)
+            self._notes_timer = self._clock.call_later(_NOTES_NS / 1e9, self._check_notes)
 
-    def _look_for_notes(self) -> None:
+    def _check_notes(self) -> None:
         self._notes_timer = None
         due_ns = self._clock.monotonic_ns() - PROGRESS_NS
         for group in self._noting:
             if group.told_ns <= due_ns and not group.events:
                 group.stream.note(group)
-        self._look_for_notes_later()
+        self._check_notes_later()
 
 
 def _compacted(revision: int, compacted_revision: int) -> OutOfRangeError:

@@ -237,7 +237,7 @@ class WatchHub:
         if stream not in self._streams:
             return
         for group in [*stream.pending, *stream.behind, *stream.up_to_date]:
-            stream.let_go(group)
+            stream.release(group)
             self.groups.forget(group)
         del self._streams[stream]
         self.watch_count -= stream.end(why_given_up)

@@ -208,13 +208,13 @@ class Stream:
             self._wake.set()
         group.events.append(held)
 
-    def let_go(self, group: Group) -> None:
+    def release(self, group: Group) -> None:
         """Drop the events that a group holds."""
         if group.events:
             events, group.events = group.events, []
             del self.pending[group]
             self.pending_bytes -= sum(held.size_bytes for held in events)
-            self._memory.let_go(self, events)
+            self._memory.release(self, events)
 
     def _hand_out(self, now_ns: int) -> list[tuple[tuple[int, ...], list[WatchEvent]]]:
         """Return a copy of all events, and drop them. The previous copy must have been `written`."""
@@ -225,7 +225,7 @@ class Stream:
         for group in list(self.pending):
             events.append((tuple(group.ids), [held.event for held in group.events]))
             group.told_ns = now_ns
-            self.let_go(group)
+            self.release(group)
         return events
 
     def written(self) -> None:
@@ -278,7 +278,7 @@ class PendingMemory:
         held.holders += 1
         self._holding.setdefault(stream)
 
-    def let_go(self, stream: Stream, events: list[Held]) -> None:
+    def release(self, stream: Stream, events: list[Held]) -> None:
         """Stop counting events that a stream held until now."""
         for held in events:
             held.holders -= 1

@@ -63,7 +63,7 @@ class Watches(Stream):
         if isinstance(watch, Group):
             watch.ids.remove(watch_id)
             if not watch.ids:
-                self.let_go(watch)
+                self.release(watch)
                 self._hub.groups.forget(watch)
         self.end_watch(WatchEnd(watch_id))
 

@@ -20,7 +20,7 @@ from collections.abc import Callable
 from raftstate.server.node.environment import Clock, Timer
 from raftstate.server.node.watch.pending import Stream, WatchLimits
 
-PATIENCE_NS = 10_000_000_000
+WAIT_NS_MAX = 10_000_000_000
 """How long a client may take to read large news while others wait. That is enough for 8 MiB at 7 Mbit/s."""
 
 _Queue = dict[Stream, asyncio.Future[None]]
@@ -143,18 +143,18 @@ class Turns:
     def _watch_oldest(self) -> None:
         since_ns = next((since_ns for _, since_ns in self._large.values()), None)
         if since_ns is not None:
-            left_ns = max(0, since_ns + PATIENCE_NS - self._clock.monotonic_ns())
-            self._timer = self._clock.call_later(left_ns / 1e9, self._look_at_oldest)
+            left_ns = max(0, since_ns + WAIT_NS_MAX - self._clock.monotonic_ns())
+            self._timer = self._clock.call_later(left_ns / 1e9, self._check_oldest)
 
-    def _look_at_oldest(self) -> None:
+    def _check_oldest(self) -> None:
         self._timer = None
         if not self._lacks_memory():
             return
         stream, (size, since_ns) = next(iter(self._large.items()))
-        if self._clock.monotonic_ns() >= since_ns + PATIENCE_NS:
+        if self._clock.monotonic_ns() >= since_ns + WAIT_NS_MAX:
             self._give_up(
                 stream,
-                f"the client has not read {size} bytes of events within {PATIENCE_NS // 10**9} s, and others"
+                f"the client has not read {size} bytes of events within {WAIT_NS_MAX // 10**9} s, and others"
                 " wait for that memory; watch again from the revision after the last one received",
             )
         self._watch_oldest()

@@ -114,16 +114,16 @@ def _fill(
     """Write all rows, the meta row last, and return the meta row."""
     with source.begin(buffers=True) as reading:
         rows = _records(reading, meta)
-        while portion := list(islice(rows, _ROWS_AT_ONCE)):
+        while batch := list(islice(rows, _ROWS_AT_ONCE)):
             with environment.begin(write=True) as txn:
                 size = 0
-                while portion:
+                while batch:
                     with txn.cursor() as cursor:
-                        _, added = cursor.putmulti(portion, overwrite=False, append=True)
-                    if added != len(portion):
-                        raise InvariantError(f"of {len(portion)} records, {added} were copied")
-                    size += sum(len(value) for _, value in portion)
-                    portion = list(islice(rows, _ROWS_AT_ONCE)) if size < _TRANSACTION_BYTES else []
+                        _, added = cursor.putmulti(batch, overwrite=False, append=True)
+                    if added != len(batch):
+                        raise InvariantError(f"of {len(batch)} records, {added} were copied")
+                    size += sum(len(value) for _, value in batch)
+                    batch = list(islice(rows, _ROWS_AT_ONCE)) if size < _TRANSACTION_BYTES else []
     with environment.begin(write=True, buffers=True) as txn:
         sealed = put_meta(txn, data_file, environment.stat()["psize"], meta, path)
         txn.put(HARD_STATE_KEY, format.encode_hard_state(hard_state))

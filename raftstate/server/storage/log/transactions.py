@@ -83,7 +83,7 @@ class LogTransactions:
     def close(self) -> None:
         """Close the environment. No other thread may be using it. Closing twice does nothing."""
         if self._unverified is not None:
-            self._unverified.let_go()
+            self._unverified.release()
         self._environment.close()
         if self._data_file >= 0:
             os.close(self._data_file)

@@ -94,7 +94,7 @@ class UnverifiedPart:
         """Make the verifying thread stop soon. Any thread may call it."""
         self._stopped = True
 
-    def let_go(self) -> None:
+    def release(self) -> None:
         """End the read transaction, whether or not everything is verified. No other thread may be
         verifying.
         """

@@ -332,7 +332,7 @@ def test_answers_of_transactions_count_in_a_session_by_their_size_in_memory(
 def test_a_search_for_due_leases_skips_a_limited_number_of_renewed_ones(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(leases, "_LOOKED_AT_ONCE_MAX", 10)
+    monkeypatch.setattr(leases, "_EXAMINED_AT_ONCE_MAX", 10)
     rig = Rig()
     rig.write(*(grant(n, id=n, ttl_ms=1_000) for n in range(1, 41)))
     table = rig.machine._leases

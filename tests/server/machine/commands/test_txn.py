@@ -358,14 +358,14 @@ def test_the_digest_does_not_cover_the_writes_of_a_refused_transaction() -> None
     assert digests[0] == digests[1]
 
 
-@pytest.mark.parametrize("looks_at_tables", [False, True])
+@pytest.mark.parametrize("reads_tables", [False, True])
 def test_pairs_that_are_too_large_undo_the_transaction(
-    monkeypatch: pytest.MonkeyPatch, looks_at_tables: bool
+    monkeypatch: pytest.MonkeyPatch, reads_tables: bool
 ) -> None:
     monkeypatch.setattr(budget, "ANSWERS_BYTES_MAX", 1_400)
     rig = rig_with_three_keys()
     rig.write(put(1, b"large", b"." * 900))
-    range_end = b"m" if looks_at_tables else b""
+    range_end = b"m" if reads_tables else b""
     for last in (op_put(b"large", prev_kv=True), op_delete(b"large", range_end, prev_kv=True)):
         fault = refused(rig, txn(9, (), [*WRITES, op_range(b"large"), last]))
         assert (fault.code, fault.field) == (Code.RESOURCE_EXHAUSTED, "prev_kv")

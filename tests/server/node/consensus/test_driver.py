@@ -358,12 +358,12 @@ def test_a_closed_cluster_refuses_a_transfer_through_a_node_that_does_not_know_t
     root = ChangeUsers(PutUser("root", ["admin"], is_new=True))
     leader.driver.submit(root, 1, 5_000 * MS, closed.append)
     cluster.run_until(lambda: closed)
-    heir = next(node for node in cluster.nodes.values() if node is not leader)
-    leader.driver.receive(heir.id, TransferLeader(heir.id))
+    successor = next(node for node in cluster.nodes.values() if node is not leader)
+    leader.driver.receive(successor.id, TransferLeader(successor.id))
     cluster.run_for(1)
     assert cluster.leader() is leader
-    heir.driver.transfer_leader(heir.id)
-    cluster.run_until(lambda: cluster.leader() is heir)
+    successor.driver.transfer_leader(successor.id)
+    cluster.run_until(lambda: cluster.leader() is successor)
 
 
 def test_a_follower_that_serves_reads_learns_of_a_commit_at_once() -> None:
@@ -438,14 +438,14 @@ def test_a_former_leader_applies_at_once_while_its_writes_wait(monkeypatch: pyte
 def test_a_leader_that_is_not_fit_to_lead_hands_over_and_does_not_stand_again() -> None:
     cluster = SimCluster(3, 22)
     unfit = cluster.elect()
-    unfit.driver.fitness.limit("disk", "its disk is full", may_lead=False)
+    unfit.driver.health.limit("disk", "its disk is full", may_lead=False)
     cluster.run_until(lambda: unfit.driver.raw.raft.state is not Role.LEADER, 0.3)
     for node in cluster.nodes.values():
         if node is not unfit:
             cluster.crash(node.id)
     cluster.run_for(5)
     assert unfit.driver.raw.raft.state is Role.FOLLOWER
-    unfit.driver.fitness.lift("disk")
+    unfit.driver.health.lift("disk")
     cluster.run_until(lambda: unfit.driver.raw.raft.state is Role.PRE_CANDIDATE, 2)
 
 

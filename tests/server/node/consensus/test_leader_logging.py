@@ -16,21 +16,21 @@ def test_a_node_logs_a_transfer_of_leadership_and_how_long_there_is_no_leader(
     for node in cluster.nodes.values():
         LeaderLogging(node.driver)
     leader = cluster.elect()
-    heir = next(node for node in cluster.nodes.values() if node is not leader)
+    successor = next(node for node in cluster.nodes.values() if node is not leader)
     cluster.run_for(0.2)
-    leader.driver.transfer_leader(heir.id)
-    cluster.run_until(lambda: cluster.leader() is heir)
+    leader.driver.transfer_leader(successor.id)
+    cluster.run_until(lambda: cluster.leader() is successor)
     cluster.run_for(0.2)
     assert [record.getMessage() for record in caplog.records] == [
-        f"leadership handed to n{heir.id} node={leader.id}"
+        f"leadership handed to n{successor.id} node={leader.id}"
     ]
     caplog.clear()
 
-    cluster.crash(heir.id)
-    cluster.run_until(lambda: cluster.leader() not in (None, heir))
+    cluster.crash(successor.id)
+    cluster.run_until(lambda: cluster.leader() not in (None, successor))
     assert caplog.records == []  # an election after a crash is not logged
     last = cluster.elect()
-    [other] = {*cluster.nodes} - {heir.id, last.id}
+    [other] = {*cluster.nodes} - {successor.id, last.id}
     cluster.crash(other)
     cluster.run_for(25)
     told = [record.getMessage() for record in caplog.records]

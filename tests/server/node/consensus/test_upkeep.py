@@ -129,7 +129,7 @@ def test_a_jump_of_the_wall_clock_moves_no_lease(offset_s: int) -> None:
 def test_many_due_leases_end_in_entries_of_bounded_size_and_each_ends_once(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(upkeep, "LOOK_NS", 0)  # the leader looks for due leases with each heartbeat
+    monkeypatch.setattr(upkeep, "CHECK_NS", 0)  # the leader looks for due leases with each heartbeat
     cluster = SimCluster(3, 3)
     leader = cluster.elect()
     ids = range(1, 2_501)
@@ -271,7 +271,7 @@ def test_a_leader_that_stalls_while_it_ends_a_lease_does_not_end_the_next_one_at
 def test_a_new_leader_does_not_count_the_time_for_which_the_old_one_stalled(seed: int) -> None:
     cluster = SimCluster(3, seed)
     leader = cluster.elect()
-    heir, third = (node for node in cluster.nodes.values() if node is not leader)
+    successor, third = (node for node in cluster.nodes.values() if node is not leader)
     granted(cluster, leader.id, 4_000)
     cluster.run_for(0.5)
     cluster.crash(third.id)
@@ -283,7 +283,7 @@ def test_a_new_leader_does_not_count_the_time_for_which_the_old_one_stalled(seed
     done(cluster, renewed)
     cluster.crash(leader.id)
     third.start()  # it has no lease until it has applied its log again
-    cluster.run_until(lambda: cluster.leader() is heir and has_lease(third))
+    cluster.run_until(lambda: cluster.leader() is successor and has_lease(third))
     assert ended_ms(cluster) >= asked_ms + 4_000
 
 
@@ -291,16 +291,16 @@ def test_a_new_leader_does_not_count_the_time_for_which_the_old_one_stalled(seed
 def test_a_follower_that_was_paused_and_then_leads_ends_no_lease_early(seed: int) -> None:
     cluster = SimCluster(3, seed)
     leader = cluster.elect()
-    heir = next(node for node in cluster.nodes.values() if node is not leader)
+    successor = next(node for node in cluster.nodes.values() if node is not leader)
     granted(cluster, leader.id, 4_000)
-    heir.pause()
+    successor.pause()
     for _ in range(3):
         cluster.run_for(1.7)
         asked_ms = cluster.time.now_ns // MS
         done(cluster, cluster.renew(leader.id, LEASE))
-    heir.resume()
-    leader.driver.transfer_leader(heir.id)
-    cluster.run_until(lambda: cluster.leader() is heir)
+    successor.resume()
+    leader.driver.transfer_leader(successor.id)
+    cluster.run_until(lambda: cluster.leader() is successor)
     assert asked_ms + 4_000 <= ended_ms(cluster) <= asked_ms + 4_000 + GRACE_NS // MS + LATE_MS_MAX
 
 

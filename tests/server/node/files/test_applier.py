@@ -312,9 +312,9 @@ async def test_while_disk_space_is_short_the_log_is_cut_almost_up_to_the_checkpo
     rig.applier.checkpoints.take()
     await until_durable(rig, 12)
     await until_cut(rig, 2)
-    rig.applier.log.mind_space(short=True)
+    rig.applier.log.set_space_short(short=True)
     await until_cut(rig, 10)
-    rig.applier.log.mind_space(short=False)
+    rig.applier.log.set_space_short(short=False)
 
 
 @pytest.mark.case(64)
@@ -339,7 +339,7 @@ async def test_the_log_is_not_cut_beyond_a_checkpoint_that_is_not_durable_yet(
             await rig.apply(rig.entry(rig.puts(["k"], b"%d" % number)))
         rig.applier.checkpoints.take()
         await rig.apply(rig.entry(rig.puts(["k"], b"last")))
-        rig.applier.log.mind_space(short=True)
+        rig.applier.log.set_space_short(short=True)
         behind_the_cut: asyncio.Future[BaseException | None] = asyncio.get_running_loop().create_future()
         rig.writer.compact(0, behind_the_cut.set_result)
         assert await behind_the_cut is None
@@ -348,7 +348,7 @@ async def test_the_log_is_not_cut_beyond_a_checkpoint_that_is_not_durable_yet(
         synced.set()
     await until_durable(rig, 12)
     await until_cut(rig, 12)
-    rig.applier.log.mind_space(short=False)
+    rig.applier.log.set_space_short(short=False)
 
 
 async def test_the_log_is_cut_again_if_space_becomes_short_during_a_cut(
@@ -365,12 +365,12 @@ async def test_the_log_is_cut_again_if_space_becomes_short_during_a_cut(
     async with asyncio.timeout(20):
         while not held:  # noqa: ASYNC110
             await asyncio.sleep(0.001)
-    rig.applier.log.mind_space(short=True)
+    rig.applier.log.set_space_short(short=True)
     assert len(held) == 1
     monkeypatch.setattr(rig.writer, "compact", compact)
     held[0]()
     await until_cut(rig, 10)
-    rig.applier.log.mind_space(short=False)
+    rig.applier.log.set_space_short(short=False)
 
 
 async def test_a_stop_during_a_checkpoint_is_clean_although_another_one_is_due(

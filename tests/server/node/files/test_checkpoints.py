@@ -134,7 +134,7 @@ def test_a_switch_to_another_state_waits_for_a_checkpoint_and_no_other_begins() 
     assert switched == [False]
     rig.checkpoints.take()
     assert not rig.checkpoints.is_under_way
-    rig.checkpoints.begin_anew()
+    rig.checkpoints.restart()
     rig.checkpoints.take()
     assert rig.checkpoints.is_under_way
 

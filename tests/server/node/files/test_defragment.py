@@ -34,7 +34,7 @@ class Rebuilder:
         self.state = state
         self.is_under_way = False
         self.held: list[int] = []
-        self.let_go = 0
+        self.released = 0
         self.outcome: Exception | None = None
         self.gate: asyncio.Event | None = None
         self.reached, self.ended = asyncio.Event(), asyncio.Event()
@@ -42,8 +42,8 @@ class Rebuilder:
     def hold_log(self, index: int) -> None:
         self.held.append(index)
 
-    def let_log_go(self) -> None:
-        self.let_go += 1
+    def release_log(self) -> None:
+        self.released += 1
 
     async def rebuild_from(self, prepared: PreparedGeneration, check: Callable[[int, int], None]) -> None:
         self.reached.set()
@@ -244,7 +244,7 @@ async def test_damage_found_during_the_copy_is_reported_and_the_log_is_released(
     result = await rig.rewrite()
     assert isinstance(result, RaftstateError)
     assert "is damaged" in str(result)
-    assert rig.rebuilder.let_go == 1
+    assert rig.rebuilder.released == 1
     assert [path.name for path in rig.directory.glob("state-*")] == ["state-1"]
 
 
@@ -274,7 +274,7 @@ async def test_a_stop_during_a_rewrite_leaves_the_old_files(
 async def test_a_large_file_that_is_half_free_is_rewritten_automatically(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(defragment, "AUTO_LOOK_S", 0.01)
+    monkeypatch.setattr(defragment, "AUTO_CHECK_S", 0.01)
     mostly_free(rig)
     size = rig.state.size_bytes()
     others = rig.make(size + 1), rig.make(0)
@@ -295,7 +295,7 @@ async def test_a_large_file_that_is_half_free_is_rewritten_automatically(
 async def test_a_failed_automatic_rewrite_is_not_repeated_at_once(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(defragment, "AUTO_LOOK_S", 0.005)
+    monkeypatch.setattr(defragment, "AUTO_CHECK_S", 0.005)
     mostly_free(rig)
     rig.rebuilder.outcome = FailedPreconditionError("no")
     own = rig.make(1)

@@ -191,12 +191,12 @@ def test_a_long_read_transaction_of_another_process_is_reported() -> None:
     now_ns = 0
     readers = OldReaders(lambda: now_ns)
     own, other = Reader(os.getpid(), "a", 5), Reader(1, "b", 5)
-    assert readers.look([own, other], 9) == ""
+    assert readers.check([own, other], 9) == ""
     now_ns = OLD_READER_NS - 1
-    assert readers.look([own, other], 9) == ""
+    assert readers.check([own, other], 9) == ""
     now_ns += 1
-    assert readers.look([own, other], 9).startswith("process 1 has been reading")
+    assert readers.check([own, other], 9).startswith("process 1 has been reading")
     # A reader that has moved on, and one that reads the newest transaction, are not reported.
-    assert readers.look([own, Reader(1, "b", 8)], 9) == ""
+    assert readers.check([own, Reader(1, "b", 8)], 9) == ""
     now_ns *= 3
-    assert readers.look([own, Reader(1, "b", 9)], 9) == ""
+    assert readers.check([own, Reader(1, "b", 9)], 9) == ""

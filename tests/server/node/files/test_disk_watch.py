@@ -39,9 +39,9 @@ class Watched(Rig):
         super().__init__(path)
         self.path = path
         self.free_bytes = 90 * MB
-        monkeypatch.setattr(disk_space, "LOOK_S", 0.01)
-        monkeypatch.setattr(disk_space, "LOOK_NEAR_S", 0.01)
-        monkeypatch.setattr(disk_space, "READERS_LOOKS", 1)
+        monkeypatch.setattr(disk_space, "POLL_S", 0.01)
+        monkeypatch.setattr(disk_space, "POLL_NEAR_S", 0.01)
+        monkeypatch.setattr(disk_space, "POLLS_PER_READER_CHECK", 1)
         monkeypatch.setattr(disk_space, "file_system", lambda _path: FileSystem(100 * MB, self.free_bytes))
         self.reserve = Reserve(path, MB)
         self.watch = DiskWatch(
@@ -88,7 +88,7 @@ async def test_the_floors_apply_from_the_start_and_end_by_themselves(node: Watch
     with pytest.raises(ResourceExhaustedError, match=r"node 1, the leader: 15\.\d MiB of room are left"):
         await node.put(b"a", b"1")
     await node.delete(b"a")
-    assert len(node.driver.fitness.alarms) == 1
+    assert len(node.driver.health.alarms) == 1
     node.free_bytes = 5 * MB
     await node.until(lambda: node.writes is Writes.NONE)
     with pytest.raises(ResourceExhaustedError, match="only reads go on"):
@@ -96,11 +96,11 @@ async def test_the_floors_apply_from_the_start_and_end_by_themselves(node: Watch
     async with reader(node, ReadConsistency.LINEARIZABLE) as state:
         assert state.get(b"a") is None
     # The only voter stays leader: it must take deletions once there is some room.
-    assert node.driver.fitness.may_lead
+    assert node.driver.health.may_lead
     node.free_bytes = 90 * MB
     await node.until(lambda: node.writes is Writes.ALL)
     await node.put(b"a", b"1")
-    assert node.driver.fitness.alarms == ()
+    assert node.driver.health.alarms == ()
 
 
 @pytest.mark.case(51)
@@ -118,7 +118,7 @@ async def test_while_disk_space_is_short_the_log_is_cut_closely(node: Watched) -
 async def test_many_writes_between_two_regular_checks_start_a_check_of_the_disk(
     node: Watched, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for name in ("LOOK_S", "LOOK_NEAR_S"):
+    for name in ("POLL_S", "POLL_NEAR_S"):
         monkeypatch.setattr(disk_space, name, 1_000)
     node.free_bytes = 22 * MB
     node.watch.start()
@@ -171,7 +171,7 @@ async def test_without_a_free_reader_slot_reads_fail_but_writes_and_the_node_go_
 
 @pytest.mark.case(55)
 async def test_the_reader_slot_of_a_process_that_died_is_freed_by_a_later_check(node: Watched) -> None:
-    node.watch._look_around()
+    node.watch._inspect()
     process = subprocess.Popen(  # noqa: ASYNC220 - it returns at once
         [sys.executable, "-c", READER, str(node.state.path)], stdout=subprocess.PIPE, text=True
     )
@@ -182,7 +182,7 @@ async def test_the_reader_slot_of_a_process_that_died_is_freed_by_a_later_check(
         process.kill()
         await asyncio.to_thread(process.communicate)
     assert process.pid in {each.pid for each in node.state.readers()[0]}
-    node.watch._look_around()
+    node.watch._inspect()
     assert process.pid not in {each.pid for each in node.state.readers()[0]}
 
 
@@ -200,9 +200,7 @@ async def test_a_long_reader_of_another_process_is_reported_and_its_slot_is_free
         assert await asyncio.to_thread(process.stdout.readline) == "reading\n"
         node.watch.start()
         await node.put(b"a", b"1")
-        await node.until(
-            lambda: any(f"process {process.pid} " in each for each in node.driver.fitness.alarms)
-        )
+        await node.until(lambda: any(f"process {process.pid} " in each for each in node.driver.health.alarms))
         assert node.watch.measured is not None
         assert node.watch.measured.room_bytes == 90 * MB
         process.send_signal(signal.SIGSTOP)
@@ -211,4 +209,4 @@ async def test_a_long_reader_of_another_process_is_reported_and_its_slot_is_free
         process.kill()
         await asyncio.to_thread(process.communicate)
     await node.until(lambda: process.pid not in {each.pid for each in node.state.readers()[0]})
-    await node.until(lambda: node.driver.fitness.alarms == ())
+    await node.until(lambda: node.driver.health.alarms == ())

@@ -6,7 +6,7 @@ from __future__ import annotations
 import pytest
 
 from chaos.sim.world.members import MemberCluster
-from raftstate.server.node.members.addresses import STRANGER_NS
+from raftstate.server.node.members.addresses import UNKNOWN_LEADER_NS
 from raftstate.server.node.peers.messages import AddMember, Announce
 from tests.server.node.members.rig import follower_of, write
 
@@ -134,11 +134,11 @@ def test_a_node_that_follows_a_leader_it_has_never_heard_of_says_what_to_do(
     leader = cluster.elect()
     node = cluster.nodes[leader.id % 3 + 1]
     cluster.run_until(lambda: node.driver.raw.raft.lead == leader.id)
-    cluster.run_for(STRANGER_NS / 1e9 + 1)
+    cluster.run_for(UNKNOWN_LEADER_NS / 1e9 + 1)
     assert "never heard of" not in caplog.text
     known = node.driver.applied
     others = tuple(member for member in known.members if member.id != leader.id)
     node.driver.applied = known._replace(members=others)
-    cluster.run_for(STRANGER_NS / 1e9 + 2)
+    cluster.run_for(UNKNOWN_LEADER_NS / 1e9 + 2)
     assert caplog.text.count("never heard of") == 1
     assert f"`raftstate member replace n{node.id} --out DIR`" in caplog.text

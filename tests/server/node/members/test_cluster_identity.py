@@ -101,7 +101,7 @@ def test_a_node_that_begins_alone_ends_no_other(id: int, machine_version: int) -
     cluster.run_for(1)
     assert [each.id for each in cluster.nodes.values() if each.running] == [1, 2, 3][: 2 if id == 3 else 3]
     # It refuses clients as long as it is called.
-    alarms = " ".join(node.driver.fitness.alarms)
+    alarms = " ".join(node.driver.health.alarms)
     assert f"raftstate member replace n{id}" in alarms
     assert "first start those that are stopped" in alarms
     outcomes = node.cluster.put(id, "k")
@@ -109,9 +109,9 @@ def test_a_node_that_begins_alone_ends_no_other(id: int, machine_version: int) -
     [refused] = outcomes
     assert isinstance(refused, Rejected)
     assert refused.applied_never
-    assert not node.driver.fitness.may_read
+    assert not node.driver.health.may_read
     node.cluster.run_for(CALLS_NS / 1e9 + 1)
-    assert node.driver.fitness.alarms == ()
+    assert node.driver.health.alarms == ()
 
 
 @pytest.mark.case(93)
@@ -193,7 +193,7 @@ def test_a_node_whose_state_is_in_doubt_ends_no_other() -> None:
     gone = next(node for node in cluster.nodes.values() if node is not leader)
     cluster.isolate(gone.id)
     cluster.changed(leader.id, RemoveMembers([f"n{gone.id}"]))
-    leader.driver.fitness.limit("state", "damaged", may_read=False)
+    leader.driver.health.limit("state", "damaged", may_read=False)
     assert not cluster.connects(gone, leader)
     assert cluster.refusals[-1] == (gone.id, f"node {gone.id} was removed from the cluster")
     cluster.run_for(1)

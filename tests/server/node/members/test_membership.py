@@ -467,7 +467,7 @@ def test_a_leader_hands_over_while_a_removal_waits_to_be_applied() -> None:
     cluster.change(leader.id, RemoveMembers([f"n{leaving}"]))
     cluster.run_until(lambda: leaving not in leader.driver.raw.raft.tracker.progress)
     assert leaving in leader.driver.applied.conf_state.voters
-    leader.driver.fitness.limit("disk", "full", may_lead=False)
+    leader.driver.health.limit("disk", "full", may_lead=False)
     other = next(id for id in cluster.ids if id not in (leader.id, leaving))
     cluster.run_until(lambda: leader.driver.raw.raft.lead == other)
 

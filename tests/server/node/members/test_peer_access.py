@@ -99,8 +99,8 @@ def test_an_empty_node_admits_all_peers_of_its_cluster_and_does_not_vote() -> No
     assert peer_access.admit(hello(1, to=4, cluster=78)).reason == Reason.WRONG_CLUSTER
     assert accepted_types(node, 1, 1) == set(MessageType) - set(COUNTED) - set(ASKED)
     assert set(SAID) <= accepted_types(node, 1, 1)
-    assert not node.driver.fitness.may_lead
-    assert "n4 is new to the cluster" in node.driver.fitness.alarms[0]
+    assert not node.driver.health.may_lead
+    assert "n4 is new to the cluster" in node.driver.health.alarms[0]
 
 
 @pytest.mark.case(18)

@@ -495,7 +495,7 @@ async def test_a_wiped_node_repeats_its_address_to_a_peer_that_dials_another_one
 async def test_a_wiped_node_logs_a_warning_if_its_answers_do_not_arrive(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(first_start, "TELL_FIRST_S", 0.3)
+    monkeypatch.setattr(first_start, "REPORT_FIRST_S", 0.3)
     monkeypatch.setattr(first_start, "SILENT_S", 0.1)
     [port] = free_ports(1)
 

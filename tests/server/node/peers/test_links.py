@@ -284,7 +284,7 @@ async def test_a_peer_with_a_new_address_is_dialled_there(pair: tuple[Links, Lin
 async def test_one_warning_is_logged_for_a_peer_that_is_unreachable_for_long(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(links, "MISSES_UNTIL_TOLD", 3)
+    monkeypatch.setattr(links, "MISSES_UNTIL_LOGGED", 3)
     caplog.set_level("DEBUG", links.__name__)
     one = Links(1, {2: "127.0.0.1:1"})
     await one.links.start("127.0.0.1", 0)

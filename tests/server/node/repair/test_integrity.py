@@ -104,14 +104,14 @@ def test_a_diverged_follower_serves_no_reads_and_is_rebuilt_from_the_majority(se
     diverge(odd)
     write_keys(cluster, prefix="after")
     cluster.run_until(lambda: odd.integrity.quarantined, 5)
-    assert not odd.driver.fitness.may_read
-    assert not odd.driver.fitness.may_lead
-    assert "differs from that of nodes" in odd.driver.fitness.why_not_read()
+    assert not odd.driver.health.may_read
+    assert not odd.driver.health.may_lead
+    assert "differs from that of nodes" in odd.driver.health.why_not_read()
     cluster.run_until(lambda: states_agree(cluster), 10)
-    assert (odd.rebuilds, odd.driver.fitness.alarms) == (1, ())
+    assert (odd.rebuilds, odd.driver.health.alarms) == (1, ())
     cluster.run_for(3)
     assert [node.rebuilds for node in cluster.nodes.values() if node is not odd] == [0, 0]
-    assert all(node.driver.fitness.alarms == () for node in cluster.nodes.values())
+    assert all(node.driver.health.alarms == () for node in cluster.nodes.values())
     assert value_at(odd, "after3") == b"3"
 
 
@@ -124,7 +124,7 @@ def test_a_diverged_leader_serves_no_reads_hands_over_and_is_rebuilt(seed: int) 
     diverge(leader)
     write_keys(cluster, 3, "then")
     cluster.run_until(lambda: leader.integrity.quarantined, 5)
-    assert not leader.driver.fitness.may_read
+    assert not leader.driver.health.may_read
     pending = cluster.put(leader.id, "late", "x")
     cluster.run_until(lambda: leader.driver.raw.raft.state is not Role.LEADER, 2)
     cluster.run_until(lambda: pending, 5)
@@ -159,7 +159,7 @@ def test_a_quarantined_leader_does_not_return_the_result_of_a_write() -> None:
     write_keys(cluster, 3)
     outcomes = cluster.put(leader.id, "late", "x")
     leader.driver.turn()
-    leader.driver.fitness.limit("state", "odd", may_lead=False, may_read=False)
+    leader.driver.health.limit("state", "odd", may_lead=False, may_read=False)
     cluster.run_until(lambda: outcomes)
     assert isinstance(outcomes[0], Rejected)
     assert (outcomes[0].fault.code, outcomes[0].applied_never) == (Code.UNKNOWN_OUTCOME, False)
@@ -178,7 +178,7 @@ def test_if_all_states_differ_every_node_raises_an_alarm_and_none_is_rebuilt(see
     cluster.run_for(5)
     assert [node.rebuilds for node in cluster.nodes.values()] == [0, 0, 0]
     assert not any(node.integrity.quarantined for node in cluster.nodes.values())
-    assert all("no majority" in "".join(node.driver.fitness.alarms) for node in cluster.nodes.values())
+    assert all("no majority" in "".join(node.driver.health.alarms) for node in cluster.nodes.values())
     assert all(map(was_applied, write_keys(cluster, 3, "still")))
 
 
@@ -189,7 +189,7 @@ def test_if_the_states_of_two_voters_differ_neither_is_rebuilt() -> None:
     write_keys(cluster, prefix="after")
     cluster.run_for(5)
     assert [node.rebuilds for node in cluster.nodes.values()] == [0, 0]
-    assert all("no majority" in "".join(node.driver.fitness.alarms) for node in cluster.nodes.values())
+    assert all("no majority" in "".join(node.driver.health.alarms) for node in cluster.nodes.values())
 
 
 def test_two_of_five_nodes_that_diverged_in_different_ways_are_both_rebuilt() -> None:
@@ -217,7 +217,7 @@ def test_a_diverged_node_that_restarts_during_its_repair_is_still_rebuilt(seed: 
     odd.start()
     cluster.run_until(lambda: states_agree(cluster), 20)
     assert odd.rebuilds >= 1
-    assert odd.driver.fitness.may_read
+    assert odd.driver.health.may_read
 
 
 def test_a_node_with_a_recorded_quarantine_serves_no_reads_from_its_start_on() -> None:
@@ -226,7 +226,7 @@ def test_a_node_with_a_recorded_quarantine_serves_no_reads_from_its_start_on() -
     odd.distrusted = "a row was damaged"
     cluster.crash(odd.id)
     odd.start()
-    assert not odd.driver.fitness.may_read
+    assert not odd.driver.health.may_read
     cluster.run_until(lambda: states_agree(cluster), 20)
     assert (odd.rebuilds, odd.distrusted) == (1, "")
 
@@ -281,7 +281,7 @@ def test_a_lagging_node_is_compared_at_old_indexes_and_does_not_count_as_diverge
     cluster.run_until(lambda: states_agree(cluster), 10)
     cluster.run_for(3)
     assert [node.rebuilds for node in cluster.nodes.values()] == [0, 0, 0]
-    assert all(node.driver.fitness.alarms == () for node in cluster.nodes.values())
+    assert all(node.driver.health.alarms == () for node in cluster.nodes.values())
     assert late.integrity.exchange.agreed_index > 0
 
 
@@ -315,9 +315,9 @@ def test_a_copy_that_is_damaged_on_its_way_is_refused_and_another_one_is_request
         node.damage_snapshots = True
     diverge(odd)
     write_keys(cluster, prefix="after")
-    cluster.run_until(lambda: "the last attempt failed" in "".join(odd.driver.fitness.alarms), 20)
+    cluster.run_until(lambda: "the last attempt failed" in "".join(odd.driver.health.alarms), 20)
     assert odd.rebuilds == 0
-    assert not odd.driver.fitness.may_read
+    assert not odd.driver.health.may_read
     for node in sources:
         node.damage_snapshots = False
     cluster.run_until(lambda: odd.rebuilds and states_agree(cluster), 60)
@@ -373,9 +373,9 @@ def test_a_copy_that_is_older_than_requested_is_not_used(monkeypatch: pytest.Mon
     odd, _ = diverged_node_with_a_cut_log(cluster)
     used: list[object] = []
     monkeypatch.setattr(odd.integrity._repair, "rebuild", lambda copy, _check, _done: used.append(copy))
-    cluster.run_until(lambda: used or "the last attempt failed" in "".join(odd.driver.fitness.alarms), 20)
+    cluster.run_until(lambda: used or "the last attempt failed" in "".join(odd.driver.health.alarms), 20)
     assert used == []
-    assert "or later was asked for" in "".join(odd.driver.fitness.alarms)
+    assert "or later was asked for" in "".join(odd.driver.health.alarms)
 
 
 class Copy(NamedTuple):
@@ -424,7 +424,7 @@ def test_after_many_failed_attempts_the_alarm_names_the_command_for_a_replacemen
         node.damage_snapshots = True
     diverge(odd)
     write_keys(cluster, prefix="after")
-    cluster.run_until(lambda: "raftstate member replace" in "".join(odd.driver.fitness.alarms), 400)
+    cluster.run_until(lambda: "raftstate member replace" in "".join(odd.driver.health.alarms), 400)
     assert odd.rebuilds == 0
 
 

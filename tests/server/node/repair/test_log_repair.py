@@ -66,7 +66,7 @@ def acknowledgements(node: SimNode) -> list[int]:
 
 
 def is_repaired(node: SimNode) -> Callable[[], bool]:
-    return lambda: not node.storage.rotten and not node.driver.fitness.alarms
+    return lambda: not node.storage.rotten and not node.driver.health.alarms
 
 
 def agree(cluster: SimCluster) -> None:
@@ -94,10 +94,10 @@ def test_a_followers_damaged_records_come_back_from_its_peers(which: str) -> Non
         "all": [*range(1, last + 1)],
     }[which]
     restart_damaged(cluster, follower, *chosen)
-    assert not follower.driver.fitness.may_lead
-    assert "nothing needs to be done" in follower.driver.fitness.alarms[0]
+    assert not follower.driver.health.may_lead
+    assert "nothing needs to be done" in follower.driver.health.alarms[0]
     cluster.run_until(is_repaired(follower))
-    assert follower.driver.fitness.may_lead
+    assert follower.driver.health.may_lead
     agree(cluster)
 
 
@@ -362,7 +362,7 @@ def test_a_sole_voter_with_damage_says_what_to_do_and_does_not_lead() -> None:
     node.start()
     cluster.run_for(2)
     assert node.driver.raw.raft.state is Role.FOLLOWER
-    assert "raftstate recover DIR --accept-loss" in node.driver.fitness.alarms[0]
+    assert "raftstate recover DIR --accept-loss" in node.driver.health.alarms[0]
 
 
 @pytest.mark.parametrize("what", ["another anchor", "another entry", "too many", "not asked for"])

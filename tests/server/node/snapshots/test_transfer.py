@@ -181,10 +181,10 @@ def test_a_damaged_snapshot_is_refused_and_another_one_is_made() -> None:
     behind.start()
     cluster.run_until(lambda: leader.snapshots_made >= 2, seconds=60)
     assert behind.installed == []
-    assert any("damaged" in alarm for alarm in behind.driver.fitness.alarms)
+    assert any("damaged" in alarm for alarm in behind.driver.health.alarms)
     leader.damage_snapshots = False
     healthy(cluster)
-    assert behind.driver.fitness.alarms == ()
+    assert behind.driver.health.alarms == ()
 
 
 def test_a_leader_whose_snapshot_is_damaged_scrubs_its_state_soon(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -223,24 +223,24 @@ def test_a_follower_without_disk_space_raises_an_alarm_and_gets_the_snapshot_lat
     cluster, behind = cluster_with_one_behind(13)
     behind.start()
     behind.disk_is_full = True
-    cluster.run_until(lambda: behind.driver.fitness.alarms, seconds=20)
-    assert "the disk is full" in behind.driver.fitness.alarms[0]
-    assert behind.driver.fitness.may_read
+    cluster.run_until(lambda: behind.driver.health.alarms, seconds=20)
+    assert "the disk is full" in behind.driver.health.alarms[0]
+    assert behind.driver.health.may_read
     cluster.run_for(5)
     behind.disk_is_full = False
     healthy(cluster)
-    assert behind.driver.fitness.alarms == ()
+    assert behind.driver.health.alarms == ()
     assert cluster.elect().snapshots_made <= 2
 
 
 def test_a_quarantined_leader_offers_no_snapshot() -> None:
     cluster, behind = cluster_with_one_behind(14)
     leader = cluster.elect()
-    leader.driver.fitness.limit("state", "it differs from the others'", may_read=False)
+    leader.driver.health.limit("state", "it differs from the others'", may_read=False)
     behind.start()
     cluster.run_for(3)
     assert leader.snapshots_made == 0
-    leader.driver.fitness.lift("state")
+    leader.driver.health.lift("state")
     healthy(cluster)
 
 

@@ -10,7 +10,7 @@ from raftstate.errors import ClosedError, ResourceExhaustedError
 from raftstate.server.node.service import WatchNews
 from raftstate.server.node.watch.pending import WatchLimits
 from raftstate.server.node.watch.stream import Watches
-from raftstate.server.node.watch.turns import PATIENCE_NS
+from raftstate.server.node.watch.turns import WAIT_NS_MAX
 from raftstate.server.node.watch.waiting import Later
 from tests.server.node.watch.rig import WatchRig, created, spec
 
@@ -119,7 +119,7 @@ async def test_a_stream_that_does_not_read_large_news_is_closed_once_others_have
     rig.settle()
     tasks = read_all(streams[:2])
     await turns(rig)
-    rig.clock.advance(2 * PATIENCE_NS / 1e9)
+    rig.clock.advance(2 * WAIT_NS_MAX / 1e9)
     await turns(rig)
     assert not any(task.done() for task in given_up)  # no other stream waited
     tasks += read_all(streams[2:])
@@ -189,7 +189,7 @@ async def test_a_slow_reader_is_not_closed_while_there_is_memory() -> None:
     tasks = read_all([slow])
     await turns(rig)
     assert done(tasks) == [0]
-    rig.clock.advance(2 * PATIENCE_NS / 1e9)
+    rig.clock.advance(2 * WAIT_NS_MAX / 1e9)
     # Each turn of the loop serves one stream, so the others wait for a turn and not for memory.
     given_up = asyncio.create_task(slow.until_given_up())
     tasks += read_all(others)

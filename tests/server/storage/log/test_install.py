@@ -57,7 +57,7 @@ def test_appends_before_and_after_an_install_are_not_merged(loop: Loop, held: He
     install(loop, 50, 2, HardState(2, 2, 50), lambda: last_before.append(loop.log._meta.last_index))
     loop.append("c", run(51, 52, term=2))
     loop.append("d", run(53, 53, term=2), HardState(2, 2, 51))
-    held.let_go(4)
+    held.release(4)
     assert loop.run_until(6) == [(name, None) for name in ("hold", "a", "b", "install", "c", "d")]
     assert last_before == [6], "earlier appends must be in the log when the state is published"
     assert held.commits == 4
@@ -72,7 +72,7 @@ def test_two_installs_in_a_row_are_done_in_order(loop: Loop, held: HeldCommits) 
     held.wait_for_one()
     install(loop, 50, 2, HardState(2, 2, 50), lambda: published.append(50))
     install(loop, 60, 2, HardState(2, 2, 60), lambda: published.append(60))
-    held.let_go(3)
+    held.release(3)
     assert loop.run_until(3) == [("hold", None), ("install", None), ("install", None)]
     assert published == [50, 60]
     assert content(loop.log) == (HardState(2, 2, 60), 61, [])
@@ -109,7 +109,7 @@ def test_a_commit_index_alone_is_not_reported_before_the_install_that_it_follows
     held.wait_for_one()
     loop.append("commit", [], HardState(1, 1, 50))
     assert loop.reports == []
-    held.let_go()
+    held.release()
     assert loop.run_until(2) == [("install", None), ("commit", None)]
 
 
@@ -129,7 +129,7 @@ def test_a_failed_install_fails_all_later_writes(
 
     held = loop.hold_commits(monkeypatch)
     held.error = OSError(errno.EIO, "Input/output error")
-    held.let_go(10)
+    held.release(10)
     install(loop, 50, 2, HardState(2, 2, 50), publish)
     install(loop, 60, 2, HardState(2, 2, 60), lambda: published.append(60))
     loop.append("later", run(61, 61, term=2))
@@ -148,7 +148,7 @@ def test_an_install_after_a_failed_append_is_not_begun(loop: Loop, held: HeldCom
     loop.append("failing", run(1, 1), HardState(1, 1, 0))
     held.wait_for_one()
     install(loop, 50, 2, HardState(2, 2, 50), lambda: published.append(50))
-    held.let_go()
+    held.release()
     assert [type(error) for _, error in loop.run_until(2)] == [StorageError] * 2
     assert published == []
 
@@ -165,7 +165,7 @@ def test_a_waiting_compaction_does_not_cut_behind_the_boundary_of_a_later_instal
     held.wait_for_one()
     install(loop, 3_000, 2, HardState(2, 2, 3_000))
     loop.append("more", run(3_001, 3_002, term=2))
-    held.let_go(10)
+    held.release(10)
     reports = loop.run_until(4)
     assert sorted(reports[1:], key=str) == [("compacted", None), ("install", None), ("more", None)]
     assert content(loop.log) == (HardState(2, 2, 3_000), 3_001, run(3_001, 3_002, term=2))
@@ -176,7 +176,7 @@ def test_an_install_that_waits_is_done_before_the_writer_ends(loop: Loop, held: 
     held.wait_for_one()
     install(loop, 50, 2, HardState(2, 2, 50))
     loop.append("b", run(51, 51, term=2))
-    held.let_go(3)
+    held.release(3)
     loop.writer.close()
     assert loop.run_until(3) == [("a", None), ("install", None), ("b", None)]
     with pytest.raises(ClosedError):

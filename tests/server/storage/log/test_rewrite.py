@@ -250,7 +250,7 @@ def test_a_rewrite_that_waits_when_the_writer_is_closed_gets_an_error(
     loop.append("first", run(1, 2), HardState(1, 1, 0))
     held.wait_for_one()
     loop.writer.rewrite(loop.report("rewritten"))
-    held.let_go(9)
+    held.release(9)
     loop.close()
     reports = dict(loop.reports)
     assert isinstance(reports["rewritten"], ClosedError)

@@ -34,7 +34,7 @@ def test_all_waiting_appends_are_written_in_one_transaction_and_reported_in_orde
     before = transaction_id(loop.log)
     for index in range(2, 102):
         loop.append(str(index), run(index, index))
-    held.let_go(2)
+    held.release(2)
     assert loop.run_until(101) == [("first", None)] + [(str(index), None) for index in range(2, 102)]
     assert held.commits == 2
     assert transaction_id(loop.log) == before + 2
@@ -49,7 +49,7 @@ def test_later_truncations_of_a_group_replace_earlier_entries(loop: Loop, held: 
     loop.append("b", run(7, 8, term=3), HardState(3, 2, 1))
     loop.append("c", [])
     loop.append("d", run(9, 9, term=3), HardState(3, 2, 2))
-    held.let_go(2)
+    held.release(2)
     assert loop.run_until(5) == [(name, None) for name in ("hold", "a", "b", "c", "d")]
     assert held.commits == 2
     expected = (HardState(3, 2, 2), 1, run(1, 6) + run(7, 9, term=3))
@@ -128,10 +128,10 @@ def test_a_failed_write_fails_all_waiting_and_all_later_ones(
     held.wait_for_one()
     loop.append("waiting", run(4, 4))
     loop.append("commit", [], HardState(1, 1, 1))
-    held.let_go()
+    held.release()
     loop.run_until(4)
     held.error = None
-    held.let_go(10)
+    held.release(10)
     loop.append("later", run(3, 3))
     reports = loop.run_until(5)
     assert [name for name, _ in reports] == ["good", "failing", "waiting", "commit", "later"]
@@ -166,13 +166,13 @@ def test_on_a_full_disk_the_same_group_is_tried_until_there_is_room_and_later_on
         if number == 1:
             loop.append("second", run(3, 3), HardState(2, 2, 1))
             assert "No space left on device" in (loop.writer.full or "")
-        held.let_go()
+        held.release()
     held.wait_for_one()
     assert loop.posted.empty()
     assert loop.reports == []
     assert loop.writer.outstanding_since_ns == 1_000
     held.error = None
-    held.let_go(2)
+    held.release(2)
     assert loop.run_until(2) == [("first", None), ("second", None)]
     assert held.commits == 2
     assert loop.writer.full is None
@@ -214,10 +214,10 @@ def test_reserved_space_is_released_before_a_write_waits_for_room(
     held.error = full()
     loop.append("vote", [], HardState(1, 1, 0))
     held.wait_for_one()
-    held.let_go()
+    held.release()
     held.wait_for_one()
     held.error = None
-    held.let_go()
+    held.release()
     assert loop.run_until(1) == [("vote", None)]
     assert loop.log.last_hard_state == HardState(1, 1, 0)
 
@@ -238,10 +238,10 @@ def test_a_compaction_may_make_the_room_that_groups_wait_for(
         loop.append(name, run(11, 11), HardState(1, 1, 7))
     # The log is compacted up to the applied index, which is beyond the commit index of the waiting groups.
     loop.writer.compact(8, loop.report("compacted"))
-    held.let_go()
+    held.release()
     held.wait_for_one()  # the commit of the compaction, which comes before the next attempt
     held.error = None
-    held.let_go(2 + len(later))
+    held.release(2 + len(later))
     reports = loop.run_until(3 + len(later))
     assert reports[1:] == [(name, None) for name in ("compacted", "waiting", *later)]
     assert content(loop.log) == (HardState(1, 1, 8), 9, run(9, 10 + len(later)))
@@ -255,13 +255,13 @@ def test_a_compaction_that_meets_a_full_disk_reports_it_and_the_writer_continues
     loop.run_until(1)
     held = loop.hold_commits(monkeypatch)
     held.error = full()
-    held.let_go()
+    held.release()
     loop.writer.compact(5, loop.report("compacted"))
     _, error = loop.run_until(2)[1]
     assert isinstance(error, StorageError)
     assert is_full(error)
     held.error = None
-    held.let_go()
+    held.release()
     loop.append("more", run(10, 10))
     assert loop.run_until(3)[2] == ("more", None)
 
@@ -269,7 +269,7 @@ def test_a_compaction_that_meets_a_full_disk_reports_it_and_the_writer_continues
 @pytest.mark.usefixtures("impatient")
 def test_writes_that_wait_for_room_fail_when_the_writer_is_closed(loop: Loop, held: HeldCommits) -> None:
     held.error = full()
-    held.let_go(1_000)
+    held.release(1_000)
     loop.append("first", run(1, 1))
     held.wait_for_one()
     loop.append("second", run(2, 2))
@@ -304,10 +304,10 @@ def test_the_start_of_the_oldest_outstanding_append_is_known(
     loop.now_ns = 2_000
     loop.append("b", run(2, 2))
     assert loop.writer.outstanding_since_ns == 1_000
-    held.let_go()
+    held.release()
     loop.run_until(1)
     assert loop.writer.outstanding_since_ns == 2_000
-    held.let_go()
+    held.release()
     loop.run_until(2)
     assert loop.writer.outstanding_since_ns is None
 
@@ -330,10 +330,10 @@ def test_an_append_that_waited_for_an_earlier_one_is_outstanding_since_the_end_o
     held.wait_for_one()
     loop.append("b", run(2, 2))
     loop.now_ns = 5_000
-    held.let_go()
+    held.release()
     held.wait_for_one()
     assert loop.writer.outstanding_since_ns == 5_000
-    held.let_go()
+    held.release()
 
 
 def test_large_appends_are_split_into_several_transactions(
@@ -347,10 +347,10 @@ def test_large_appends_are_split_into_several_transactions(
         loop.append(f"{index}", [Entry(index, 1, EntryType.NORMAL, b"v" * 1_000)])
     written = []
     for _ in range(2):
-        held.let_go()
+        held.release()
         held.wait_for_one()
         written.append(loop.writer.writing_bytes)
-    held.let_go()
+    held.release()
     assert [name for name, _ in loop.run_until(7)] == ["first", *"234567"]
     assert written == [3_000, 3_000]
     assert held.commits == 3
@@ -366,7 +366,7 @@ def test_a_compaction_runs_in_slices_with_appends_between_them(
     loop.writer.compact(last - 5, loop.report("compacted"))
     held.wait_for_one()
     loop.append("between", run(last + 1, last + 1))
-    held.let_go(4)
+    held.release(4)
     assert loop.run_until(3)[1:] == [("between", None), ("compacted", None)]
     assert held.commits == 4
     assert content(loop.log) == (HardState(1, 1, last), last - 4, run(last - 4, last + 1))
@@ -399,7 +399,7 @@ def test_a_close_writes_the_waiting_appends_and_then_refuses_new_ones(loop: Loop
     loop.append("a", run(1, 1))
     held.wait_for_one()
     loop.append("b", run(2, 2))
-    held.let_go(2)
+    held.release(2)
     loop.writer.close()
     assert loop.reports == []
     assert loop.run_until(2) == [("a", None), ("b", None)]
@@ -417,7 +417,7 @@ def test_a_close_raises_the_error_of_a_failed_last_write(loop: Loop, monkeypatch
     loop.run_until(2)
     held = loop.hold_commits(monkeypatch)
     held.error = OSError(errno.ENOSPC, "No space left on device")
-    held.let_go()
+    held.release()
     with pytest.raises(StorageError, match="No space left on device"):
         loop.writer.close()
     loop.writer.close()
