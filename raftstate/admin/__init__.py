@@ -1,1 +1,1 @@
-"""What operators do to a store from outside: backups, diagnosis, and work on a stopped node."""
+"""Tools for operators: backups, diagnosis, and work on a stopped node."""

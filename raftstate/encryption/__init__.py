@@ -5,6 +5,6 @@
     values          sealed by an owner's key                `sealing`
 
 The store has a key of its own, for the values that belong to no owner. `client` seals each value on its way
-out and opens it on its way in, so the models only say whose a row is (`models/base/ownership.py`). A row
+out and opens it on its way in, so the models only name a row's owner (`models.base.ownership`). A row
 whose owner was forgotten looks deleted, until a sweep deletes it (`forgetting`).
 """

@@ -1,4 +1,4 @@
-"""What `raftstate keys` does to the keys of a store: makes, lists and rotates them."""
+"""Creates, lists and rotates a store's keys, for `raftstate keys`."""
 
 from __future__ import annotations
 

@@ -130,7 +130,7 @@ class RaftSessionStore:
     async def load(self, key: Mapping[str, Any]) -> list[Any] | None:
         """Return the entries of a transcript in their order; None: there is none.
 
-        A run begins with this call. So appends keep to the owner's key that it finds, or may begin anew.
+        A run begins with this call. So appends keep to the owner's key that it finds, or may start over.
         """
         store = self._store if key.get("subpath") else self._sessions.keep(_session(key), self._owner)
         while True:

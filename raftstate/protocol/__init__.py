@@ -1,3 +1,1 @@
-"""What a client can ask a cluster for, and what it gets: arguments, their limits, and results. Nothing here
-sends anything.
-"""
+"""Requests and results that clients and nodes share, and the limits of arguments."""

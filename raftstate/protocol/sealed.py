@@ -1,4 +1,4 @@
-"""What all clients know of encryption: whose a value is, and how a sealed one begins.
+"""The parts of encryption that all clients need: a value's owner, and the prefix of sealed values.
 
 `raftstate.encryption` has the rest.
 """

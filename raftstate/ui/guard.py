@@ -112,7 +112,7 @@ class Guard:
         """Give a browser the cookie of a new login. Raises as `Visitors.with_token`."""
         secret = await self._visitors.log_in(token)
         self._visitors.log_out(request.cookies.get(self._cookie, ""))
-        # A proxy says so. Whoever lies here only keeps their own cookie from being sent.
+        # A proxy says so. A caller that lies here only keeps its own cookie from being sent.
         is_https = "https" in (request.url.scheme, request.headers.get("x-forwarded-proto"))
         response.set_cookie(self._cookie, secret, LOGIN_S, secure=is_https, httponly=True, samesite="strict")
 

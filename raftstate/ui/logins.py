@@ -29,7 +29,7 @@ _IDLE_S = 900
 
 
 class Visitor:
-    """Somebody who looks at pages, with the client that has their rights."""
+    """A user of the pages, with a client that has their rights."""
 
     def __init__(self, client: AsyncClient, url: str | None) -> None:
         self.client = client

@@ -44,7 +44,9 @@ class Settings(NamedTuple):
 
 
 def check(settings: Settings) -> None:
-    """Raise an error if the settings are wrong, would let strangers in, or would show them tokens."""
+    """Raise an error if the settings are wrong, would admit unauthenticated callers, or would expose
+    tokens.
+    """
     if settings.app is not None and not settings.app.is_dir():
         raise ConfigError(f"--app takes a folder with your pages, and {settings.app} is none")
     if not (is_loopback(settings.host) or settings.https or settings.insecure):

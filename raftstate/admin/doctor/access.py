@@ -79,7 +79,7 @@ def judge_plain(nodes: Sequence[str]) -> Finding:
 
 
 def judge_ports(settings: NodeSettings) -> Finding:
-    """Say whether a node with these settings lets strangers in."""
+    """Say whether a node with these settings admits unauthenticated callers."""
     check = "network"
     if settings.tls_optional:
         return warning(

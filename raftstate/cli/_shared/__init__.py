@@ -1,1 +1,1 @@
-"""What several commands need: options, output and signals."""
+"""Helpers that commands share: options, output and signals."""

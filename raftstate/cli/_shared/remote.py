@@ -1,4 +1,4 @@
-"""What all commands that use a cluster have in common: its address, the timeout, and how they print."""
+"""Options of all commands that use a cluster: its address, the timeout, and the output format."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""What several integrations need."""
+"""Helpers that integrations share."""

@@ -1,4 +1,4 @@
-"""What the config of a call to a LangGraph saver says: which place it names, and who calls."""
+"""Reads the config of a call to a LangGraph saver: the namespace that it names, and the caller."""
 
 from __future__ import annotations
 

@@ -39,9 +39,9 @@ _RECENT_MAX = 32
 to it.
 """
 _KEPT_BYTES_MAX = 64 << 10
-"""Larger pieces, such as images, are not kept in memory."""
+"""Larger chunks, such as images, are not kept in memory."""
 _GOT_MAX = 100
-"""Pieces that are read one by one. If more are missing, all of the place are read."""
+"""At most this many chunks are read one by one. If more are missing, all of the namespace's are read."""
 _READ_AHEAD = 32
 """Checkpoints that are read at once, since each is a difference to some of those just before it."""
 _LINE_READ_AHEAD = 200
@@ -231,7 +231,7 @@ class Reader:
             following = loaded.chain[-1].parent
 
     async def writes(self, place: Namespace, ids: Collection[str]) -> dict[str, Written]:
-        """Return what tasks wrote after some checkpoints, without its pieces."""
+        """Return what tasks wrote after some checkpoints, without its chunks."""
         found: dict[str, Written] = {each: [] for each in ids}
         starts, ends = zip(*map(place.writes_span, ids), strict=True)
         async for row in scan(self.store, min(starts), max(ends)):
@@ -243,7 +243,7 @@ class Reader:
         return found
 
     async def filled(self, place: Namespace, trees: Sequence[Tree]) -> list[Tree]:
-        """Return trees with their pieces. Raises DataLossError if one is missing."""
+        """Return trees with their chunks. Raises DataLossError if one is missing."""
         chunks = await self._with_chunks(place, {name for tree in trees for name in names_in(tree)})
         return [fill(tree, chunks) for tree in trees]
 
@@ -277,7 +277,7 @@ class Reader:
         except DataLossError:
             if await self.store.get(place.checkpoint_key(checkpoint_id)) is not None:
                 raise
-            return None  # it was removed just now, and its pieces with it
+            return None  # it was removed just now, and its chunks with it
         if checkpoint_id == head.id:
             self._remember(place, loaded, {})
         return CheckpointEntry(place, loaded.id, loaded.chain[-1].parent, content, filled, *head)
@@ -314,7 +314,7 @@ class Reader:
         return {link.id: link for _, link in map(read_checkpoint, rows.kvs)}
 
     async def _with_chunks(self, place: Namespace, names: set[bytes]) -> Chunks:
-        """Return pieces of a place, these among them. The content behind a name never changes."""
+        """Return chunks of a place, these among them. The content behind a name never changes."""
         known = self._chunks.get(place, {})
         missing = names - known.keys()
         if len(missing) > _GOT_MAX:

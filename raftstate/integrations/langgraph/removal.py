@@ -75,8 +75,8 @@ async def _unchanged(store: Store, place: Namespace) -> tuple[str | None, raftst
 
 
 async def _try_sweep(store: Store, place: Namespace) -> bool:
-    """Delete the pieces and messages that no checkpoint or write refers to. Whoever refers to a piece later
-    stores it again, unless an existing checkpoint has it.
+    """Delete the chunks and messages that no checkpoint or write refers to. A write that refers to a chunk
+    later stores it again, unless an existing checkpoint has it.
     """
     _, unchanged = await _unchanged(store, place)
     chunks = scan(store, *span(place.thread, CHUNK, place.namespace), keys_only=True)
@@ -97,7 +97,7 @@ async def _try_sweep(store: Store, place: Namespace) -> bool:
             for name in names_in(write.value):
                 found.pop(name, None)
     messages, used = await unread(store, place, pointers)
-    # Messages first, so that each that is there has its piece.
+    # Messages first, so that every remaining one has its chunk.
     gone = [*messages, *(row for name, row in found.items() if name not in used)]
     changes = [Change((unmoved(row.key, row),), (raftstate.Delete(row.key),)) for row in gone]
     return await commit_all(store, changes, unchanged)

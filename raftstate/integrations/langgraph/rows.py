@@ -71,7 +71,7 @@ class Namespace(NamedTuple):
         return pack((KIND, self.thread, WRITE, self.namespace, _descending(checkpoint_id), _short(task)))
 
     def chunk_key(self, name: bytes) -> bytes:
-        """Return the key of a piece."""
+        """Return the key of a chunk."""
         return pack((KIND, self.thread, CHUNK, self.namespace, name))
 
     def writes_span(self, checkpoint_id: str) -> tuple[bytes, bytes]:
@@ -234,7 +234,7 @@ class CheckpointEntry(NamedTuple):
         place: where it stands.
         id: of the checkpoint.
         parent: id of the one before it; None: it is the first.
-        content: without names of pieces.
+        content: without names of chunks.
         writes: (task, path, write), in the order in which the graph applies them.
         head: id of the newest checkpoint of its place when this one was read.
         turn: revision of the row that says who stored something last, as it was then; 0: there was none.
@@ -260,7 +260,7 @@ def transcript_name(row: Row) -> str:
 
 
 def chunk_name(row: Row) -> bytes:
-    """Return the name of a piece."""
+    """Return the name of a chunk."""
     return cast(bytes, unpack(row.key)[-1])
 
 
@@ -270,7 +270,7 @@ def write_row(content: msgspec.Struct, what: str, chunks_bytes: int = 0) -> byte
     Args:
         content: of the row.
         what: what that is.
-        chunks_bytes: the size of its pieces that are stored in the same transaction.
+        chunks_bytes: the size of its chunks that are stored in the same transaction.
     """
     value = shrink(msgspec.msgpack.encode(content))
     _check_size(len(value) + chunks_bytes, what, "writes")

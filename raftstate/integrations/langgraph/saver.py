@@ -302,7 +302,7 @@ class AsyncRaftSaver(BaseCheckpointSaver):
             )
 
     def _pack(self, value: Any) -> Tree:
-        # Encrypted values have different bytes each time, so cutting them into pieces saves nothing.
+        # Encrypted values have different bytes each time, so cutting them into chunks saves nothing.
         is_encrypted = isinstance(self.serde, EncryptedSerializer)
         return pack_leaf(value, self.serde) if is_encrypted else pack_tree(value, self.serde)
 

@@ -286,7 +286,7 @@ class RaftStore(WithClient, BaseStore):
         return bool(value.expires_at) and value.expires_at <= self._now()
 
     async def _refresh(self, row: Row, value: _Value) -> None:
-        """Extend the life of an item that was used.
+        """Extend the TTL of an item that was used.
 
         This writes the whole item, so it is skipped if the item would live less than 1 % longer.
         """

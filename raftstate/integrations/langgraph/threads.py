@@ -133,10 +133,10 @@ class ThreadChange(NamedTuple):
 
     Attributes:
         compares: of what it stands on.
-        puts: rows, without those of the pieces.
+        puts: rows, without those of the chunks.
         behind: [start, end) of keys with later entries of its transcripts, which must not be there.
         made: the checkpoint.
-        pieces: of its values.
+        chunks: of its values.
     """
 
     compares: list[raftstate.Compare]
@@ -209,7 +209,7 @@ class Threads(Reader):
         self, place: Namespace, checkpoint_id: str | None, through: Store
     ) -> CheckpointEntry | None:
         """Return the checkpoint at which a run begins, as `get` does, but after this client has stored what
-        earlier runs have left to it. A thread that has expired is deleted, and begins anew.
+        earlier runs have left to it. A thread that has expired is deleted, and starts over.
         """
 
         async def get() -> CheckpointEntry | None:
@@ -227,7 +227,7 @@ class Threads(Reader):
         self, place: Namespace, checkpoint_id: str | None, owner: str | None, *, begins: bool
     ) -> CheckpointEntry | None:
         """Call `begin` or `get`. The thread's next writes keep to the key that this finds. If a run finds
-        nothing, they may begin the thread anew, also after a forget.
+        nothing, they may start the thread again, also after a forget.
         """
         named = self._named(place, owner)
         thing = self.store if place.namespace else self._things.new(*named)
@@ -241,7 +241,7 @@ class Threads(Reader):
         return (KIND, place.thread), None if self.store.encryption is None else owner
 
     def stamp(self, thread: str) -> list[raftstate.Put]:
-        """Return what lets the time to keep a thread begin anew, to go with a write."""
+        """Return the change that restarts a thread's TTL, to go with a write."""
         return [] if self._keep_ms is None else [ThreadExpiry(self.store, thread).stamp(self._keep_ms)]
 
     async def put(self, place: Namespace, draft: Draft) -> CheckpointEntry | None:
@@ -337,7 +337,7 @@ class Threads(Reader):
         pointers = {} if before is None else before.transcripts
         added = await plan(self.store, place, draft.additions, pointers, cutter)
         made = await chained(place, draft.id, draft.parent, msgspec.msgpack.encode(content), last)
-        # The parent, too, since it keeps the pieces that it names, and its transcripts.
+        # The parent, too, since it keeps the chunks that it names, and its transcripts.
         bases = {*(link.id for link in made.chain[-2:-1]), *([] if last is None else [last.id])}
         compares = [raftstate.where(place.checkpoint_key(each)).exists() for each in bases]
         puts = [
@@ -350,7 +350,7 @@ class Threads(Reader):
     async def _put_chunks(
         self, store: Store, place: Namespace, change: ThreadChange, stands: Sequence[raftstate.Compare]
     ) -> tuple[list[raftstate.Compare], list[raftstate.Put]]:
-        """Return the compares and puts that store the pieces of a checkpoint together with it.
+        """Return the compares and puts that store the chunks of a checkpoint together with it.
 
         What has no room there is stored now, if `stands` hold, and the checkpoint compares that it is there.
         A sweep that takes it for unused either comes before the checkpoint, or is refused.
@@ -472,7 +472,7 @@ async def chained(
 
 
 async def _secret(store: Store, place: Namespace) -> bytes:
-    """Return the key for the names of a thread's pieces."""
+    """Return the key for the names of a thread's chunks."""
     key = await hash_key(store)
     return key and key + digest(place.thread.encode())
 

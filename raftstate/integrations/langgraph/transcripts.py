@@ -220,7 +220,7 @@ async def read(store: Store, place: Namespace, pointer: Pointer) -> tuple[Entrie
 
 
 async def unread(store: Store, place: Namespace, pointers: Iterable[Pointer]) -> tuple[list[Row], set[bytes]]:
-    """Return the rows that no pointer needs, and the names of pieces in those that one does."""
+    """Return the rows that no pointer needs, and the names of chunks in those that one does."""
     rows: dict[str, list[Row]] = {}
     async for row in scan(store, *span(place.thread, TRANSCRIPT, place.namespace)):
         rows.setdefault(transcript_name(row), []).append(row)

@@ -36,7 +36,7 @@ class Turn:
     Args:
         place: the place.
         worker: the worker.
-        is_last: whether the row names this one, as far as is known without a look at it.
+        is_last: whether the row names this one, as far as is known without reading it.
     """
 
     def __init__(self, place: Namespace, worker: Worker, is_last: bool) -> None:

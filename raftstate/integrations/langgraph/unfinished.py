@@ -1,4 +1,4 @@
-"""What a client is still storing in LangGraph's threads.
+"""Tracks a client's unfinished writes to LangGraph's threads.
 
 When a run is stopped, its last step is often still being stored in the background. If the thread's next run
 began without that step, it would be refused as one that has fallen behind.

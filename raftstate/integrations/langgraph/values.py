@@ -1,9 +1,9 @@
 """Encodes LangGraph's values so that a part that many checkpoints share is stored only once.
 
-A list, such as the messages of a chat, is serialized item by item. An item that is not tiny becomes a piece:
+A list, such as the messages of a chat, is serialized item by item. An item that is not tiny becomes a chunk:
 a row of its own, named by its digest. Checkpoints and writes that contain the item refer to it by that name.
 
-A value is a tree. Its nodes are serialized bytes, lists or dicts of trees, or names of pieces.
+A value is a tree. Its nodes are serialized bytes, lists or dicts of trees, or names of chunks.
 """
 
 from __future__ import annotations
@@ -20,16 +20,16 @@ from raftstate.errors import DataLossError
 
 Tree = Any
 Chunks = dict[bytes, bytes]
-"""Pieces by their names."""
+"""Chunks by their names."""
 
 _CHUNK_BYTES_MIN, _CHUNK_BYTES_MAX = 64, 7_900_000
-"""Each piece must fit a transaction, even if it can't be compressed."""
+"""Each chunk must fit a transaction, even if it can't be compressed."""
 _CHUNKS_MAX = 100
-"""Pieces that are made in one step: an etcd takes 126 operations at once. The rest stays in the tree."""
+"""Chunks that are made in one step: an etcd takes 126 operations at once. The rest stays in the tree."""
 PART_BYTES = 1 << 20
-"""Bytes of pieces that are stored in one transaction: an etcd takes 1.5 MiB."""
+"""Bytes of chunks that are stored in one transaction: an etcd takes 1.5 MiB."""
 _NAME = 1
-"""The type of MessagePack's extension that names a piece."""
+"""The type of MessagePack's extension that names a chunk."""
 _NAME_BYTES = 12
 _SMALL_BYTES_MAX = 64 << 10
 _SMALL: dict[int, int] = {zstd.CompressionParameter.compression_level: 9}
@@ -60,7 +60,7 @@ _PLAIN = (int, float, bool, type(None))
 
 
 def pack_tree(value: Any, serde: Any, depth: int = _DEPTH_MAX) -> Tree:
-    """Return a value as a tree without pieces. `serde`: LangGraph's serializer."""
+    """Return a value as a tree without chunks. `serde`: LangGraph's serializer."""
     if depth and type(value) is list and not all(isinstance(item, _PLAIN) for item in value):
         return [pack_leaf(item, serde) for item in value]
     if depth and type(value) is dict and all(type(key) is str for key in value):
@@ -75,7 +75,7 @@ def pack_leaf(value: Any, serde: Any) -> bytes:
 
 
 def unpack_tree(tree: Tree, serde: Any) -> Any:
-    """Return the value of a tree without pieces."""
+    """Return the value of a tree without chunks."""
     if isinstance(tree, list):
         return [unpack_tree(item, serde) for item in tree]
     if isinstance(tree, dict):
@@ -85,12 +85,12 @@ def unpack_tree(tree: Tree, serde: Any) -> Any:
 
 
 class Splitter:
-    """Cuts trees into pieces.
+    """Cuts trees into chunks.
 
     Args:
-        known: names of pieces that are already stored.
-        bytes_max: the limit for all new pieces together; None: there is none.
-        secret: keys the hashes that name the pieces. Without one, a name confirms a guess of its piece.
+        known: names of chunks that are already stored.
+        bytes_max: the limit for all new chunks together; None: there is none.
+        secret: keys the hashes that name the chunks. Without one, a name confirms a guess of its chunk.
     """
 
     def __init__(
@@ -102,7 +102,7 @@ class Splitter:
         self.made: Chunks = {}
 
     def cut(self, tree: Tree) -> Tree:
-        """Return the tree with names in place of its pieces."""
+        """Return the tree with names in place of its chunks."""
         if isinstance(tree, dict):
             return {key: self.cut(item) for key, item in tree.items()}
         return [self._named(item) for item in tree] if isinstance(tree, list) else tree
@@ -134,7 +134,7 @@ def grow(value: bytes) -> bytes:
 
 
 def names_in(tree: Tree) -> Iterator[bytes]:
-    """Yield the names of the pieces of a tree."""
+    """Yield the names of the chunks of a tree."""
     if isinstance(tree, msgspec.msgpack.Ext):
         yield bytes(tree.data)
     elif isinstance(tree, list | dict):
@@ -143,7 +143,7 @@ def names_in(tree: Tree) -> Iterator[bytes]:
 
 
 def fill(tree: Tree, chunks: Mapping[bytes, bytes]) -> Tree:
-    """Return the tree with its pieces in place of their names. Raises DataLossError if one is missing."""
+    """Return the tree with its chunks in place of their names. Raises DataLossError if one is missing."""
     if isinstance(tree, msgspec.msgpack.Ext):
         chunk = chunks.get(bytes(tree.data))
         if chunk is None:

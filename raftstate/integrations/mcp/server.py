@@ -122,7 +122,7 @@ class _Gate:
             except (UnauthenticatedError, InvalidArgumentError):
                 text = "send the token of one of the cluster's users, as `Authorization: Bearer TOKEN`"
                 app = PlainTextResponse(text, 401, {"WWW-Authenticate": "Bearer"})
-            except RaftstateError:  # its message would name the nodes to a stranger
+            except RaftstateError:  # its message would name the nodes to an unknown caller
                 app = PlainTextResponse("the cluster does not answer; try again", 503)
         await app(scope, receive, send)
 

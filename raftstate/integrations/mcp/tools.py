@@ -149,7 +149,7 @@ def _added(added: AsyncRemembered) -> Entry:
 
 
 def _listed(found: AsyncRemembered) -> Entry:
-    """Return an entry in short, because each letter takes room in the model's context."""
+    """Return an entry in short, because each character takes room in the model's context."""
     fields = found.to_dict()
     entry = _filled({name: fields[name] for name in _LISTED})
     for name, value in entry.copy().items():

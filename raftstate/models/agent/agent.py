@@ -286,7 +286,7 @@ class AsyncAgent:
 
     async def declare(self, *, timeout: float | None = None) -> AgentStatus:
         """Store the agent with this program's table and type now, without an event. An event does that, too.
-        Repeating it has no effect, except that `keep` begins anew.
+        Repeating it has no effect, except that `keep` restarts.
 
         Raises:
             OutOfRangeError: there is no such agent, and this program declares no states.

@@ -1,4 +1,4 @@
-"""What a program declares of an agent, and what an event does to its record. Nothing here talks to a store.
+"""An agent's declared rules, and how an event changes its record. Nothing here talks to a store.
 
 A program follows the table and the schema that it declares, and its writes store them for programs that
 declare none. Nothing tells which of two tables is newer, so the last write wins.

@@ -1,1 +1,1 @@
-"""What all models build on: the store's interface, keys, records, logs, claims, owners and TTLs."""
+"""The base of all models: the store's interface, keys, records, logs, claims, owners and TTLs."""

@@ -1,4 +1,4 @@
-"""What messages and events have in common for those who append them."""
+"""The result of appending a message or an event."""
 
 from __future__ import annotations
 

@@ -1,10 +1,10 @@
-"""Contents that are too large for one row, in pieces. One row, the holder, names a content by its random id.
+"""Contents that are too large for one row, in chunks. One row, the holder, names a content by its random id.
 
     (*place, "piece", id, end)        the bytes before the offset `end`
     (*place, "note", id)              the key of the holder; empty: the content is being deleted
     (*place, "note", id, "writer")    there while the writer lives: it is under a lease
 
-The pieces are written first and the holder last, so nobody sees half of a content. The bytes at an offset
+The chunks are written first and the holder last, so nobody sees half of a content. The bytes at an offset
 never change.
 
 A content with a note is garbage if its writer is gone and its holder doesn't name it. To delete it, one first
@@ -31,10 +31,10 @@ from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Delete, Put
 
 CHUNK_BYTES = 1 << 20
-"""The size of the largest piece. It fits into a transaction of an etcd, and leaves room for the holder."""
+"""The size of the largest chunk. It fits into a transaction of an etcd, and leaves room for the holder."""
 ID_BYTES = 16
 WRITER_S = 60.0
-"""How long the pieces of a writer that is dead or cut off are safe."""
+"""How long a dead or disconnected writer's chunks are kept."""
 _FEW_CHUNKS = 100
 """So many can be deleted in the transaction that changes their holder."""
 _PAGE_ROWS = 1_000
@@ -56,20 +56,20 @@ class Chunks:
         return prefix_range((*self._place, *elements))
 
     def _between(self, id: bytes, start: int, end: int) -> tuple[bytes, bytes]:
-        """Return the interval of the pieces that end after `start`, up to `end`."""
+        """Return the interval of the chunks that end after `start`, up to `end`."""
         return self.key("piece", id, start + 1), self.key("piece", id, end + 1)
 
     def put(self, id: bytes, start: int, data: bytes) -> Change:
-        """Return the change that stores a piece at an offset."""
+        """Return the change that stores a chunk at an offset."""
         return Change((), (Put(self.key("piece", id, start + len(data)), data),) if data else ())
 
     def cut(self, id: bytes, start: int, end: int) -> Change:
-        """Return the change that deletes the pieces between two offsets."""
+        """Return the change that deletes the chunks between two offsets."""
         first, last = self._between(id, start, end)
         return Change((), (Delete(first, range_end=last),))
 
     def release(self, id: bytes, size: int, count: int) -> Change:
-        """Return the change that gives up a content of `count` pieces. Many are left to `clear`."""
+        """Return the change that gives up a content of `count` chunks. Many are left to `clear`."""
         if count <= _FEW_CHUNKS and not self.store.is_one_commit:
             return self.cut(id, 0, size) if size else Change()
         return Change((), (Put(self.key("note", id), b""),))
@@ -77,8 +77,8 @@ class Chunks:
     async def read(
         self, id: bytes, start: int, end: int, timeout: float | None, revision: int | None = None
     ) -> bytes:
-        """Return some of the bytes of [start, end), from `start` on; empty: the piece there is missing."""
-        # The interval limits the size of the reply, whatever the sizes of the pieces are.
+        """Return some of the bytes of [start, end), from `start` on; empty: the chunk there is missing."""
+        # The interval limits the size of the reply, whatever the sizes of the chunks are.
         span = self._between(id, start, start + 2 * CHUNK_BYTES)
         page = await self.store.range(
             *span, limit=_PAGE_ROWS, revision=revision, skip_count=True, timeout=timeout
@@ -93,7 +93,7 @@ class Chunks:
         return b"".join(parts)
 
     async def read_all(self, id: bytes, start: int, end: int, timeout: float | None) -> bytes | None:
-        """Return the bytes of [start, end); None: a piece is missing."""
+        """Return the bytes of [start, end); None: a chunk is missing."""
         parts = []
         while start < end:
             parts.append(await self.read(id, start, end, timeout))
@@ -105,7 +105,7 @@ class Chunks:
     async def clear(self, timeout: float | None) -> None:
         """Delete the contents that are garbage."""
         if self.store.is_one_commit:
-            return  # each piece would count as a part of the one commit
+            return  # each chunk would count as a part of the one commit
         rows = {row.key: row async for row in scan(self.store, *self._span("note"), timeout=timeout)}
         writer = pack(("writer",))
         notes = [row for key, row in rows.items() if unpack(key)[-1] != "writer" and key + writer not in rows]
@@ -141,7 +141,7 @@ class ChunkWriter:
     """A content that is being written. Call `end` in any case.
 
     Args:
-        pieces: where it is stored.
+        chunks: where it is stored.
         holder: the key of the row that will name it.
         what: its name in messages.
         timeout: seconds for each request to the store.
@@ -159,7 +159,7 @@ class ChunkWriter:
         self._lease: Lease | None = None
 
     async def add(self, data: bytes) -> None:
-        """Store the next piece. Raises ConflictError if the earlier ones were deleted."""
+        """Store the next chunk. Raises ConflictError if the earlier ones were deleted."""
         change = self._intact() if self.count else await self._begin()
         change += self._chunks.put(self.id, self.size, data)
         if not await commit_all(self._chunks.store, [change], timeout=self._timeout):
@@ -178,7 +178,7 @@ class ChunkWriter:
         return Change((where(self.note).value == self._holder,))
 
     async def intact(self) -> Change:
-        """Return the compare for the transaction that writes the holder. Raises ConflictError if the pieces
+        """Return the compare for the transaction that writes the holder. Raises ConflictError if the chunks
         were deleted, or are under another key than the holder would be.
         """
         if not self.count:

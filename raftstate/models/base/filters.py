@@ -1,4 +1,4 @@
-"""What lists are filtered by: a period of time, and metadata."""
+"""Filters for lists: a period of time, and metadata."""
 
 from __future__ import annotations
 

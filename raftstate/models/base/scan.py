@@ -1,6 +1,6 @@
 """Reads or deletes all rows of an interval, however many, page by page.
 
-While the store deletes, everybody else waits. So it deletes many rows in portions.
+While the store deletes, everybody else waits. So it deletes many rows in batches.
 """
 
 from __future__ import annotations

@@ -27,7 +27,7 @@ OTHERS_S = 1.0
 one, as a task group does.
 """
 _POLL_S = 0.01
-"""How often it looks whether they have ended."""
+"""How often to check whether they have ended."""
 
 
 class _Worker:

@@ -41,7 +41,7 @@ Clear = Callable[[str], Awaitable[bool]]
 """Deletes the thing of this name if it has expired, and returns whether it did."""
 
 WRITTEN = "written"
-"""It sorts behind a thing's other rows, so a delete in portions takes the stamp last."""
+"""It sorts behind a thing's other rows, so a delete in batches takes the stamp last."""
 FOR_EVER = 0
 GUARDED_KEYS_MAX = 10_000
 """How many keys of a thing a step of its delete compares, beside those that it deletes. Everybody waits while

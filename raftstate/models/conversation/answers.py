@@ -80,7 +80,7 @@ class AsyncAnswer:
         self._waiting: list[str] = []
         self._size_bytes = 0
         self._offset = 0
-        """How many letters are stored."""
+        """The number of stored characters."""
         self._has_more = asyncio.Event()
         self._flushing: asyncio.Task[None] | None = None
         self._leaving = AsyncExitStack()

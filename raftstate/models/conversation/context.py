@@ -110,8 +110,8 @@ class Context(NamedTuple):
 
 
 def estimate_tokens(content: object) -> int:
-    """Estimate the tokens of a message: one for every four letters of its JSON, and 1,600 for each image in
-    OpenAI's or Anthropic's format.
+    """Estimate the tokens of a message: one for every four characters of its JSON, and 1,600 for each image
+    in OpenAI's or Anthropic's format.
     """
     images = list(_images(content))
     characters = _characters(content) - sum(map(_characters, images))

@@ -41,8 +41,8 @@ from raftstate.protocol.operations import Put
 
 PAGE = 100
 _EDITS_WITH_HEAD_MAX = 3
-"""How often an edit tries to write the head and the card, too. Each message moves them, so the edit of a busy
-conversation would be refused for ever.
+"""How often an edit tries to write the head and the index row, too. Each message moves them, so the edit of a
+busy conversation would be refused for ever.
 """
 
 
@@ -331,7 +331,7 @@ class AsyncConversation(ConversationQuestions):
             answers: the pending messages that the model is to answer, as for `append`. Other pending messages
                 are left out, so that each gets one answer. None: all are in.
             count: returns the number of tokens in a message's content. The default is a quarter of its
-                letters, plus 1,600 for each image.
+                characters, plus 1,600 for each image.
             timeout: seconds for each request to the store.
 
         Returns:

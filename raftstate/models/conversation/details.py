@@ -1,5 +1,6 @@
-"""What a conversation has besides its messages: owner, title, metadata, and to whom it is assigned. They
-stand in the label of its log, so each message writes them again.
+"""A conversation's owner, title, metadata and assignee.
+
+They are stored in the label of its log, so each message writes them again.
 """
 
 from __future__ import annotations
@@ -112,7 +113,7 @@ class ConversationDetails:
         return details_of(await self._head(timeout)).title
 
     async def set_title(self, title: str | None, *, timeout: float | None = None) -> None:
-        """Give the conversation a title for lists, of up to 1,000 letters; None: remove it.
+        """Give the conversation a title for lists, of up to 1,000 characters; None: remove it.
 
         Raises `OutOfRangeError` if the conversation has no message yet.
         """
@@ -140,11 +141,11 @@ class ConversationDetails:
         await self._commit(relabel, timeout)
 
     async def assigned(self, *, timeout: float | None = None) -> str | None:
-        """Return the agent or person who looks after the conversation; None: nobody."""
+        """Return the agent or person that the conversation is assigned to; None: nobody."""
         return details_of(await self._head(timeout)).assigned
 
     async def assign(self, to: str | None, *, timeout: float | None = None) -> None:
-        """Say who looks after the conversation; None: nobody. Its owner stays.
+        """Assign the conversation to an agent or person; None: nobody. Its owner stays.
 
         Raises `OutOfRangeError` if the conversation has no message yet.
         """
@@ -166,16 +167,16 @@ class ConversationDetails:
         await commit(self._store, prepare, timeout=timeout)
 
     async def _touch(self, timeout: float | None) -> None:
-        """Wake followers, and let `keep` begin anew. If this is refused, another write has done both."""
+        """Wake followers, and restart `keep`. If this is refused, another write has done both."""
         with suppress(OutOfRangeError):  # erased meanwhile
             seen, renewal = await self._begin_write(timeout)
             await send(self._store, renewal + self._relabel(seen), timeout)
 
     async def _begin_write(self, timeout: float | None, at: datetime | None = None) -> tuple[Seen, Change]:
-        """Return the head for a write that adds no message, and the change that lets `keep` begin anew. The
+        """Return the head for a write that adds no message, and the change that restarts `keep`. The
         write must include `_relabel`.
         """
-        index_rows = self._index.copy()  # appends must not take this card for written
+        index_rows = self._index.copy()  # appends must not take this index row for written
         await index_rows.clear(timeout)
         seen = await self._log.stored(timeout)
         if seen.head is None:
@@ -185,7 +186,7 @@ class ConversationDetails:
 
     def _relabel(self, seen: Seen, **changes: Any) -> Change:
         """Return the change that writes the head again, which followers notice. Send it with the change of
-        `_begin_write`: a conversation does not expire while its head is newer than its card.
+        `_begin_write`: a conversation does not expire while its head is newer than its index row.
         """
         assert seen.head is not None
         label = seen.head.label

@@ -35,7 +35,7 @@ class _Position(msgspec.Struct, array_like=True, omit_defaults=True, forbid_unkn
         mark: of which log; 0: unknown.
         edits: the edits up to this revision of the store.
         details: the checksum of the details; 0: none.
-        answers: for each unfinished answer its attempt, how many letters, and whether it was cut off.
+        answers: for each unfinished answer its attempt, how many characters, and whether it was cut off.
     """
 
     messages: _Count = 0

@@ -1,14 +1,15 @@
-"""The card of a conversation: when it last got a message, and how long it is kept.
+"""The index row of a conversation: when it last got a message, and how long it is kept.
 
-    ("conversation card", name)                     the card, if the conversation has an owner or a `keep`
+    ("conversation card", name)                     the index row, if it has an owner or a `keep`
     ("conversation recent", owner, -time, name)     lists the conversations of an owner, the newest first
 
 Both are written in the transaction that stores a message. Neither holds any content: the title is in the
 log's label, and the last message is read from the log. So an older release, which doesn't know these rows,
-still erases all that was said. It leaves a card that names a branch which no longer exists. Readers pass over
-such a card, and `repair` deletes it.
+still erases all that was said. It leaves an index row that names a branch which no longer exists. Readers
+pass over such an index row, and `repair` deletes it.
 
-As in `base.ttl`, a conversation has expired only if its card is due and none of its rows is newer than that.
+As in `base.ttl`, a conversation has expired only if its index row is due and none of its rows is newer than
+that.
 """
 
 from __future__ import annotations
@@ -42,8 +43,8 @@ NAME_BYTES_MAX = 100
 consist of zeros, which take two bytes each.
 """
 _ENDS_WITH_ROW_MAX = 3
-"""How often an erase tries to take the card along. Each message moves the card, so the erase of a busy
-conversation would be refused for ever. After that it deletes the card in a step of its own.
+"""How often an erase tries to take the index row along. Each message moves the index row, so the erase of a
+busy conversation would be refused for ever. After that it deletes the index row in a step of its own.
 """
 
 
@@ -90,7 +91,7 @@ class ConversationIndex:
         self._what = f"conversation {name!r}"
         self._key = pack((INDEX_ROWS, self.component))
         self.seen: IndexRow | None = None
-        """The card as it was last read, or is about to be written."""
+        """The index row as it was last read, or is about to be written."""
 
     @property
     def keep_ms(self) -> int:
@@ -100,7 +101,9 @@ class ConversationIndex:
         return FOR_EVER if self.seen is None else self.seen.keep_ms
 
     def copy(self, keep_ms: int | None = None) -> ConversationIndex:
-        """Return an object that has seen the same card. Appends share `seen`, so other writes use a copy."""
+        """Return an object that has seen the same index row. Appends share `seen`, so other writes use a
+        copy.
+        """
         index_rows = ConversationIndex(self._store, self._name, self._keep_ms if keep_ms is None else keep_ms)
         index_rows.seen = self.seen
         return index_rows
@@ -110,7 +113,7 @@ class ConversationIndex:
         return Log(self._store, ("conversation", self.component), what=self._what, unit="message")
 
     async def refresh(self, timeout: float | None) -> Row | None:
-        """Read the card into `seen`, and return its row."""
+        """Read the index row into `seen`, and return its row."""
         row = await self._store.get(self._key, timeout=timeout)
         self.seen = None if row is None else decode_row(row.value, IndexRow, f"the card of {self._what}")
         return row
@@ -120,7 +123,8 @@ class ConversationIndex:
         return self.seen if head and self.seen and self.seen.branch == head.branch else None
 
     def written(self, head: LogHead, at: datetime, *, moves: bool = True) -> Change:
-        """Return the change that goes with a write at some moment. It is refused unless the card is `seen`.
+        """Return the change that goes with a write at some moment. It is refused unless the index row is
+        `seen`.
 
         `moves`: whether the conversation becomes its owner's newest.
         """
@@ -146,7 +150,7 @@ class ConversationIndex:
         return Change((same,), tuple(operations))
 
     def list_key(self, index_row: IndexRow | None) -> Any:
-        """Return the key that lists a card among its owner's newest; None: it has no owner."""
+        """Return the key that lists an index row among its owner's newest; None: it has no owner."""
         if index_row is None or index_row.owner is None:
             return None
         return pack(
@@ -197,8 +201,8 @@ class ConversationIndex:
         return await self._expired(await self.refresh(timeout), timeout) is not None
 
     async def _expired(self, row: Row | None, timeout: float | None) -> Change | None:
-        """Return compares that hold while the conversation of the card just read has expired; None: it has
-        not.
+        """Return compares that hold while the conversation of the index row just read has expired; None: it
+        has not.
         """
         index_row = self.seen
         if row is None or index_row is None or not index_row.is_due:
@@ -222,7 +226,7 @@ class ConversationIndex:
             return False
         guard = await self._expired(row, timeout)
         change = Change() if guard is None else await self._prepare_end(None, timeout)
-        # The card stays for now. If this is interrupted, it tells the next one to go on.
+        # The index row stays for now. If this is interrupted, it tells the next one to go on.
         is_ended = False
         if guard is not None and change.operations:
             is_ended = (await send(self._store, guard + change, timeout)).succeeded
@@ -238,8 +242,8 @@ class ConversationIndex:
         )
 
     async def repair(self, timeout: float | None) -> None:
-        """Make the card fit the log, after an older release or an interrupted delete. This tries once: if
-        somebody writes meanwhile, the card is theirs to write.
+        """Make the index row fit the log, after an older release or an interrupted delete. This tries once:
+        if somebody writes meanwhile, the index row is theirs to write.
         """
         own, log = ConversationIndex(self._store, self._name), self.log()
         row, seen = await own.refresh(timeout), await log.stored(timeout)

@@ -41,7 +41,7 @@ class Part(msgspec.Struct, frozen=True):
     Attributes:
         question: the id of the message that it answers.
         text: the text, or the next piece of it.
-        offset: how many letters come before this piece. At 0 the answer begins, or begins anew.
+        offset: how many characters come before this part. At 0 the answer begins, or starts over.
         is_cut_off: whether its writer has died or given up. The question then waits again.
     """
 

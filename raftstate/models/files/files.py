@@ -5,8 +5,8 @@
     ("file", "until", deadline, name)   lists files with a `keep`
     ("file", "piece" | "note", ...)     the contents; see `base.chunks`
 
-To replace a file is to write a new content, and then the head. An append writes one piece and the head in one
-transaction. Every so often it joins the last small pieces, so that a log does not take a row for each line.
+To replace a file is to write a new content, and then the head. An append writes one chunk and the head in one
+transaction. Every so often it joins the last small chunks, so that a log does not take a row for each line.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _PLACE = ("file",)
 _LISTED_BYTES = 150
 """How much of a name orders the list. Even as zeros, it fits into a key beside the name's own component."""
 _TAIL_CHUNKS_MAX = 32
-"""So many small pieces are joined. That fits into a commit of `together` on an etcd."""
+"""This many small chunks are joined. That fits into a commit of `together` on an etcd."""
 _EXPIRED_BY_THE_WAY = 4
 """How many expired files go with each new one: more than one, so that they can't pile up."""
 _EXPIRED_AT_ONCE = 100
@@ -56,7 +56,7 @@ class FileInfo(msgspec.Struct, frozen=True):
 
 
 class FileRecord(Record, frozen=True, kw_only=True):
-    """The record of a file. `count`: its pieces. `tail_count`, `tail_bytes`: the last of them, which appends
+    """The record of a file. `count`: its chunks. `tail_count`, `tail_bytes`: the last of them, which appends
     have written and not joined yet.
     """
 
@@ -147,7 +147,7 @@ class Files:
     async def put(
         self, name: str, draft: ChunkWriter, rest: bytes, keep_ms: int, *, must_be_new: bool
     ) -> None:
-        """Make a draft, with one more piece, the content of a file. Raises FileExistsError."""
+        """Make a draft, with one more chunk, the content of a file. Raises FileExistsError."""
         size, count = draft.size + len(rest), draft.count + bool(rest)
         head = FileRecord(name, content=draft.id, size=size, count=count, keep_ms=keep_ms)
 
@@ -162,7 +162,7 @@ class Files:
         await commit(self._store, prepare, timeout=self.timeout)
 
     async def append(self, name: str, data: bytes, keep_ms: int, known: FileRecord | None) -> FileRecord:
-        """Add a piece to a file, which is made if there is none. Return its head.
+        """Add a chunk to a file, which is made if there is none. Return its head.
 
         `keep_ms`: 0 leaves the file's own. `known`: the head as it probably is; this saves a read.
         """
@@ -185,7 +185,7 @@ class Files:
         return replace(new, revision=revision)
 
     async def _grown(self, head: FileRecord, data: bytes) -> tuple[FileRecord, Change]:
-        """Return a head with more data, and the change of its pieces."""
+        """Return a head with more data, and the change of its chunks."""
         grown = _stamped(replace(head, size=head.size + len(data), count=head.count + bool(data)))
         put = self.chunks.put(head.content, head.size, data)
         if not data:

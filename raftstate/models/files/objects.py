@@ -243,7 +243,7 @@ class AsyncFileReader(_Open):
         try:
             data = await self._files.chunks.read(*asked, self._revision)
         except OutOfRangeError:
-            self._revision = None  # compacted; the pieces are still there unless the file was replaced
+            self._revision = None  # compacted; the chunks are still there unless the file was replaced
             data = await self._files.chunks.read(*asked)
         if data:
             return data
@@ -257,7 +257,7 @@ class AsyncFileReader(_Open):
 
 
 class AsyncFileWriter(_Open):
-    """Writes a file, or appends to it. `AsyncClient.file` makes it. It holds about two pieces in memory.
+    """Writes a file, or appends to it. `AsyncClient.file` makes it. It holds about two chunks in memory.
 
     With "w" and "x", the file changes at `close`, in one step. If a call or the `async with` block raises an
     error before, it stays as it was.
@@ -327,7 +327,7 @@ class AsyncFileWriter(_Open):
                 yield
 
     async def spill(self) -> None:
-        """Send what is more than a piece."""
+        """Send the buffer until at most one chunk is left."""
         async with self._lock:
             await self._send(CHUNK_BYTES)
 
@@ -343,7 +343,7 @@ class AsyncFileWriter(_Open):
 
         Raises:
             FileExistsError: with "x", somebody else has made the file.
-            ConflictError: this program was paused or cut off for over a minute, and its pieces were deleted.
+            ConflictError: this program was paused or cut off for over a minute, and its chunks were deleted.
             IndefiniteError: the answer was lost. The file is as it was, or has all that was written.
         """
         async with self._lock:
@@ -386,13 +386,13 @@ class AsyncFileWriter(_Open):
             ) from self._failure
 
     async def _send(self, left_max: int) -> None:
-        """Send pieces until at most so many bytes are left in the buffer."""
+        """Send chunks until at most this many bytes are left in the buffer."""
         self._check_whole()
         try:
             while len(self._buffer) > left_max:
                 chunk = bytes(self._buffer[:CHUNK_BYTES])
                 if self.appends and len(self._buffer) > CHUNK_BYTES:
-                    chunk = chunk[: chunk.rfind(b"\n") + 1] or chunk  # others may append between two pieces
+                    chunk = chunk[: chunk.rfind(b"\n") + 1] or chunk  # others may append between two chunks
                 del self._buffer[: len(chunk)]
                 if self.appends:
                     self._has_appended = True

@@ -1,1 +1,1 @@
-"""Work that goes over all models: deleting what has expired, and moving rows to encryption."""
+"""Maintenance across all models: deleting expired rows, and encrypting existing ones."""

@@ -66,7 +66,7 @@ class _ExtractedFact(msgspec.Struct):
 
 
 class _Note(msgspec.Struct, array_like=True, frozen=True, tag=1):
-    """The last message that was read. Its id and time tell if the conversation was erased and begun anew."""
+    """The last message that was read. Its id and time tell if the conversation was erased and begun again."""
 
     position: int
     id: str

@@ -169,12 +169,12 @@ class AsyncMemory:
         by their words, and also those whose embeddings have another length; see `reembed`.
 
         Args:
-            query: a question, or some words. Its first 8,000 letters count.
+            query: a question, or some words. Its first 8,000 characters count.
             limit: how many, at most.
             kind: only those of this kind.
             metadata: only those whose metadata has these values. A value may be a condition such as
                 `{"$gte": 3}`; there are $eq, $ne, $gt, $gte, $lt and $lte.
-            renew: whether this counts as a use of the results, so that their `keep` begins anew.
+            renew: whether this counts as a use of the results, so that their `keep` restarts.
         """
         check_text(query, "query")
         check_whole(limit, "limit", 1)
@@ -219,7 +219,7 @@ class AsyncMemory:
             max_tokens: the maximum for the whole text. Memories that don't fit are left out.
             query: take those that fit this best, as `search` does; None: the newest.
             kind: only those of this kind.
-            count: returns the number of tokens in a line. The default is a quarter of its letters.
+            count: returns the number of tokens in a line. The default is a quarter of its characters.
         """
         check_whole(max_tokens, "max_tokens", 0)
         limit = min(max_tokens // _LINE_TOKENS_MIN + 1, _LINES_MAX)

@@ -43,7 +43,7 @@ _OPERATIONS_FULL, _BYTES_FULL = 100, 1_000_000
 _READ_AHEAD = 24
 _CLEARED_PER_NEW = 2
 _RENEWAL_PART = 100
-"""A use is written down only if it extends the memory's life by at least `keep` divided by this."""
+"""A use is recorded only if it extends the memory's TTL by at least `keep` divided by this."""
 
 _encode = msgspec.msgpack.Encoder().encode
 _turns: WeakValueDictionary[tuple[int, int, str], asyncio.Lock] = WeakValueDictionary()
@@ -176,7 +176,7 @@ class Draft:
         return True
 
     async def renew(self, id: str) -> MemoryRecord | None:
-        """Let a memory's `keep` begin anew, and return the memory; None: it is gone."""
+        """Restart a memory's `keep`, and return the memory; None: it is gone."""
         old = await self.living(id)
         if old is None or not is_worth_renewing(old):
             return old

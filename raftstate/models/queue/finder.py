@@ -39,7 +39,7 @@ class JobFinder:
         self._seen_s: dict[bytes, float] = {}
         """Since when the rows of other workers' shares have been there."""
         self._revision = 0
-        """That of the last look."""
+        """That of the last poll."""
         self._timed_s = -math.inf
         """When to read the lists with times again."""
         self._due_s = math.inf
@@ -99,14 +99,14 @@ class JobFinder:
         return self.workers[crc32(key) % len(self.workers)] == self._worker
 
     async def wait(self, until_s: float) -> list[JobRecord]:
-        """Wait until there may be something to claim, after a look has found nothing. Return the job that has
+        """Wait until there may be something to claim, after a poll has found nothing. Return the job that has
         just been added, if that was the reason. `until_s`: the latest end, on the loop's clock.
         """
         rows = self._rows
         at_once = rows.key("waiting", "now")
         limit = asyncio.timeout_at(min(until_s, self._poll_s, self._due_s))
         watch = rows.store.watch(prefix=rows.key("waiting"), start_revision=self._revision + 1, kinds="put")
-        # After a time-out or a compaction, the next look finds whatever there is.
+        # After a time-out or a compaction, the next poll finds whatever there is.
         with suppress(TimeoutError, OutOfRangeError):
             async with limit, watch:
                 async for event in watch:

@@ -164,7 +164,7 @@ class JobRows(Records[JobRecord]):
         return self.change(old, new) + change
 
     async def _thin_out(self, job: JobRecord, end: bytes, timeout: float | None) -> None:
-        """Delete a long log and many steps in portions. The store refuses a transaction with too many."""
+        """Delete a long log and many steps in batches. The store refuses a transaction with too many."""
         start = self.key_in(job.id, "log")  # the data come before it, and stay to the last
         while True:
             page = await self.store.range(

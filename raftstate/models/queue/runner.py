@@ -51,7 +51,7 @@ RESULT_BYTES_MAX = 1_000_000
 """A result must fit into a transaction of any store."""
 _PAUSE_S_MAX = 3_600.0
 _EMPTY_S = 0.1
-"""How often a worker that ends with its queue looks whether that is empty."""
+"""How often a worker that ends with its queue checks whether the queue is empty."""
 
 Function = Callable[[AsyncJob], Awaitable[object]]
 
@@ -107,7 +107,7 @@ class JobRunner:
         self._looks = 0
         """How often it has begun to look for jobs that were taken from it."""
         self.over: asyncio.Future[Exception | None] = self._loop.create_future()
-        """Gets the error after which the shift can't go on; None: the queue is empty."""
+        """Gets the error after which the runner can't continue; None: the queue is empty."""
 
     async def begin(self, until_empty: bool) -> None:
         """Join the queue's workers, and begin to take jobs. Call `end` afterwards, even if this fails."""
@@ -161,7 +161,7 @@ class JobRunner:
             self.over.set_result(error)
 
     async def _retrying(self, work: Callable[[], Awaitable[object]]) -> None:
-        """Do some work, again and again while the store is out."""
+        """Do some work, and retry it during an outage of the store."""
         while True:
             try:
                 await work()
@@ -329,7 +329,7 @@ class JobRunner:
         """Put back the jobs of dead workers, and stop jobs that were taken from this one."""
         rows = self._rows
         while True:
-            with suppress(OutOfRangeError):  # after a compaction, begin anew
+            with suppress(OutOfRangeError):  # after a compaction, start over
                 async with rows.store.watch(prefix=rows.key("workers")) as watch:
                     while True:
                         await self._check_workers()
@@ -365,7 +365,7 @@ class JobRunner:
                 self._log_failure(after)
 
     async def _monitor_lease(self, taking: asyncio.Task[None]) -> None:
-        """Wind the shift up as soon as the lease may have ended, because it is not renewed after that.
+        """Stop the runner as soon as the lease may have ended, because it is not renewed after that.
 
         Jobs of groups are stopped, since the next ones may begin. The others go on: if the whole cluster is
         out, nobody takes them.

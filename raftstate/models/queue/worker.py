@@ -43,7 +43,7 @@ class AsyncWorker:
         runner = self._runner = self._new_runner()
         self._sigterm.begin(asyncio.current_task())
         try:
-            # Without patience: a wrong URL or a missing right should show at once.
+            # No retries: a wrong URL or a missing right should show at once.
             await runner.begin(self._until_empty)
         except BaseException:
             async with self._sigterm.closing_task():
@@ -67,7 +67,7 @@ class AsyncWorker:
                 raise failure
 
     async def wait(self) -> None:
-        """Wait until the worker ends by itself: with `until_empty`, or by an error that waiting can't mend,
+        """Wait until the worker ends by itself: with `until_empty`, or by an error that waiting can't fix,
         such as a missing right. That error is raised.
         """
         if (task := self._task) is None:

@@ -1,4 +1,4 @@
-"""Web sessions: what a site remembers about a visitor."""
+"""Web sessions: a site's data about each visitor."""
 
 from raftstate.models.web_session.web_session import AsyncWebSession, WebSession
 

@@ -162,7 +162,7 @@ class Contents(dict[str, Any]):
         return writes
 
     def _note_saved(self, writes: dict[str, Write]) -> None:
-        """Begin anew from these writes. The dict keeps its own values, without those of other requests."""
+        """Start over from these writes. The dict keeps its own values, without those of other requests."""
         for key, write in writes.items():
             if write.raw is None:
                 self._saved.pop(key, None)

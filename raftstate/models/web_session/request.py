@@ -209,7 +209,7 @@ class SessionRequest:
         if changes_owner:
             new = replace(new, owner=self.owner)
         keep_ms = self.keep_ms
-        # A look at a session from a list is no use by its visitor.
+        # Reading a session from a list does not count as a use by its visitor.
         is_due = self.secret and (new.until_ms < now + keep_ms or keep_ms != new.keep_ms)
         if old is None or is_due:
             new = replace(new, until_ms=self.deadline(now, keep_ms), used_ms=now, keep_ms=keep_ms)

@@ -33,7 +33,7 @@ from raftstate.models.base.tuples import unpack
 from raftstate.protocol.operations import Delete
 
 HANDLE_LENGTH, SECRET_LENGTH = 14, 26
-"""In letters of 5 bits. Together they fit the 40 characters that Django's tables have for an id."""
+"""In characters of 5 bits. Together they fit the 40 characters that Django's tables have for an id."""
 _LETTERS = re.compile("[a-z2-7]*")
 
 

@@ -49,7 +49,7 @@ class _Session(Contents):
 
     @property
     def owner(self) -> str | None:
-        """Who has logged in; None: nobody."""
+        """The user who has logged in; None: nobody."""
         return self._opened.owner
 
     @property

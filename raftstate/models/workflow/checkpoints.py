@@ -34,7 +34,7 @@ class Checkpoint(msgspec.Struct, frozen=True):
         created_at: the time on the writer's clock.
         checksum: xxh3-128 of the encoded state, in hexadecimal.
         size: bytes of the encoded state.
-        stored_bytes: bytes of the row, and of its pieces if it is large.
+        stored_bytes: bytes of the row, and of its chunks if it is large.
         kind: "base" holds the whole state, "delta" the difference to an earlier one.
         metadata: the metadata saved with it.
         tag: its tag, unless a later checkpoint has taken that over.
@@ -131,7 +131,7 @@ def decode_record(what: str, value: bytes) -> CheckpointRecord:
 def encode_row(record: CheckpointRecord, payload: bytes) -> bytes:
     """Encode a row with this payload. Raises InvalidArgumentError if it is too large.
 
-    A large payload then goes into pieces. So users get this error only for their metadata.
+    A large payload then goes into chunks. So users get this error only for their metadata.
     """
     row = msgspec.msgpack.encode(msgspec.structs.replace(record, payload=payload))
     if len(row) > ROW_BYTES_MAX:

@@ -1,8 +1,8 @@
 """Checkpoints and results of steps whose payload does not fit into their row.
 
-The payload then goes into pieces among the workflow's own keys, and a reference takes its place in the row.
+The payload then goes into chunks among the workflow's own keys, and a reference takes its place in the row.
 Earlier releases can read the rest of such a row. They take the payload for damaged: so they refuse to restore
-it, and their prunes keep what it depends on. They also delete rows without their pieces. That is why the note
+it, and their prunes keep what it depends on. They also delete rows without their chunks. That is why the note
 of each content stays, and `Chunks.clear` looks at its row.
 """
 
@@ -49,9 +49,9 @@ def bytes_in_chunks(payload: bytes) -> int:
 async def whole_payload(
     chunks: Chunks, row: Row, payload: bytes, what: str, timeout: float | None
 ) -> bytes | None:
-    """Return the payload of a row, from its pieces if it has any. None: the row has changed; read it again.
+    """Return the payload of a row, from its chunks if it has any. None: the row has changed; read it again.
 
-    Raises DataLossError if a piece is missing. `what`: the row's name in that error.
+    Raises DataLossError if a chunk is missing. `what`: the row's name in that error.
     """
     if not bytes_in_chunks(payload):
         return payload
@@ -65,10 +65,10 @@ async def whole_payload(
 
 
 class RowWriter:
-    """Writes one row. Its payload goes into pieces only if the row is too large for the store.
+    """Writes one row. Its payload goes into chunks only if the row is too large for the store.
 
     Args:
-        pieces: where pieces are stored.
+        chunks: where they are stored.
         key: the row's key.
         what: its name in messages.
         timeout: seconds for each request to the store.
@@ -82,7 +82,7 @@ class RowWriter:
         self._draft: ChunkWriter | None = None
         self._drafted = b""
         self.stored_bytes = 0
-        """The size of the row and its pieces, after the commit."""
+        """The size of the row and its chunks, after the commit."""
 
     async def commit(self, plan: Callable[[], Awaitable[Planned | None]]) -> int:
         """Write the row as `change.commit` does. `plan` returns None if there is nothing to do."""

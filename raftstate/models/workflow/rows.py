@@ -217,7 +217,7 @@ class CheckpointRows:
     async def _fetch_whole(
         self, id: str, timeout: float | None
     ) -> tuple[Checkpoint, CheckpointRecord] | None:
-        """Return a checkpoint with its payload, even if that is in pieces; None: it does not exist."""
+        """Return a checkpoint with its payload, even if that is in chunks; None: it does not exist."""
         while (row := await self.store.get(self.key(id), timeout=timeout)) is not None:
             checkpoint, record = self.read(row)
             payload = await whole_payload(self.chunks, row, record.payload, self._named(id), timeout)

@@ -75,7 +75,7 @@ class AsyncWorkflowRun(AsyncWorkflow):
         strict: see `AsyncWorkflow.claim`.
         migrations: see `AsyncClient.workflow`.
         on_checkpoint: see `AsyncClient.workflow`.
-        life: see `AsyncWorkflow`.
+        expiry: see `AsyncWorkflow`.
     """
 
     def __init__(

@@ -46,7 +46,7 @@ class Saver:
 
     Args:
         rows: the workflow's rows.
-        life: how long the workflow is kept.
+        expiry: how long the workflow is kept.
         now: the clock for `created_at`.
         writer: random bits that no other object uses.
         schema: how many migrations the states have been through. 0: the program has none.

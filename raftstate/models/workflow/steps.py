@@ -153,7 +153,7 @@ def step_row(record: StepRecord, payload: bytes) -> bytes:
 
 
 async def put_step(rows: CheckpointRows, record: StepRecord, timeout: float | None) -> None:
-    """Store a step, in pieces if it is too large for a row."""
+    """Store a step, in chunks if it is too large for a row."""
     key = step_key(rows, record.name)
     if len(record.payload) <= SMALL_BYTES_MAX:
         await rows.store.put(key, step_row(record, record.payload), timeout=timeout)
@@ -166,7 +166,7 @@ async def put_step(rows: CheckpointRows, record: StepRecord, timeout: float | No
 
 
 async def get_step(rows: CheckpointRows, key: bytes, timeout: float | None) -> StepRecord | None:
-    """Return a step with its payload, even if that is in pieces; None: it has no result."""
+    """Return a step with its payload, even if that is in chunks; None: it has no result."""
     while (row := await rows.store.get(key, timeout=timeout)) is not None:
         record = _decode(row.value)
         payload = await whole_payload(rows.chunks, row, record.payload, _named(record), timeout)

@@ -82,7 +82,7 @@ class AsyncWorkflow:
         writer: random bits that no other object uses.
         migrations: see `AsyncClient.workflow`.
         on_checkpoint: see `AsyncClient.workflow`.
-        life: how long it is kept; None: as it is stored.
+        expiry: how long it is kept; None: as it is stored.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""Derives the security requirements of a node's ports from its settings, and warns if strangers can use
+"""Derives the security requirements of a node's ports from its settings, and warns if anyone can use
 them.
 """
 

@@ -2,5 +2,5 @@
 every node.
 
 It has no clock, randomness or I/O of its own. Times come from the entries, and rows go to an implementation
-of `machine.tables`. This package may import the core, raftstate.pb and raftstate.errors.
+of `rows.tables`. This package may import `server.raft`, raftstate.pb and raftstate.errors.
 """

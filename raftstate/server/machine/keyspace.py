@@ -191,8 +191,8 @@ class Keyspace:
     def delete_range(self, key: bytes, range_end: bytes) -> int | Fault:
         """Delete all keys of a range, as a separate command that wants no pairs. Return their number.
 
-        It writes the same rows as `delete_keys`, but faster, because all other writers wait. It can't be undone,
-        because the rows go straight to the tables.
+        It writes the same rows as `delete_keys`, but faster, because all other writers wait. It can't be
+        undone, because the rows go straight to the tables.
 
         Returns a RESOURCE_EXHAUSTED fault, with nothing deleted, if the batch has covered too many keys, and
         the fault of `check_range_delete`.

@@ -3,7 +3,7 @@
 It runs on the event loop, not on a thread. So an answer proves that the loop turns, and reads a consistent
 state without a lock. Only slow work, such as writing the text of a scrape, runs on a thread.
 
-It answers one GET or HEAD per connection and closes it. A stranger can't tie it up: the request head is
+It answers one GET or HEAD per connection and closes it. A client can't tie it up: the request head is
 limited in size and time, the answer in time, and the connections in number.
 """
 

@@ -1,4 +1,4 @@
-"""Elections: when to stand, whom to ask, and whom to vote for.
+"""Elections: starting a campaign, requesting votes, and granting them.
 
 May live here: the parts of elections that all roles share; `candidate` counts the answers. With pre-vote, a
 node first asks who would vote for it in the next term, without entering that term. So a node that was cut off

@@ -224,7 +224,7 @@ def _port_opener(
     """Return a function that makes the server listen on an address and port, and returns the port.
 
     A gRPC port is either plain or TLS. If both kinds of connections are accepted, gRPC gets one port of each
-    kind on loopback. A `Acceptor` on the public port passes each connection on to the right one; it is added
+    kind on loopback. An `Acceptor` on the public port passes each connection on to the right one; it is added
     to `doors`. `origins`: see `tls_listener.relay`.
     """
     if security is None:

@@ -1,5 +1,5 @@
-"""What the pages show, and what they let people do.
+"""The views and actions behind the pages.
 
 A view is a coroutine function. It takes a `Visitor` and the arguments of the query, and returns a Struct. A
-template makes the page from that Struct, and the same Struct is the JSON. A `Action` changes something.
+template makes the page from that Struct, and the same Struct is the JSON. An `Action` changes something.
 """

@@ -1,4 +1,4 @@
-"""What all ways to step in have in common."""
+"""The base class of actions, by which an operator changes something."""
 
 from __future__ import annotations
 

@@ -90,7 +90,7 @@ class Home(msgspec.Struct, frozen=True):
 
 
 async def home(visitor: Visitor) -> Home:
-    """Show the nodes, what is wrong and how to mend it, the load, jobs, the last backup, and users."""
+    """Show the nodes, what is wrong and how to repair it, the load, jobs, the last backup, and users."""
     poller, contents = visitor.poller, Contents()
     findings, here = list(_findings(visitor)), [] if poller.error else poller.nodes
     if not any(each.check in ("cluster", "leader") and each.verdict is Verdict.FAILED for each in findings):

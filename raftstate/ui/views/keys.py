@@ -216,7 +216,7 @@ def _value(pair: KeyValue, bytes_max: int) -> Value:
     start, text, encoded = pair.value[:bytes_max], None, None
     try:
         pair.value.decode()
-        text = start.decode(errors="ignore")  # the cut may split a letter
+        text = start.decode(errors="ignore")  # the cut may split a character
     except UnicodeDecodeError:
         encoded = base64.b64encode(start).decode()
     return Value(

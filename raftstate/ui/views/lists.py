@@ -36,7 +36,7 @@ T = TypeVar("T")
 LIMIT = 50
 LOOKS_MAX = 2_000
 _POLL_S = 0.12
-"""No further portion is looked at after this time."""
+"""No further batch is looked at after this time."""
 _BATCH_SIZE = 50
 _ROWS_AT_ONCE = 100
 UNREADABLE = (DataLossError, InvalidArgumentError)

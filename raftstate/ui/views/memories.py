@@ -1,4 +1,4 @@
-"""What is remembered about owners. Looking at a memory does not count as a use of it."""
+"""Views of owners' memories. Viewing a memory does not count as using it."""
 
 from __future__ import annotations
 

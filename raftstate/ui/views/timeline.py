@@ -1,4 +1,4 @@
-"""What has happened to one thing, in order of time."""
+"""The history of one object, in order of time."""
 
 from __future__ import annotations
 

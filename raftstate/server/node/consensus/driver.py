@@ -346,7 +346,7 @@ class Driver:
             # The leader's log may still begin with the first entry, but this node lacks the initial state to
             # which that entry was applied. It doesn't answer until the leader has a snapshot to send.
             return message.index == 0
-        # The leader doesn't know yet that this node has started anew, and relies on what an earlier
+        # The leader doesn't know yet that this node has restarted, and relies on what an earlier
         # incarnation acknowledged.
         return message.type is MessageType.HEARTBEAT and message.commit > self.raw.raft.raft_log.last_index()
 

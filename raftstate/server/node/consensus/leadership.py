@@ -81,7 +81,7 @@ class Leadership:
         self._asks_again_ns = 0
 
     def began_to_lead(self) -> None:
-        """Start anew, because this node has become leader."""
+        """Reset, because this node has become leader."""
         self.transferred_to = NONE
         self._asked.clear()
         self._offered = NONE
@@ -154,7 +154,7 @@ class Leadership:
         if not stalled_ns and self._driver.health.may_lead:
             return True
         if not stalled_ns and self._raw.raft.election_elapsed < self._raw.raft.heartbeat_ticks:
-            return True  # activity is counted anew at each election timeout; nobody was heard yet
+            return True  # activity is counted again at each election timeout; nobody was heard yet
         self._declined &= self._answering()
         # Nodes that were asked before and still don't lead may be no healthier than this one.
         successor = self._most_up_to_date(but=self._asked)

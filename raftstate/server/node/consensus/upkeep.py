@@ -139,7 +139,7 @@ class Upkeep:
     # -- on a leader
 
     def began_to_lead(self, now_ns: int) -> None:
-        """Start anew, because this node has become leader. `now_ns` is monotonic."""
+        """Reset, because this node has become leader. `now_ns` is monotonic."""
         self._leads_since_ns = now_ns
         self._check_due_ns = self._tick_due_ns = 0
         # The index of the last proposal of each kind. Until it is applied, there is no other of its kind.
@@ -177,7 +177,7 @@ class Upkeep:
                 return
             index = self._propose([ExpireLease(id, clock_ms) for id in self._take_leases(due)])
             if index is None:
-                return  # the next look finds the rest again
+                return  # the next check finds the rest again
             self._leases_index = index
 
     def _take_leases(self, due: deque[int]) -> list[int]:

@@ -1,1 +1,1 @@
-"""Looks after a node's files: applies entries, watches the disk space, rewrites files and erases data."""
+"""Manages a node's files: applies entries, watches the disk space, rewrites files and erases data."""

@@ -190,7 +190,7 @@ class StateApplier:
 
     def _work(self) -> None:
         """Apply all waiting entries in one transaction. So a page of the index is written once, even if many
-        portions change it."""
+        batches change it."""
         if self._lazy_timer is not None:
             self._lazy_timer.cancel()
             self._lazy_timer = None

@@ -170,7 +170,7 @@ class Checkpoints:
             self._queue.put(then)
 
     def restart(self) -> None:
-        """Go on with another state, which has a checkpoint."""
+        """Continue with another state, which has a checkpoint."""
         self._then = None
         self._began_ns = self._clock.monotonic_ns()
         self._commands = 0

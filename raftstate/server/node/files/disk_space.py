@@ -233,7 +233,7 @@ class DiskWatch(DriverPart):
     event loop's thread.
 
     Args:
-        driver: its fitness and its gate follow the limits.
+        driver: its health and its gate follow the limits.
         log_store: its file is measured.
         state: its file is measured, and its readers are checked.
         log_writer: says whether the disk has no room for the log.

@@ -1,4 +1,4 @@
-"""Deletes the history that compactions have made superfluous, in slices between the portions of entries.
+"""Deletes the history that compactions have made superfluous, in slices between the batches of entries.
 
 Each slice is a transaction on the event loop, and nobody waits for it. So slices are short, with pauses
 between them. The pauses get shorter if compactions come faster than the sweep.
@@ -17,7 +17,7 @@ from raftstate.server.storage.state.state import StateStore
 log = get_logger("raftstate.node.files.sweep")
 
 SLICE_NS = 3_000_000
-"""How long a slice may block the event loop. A portion of entries takes as long."""
+"""How long a slice may block the event loop. A batch of entries takes as long."""
 CHANGES = 200
 """Changes in the first slice. It takes about 3 ms if each change also deletes rows of other keys."""
 CHANGES_MAX = 2_000

@@ -10,7 +10,7 @@ no other process can be this node. Before it runs, it asks (`first_start`):
     ReplaceRequest(its incarnation)  ──────────> proposes a record with the next incarnation, as a learner
                                                  committed by the others, applied
                       <──────────────────────────  ReplaceReply(the next incarnation)
-    makes its data anew, joins
+    makes its data again, joins
 
 A founding member of the cluster also receives the information that it needs to found it.
 

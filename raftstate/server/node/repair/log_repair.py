@@ -17,7 +17,7 @@ Then the leader sends its own entries in an append, and the core replaces those 
 Durably applied entries are not needed any more. If all damaged entries are applied, the log is cut after
 them. If all peers have compacted an entry, it can't be fetched. Then a snapshot that ends after this log must
 replace the log, as soon as the leader has one. Until then, the node reports this to its operator, who may let
-the node begin anew.
+the node start over.
 
 May live here: which peer to ask, which entries to believe, what to do with them. The log itself writes them.
 """
@@ -40,7 +40,7 @@ from raftstate.server.storage.files import is_full
 log = get_logger("raftstate.node.repair.log_repair")
 
 LIMIT, LOST = "log", "log: lost entries"
-"""Names of the limits on the node's fitness. The first applies while records are damaged, the second if no
+"""Names of the limits on the node's health. The first applies while records are damaged, the second if no
 peer has the entries."""
 RECORDS_BYTES_MAX = 256 << 10
 """The most bytes of entries in one answer. They take the answering node's event loop about a millisecond."""

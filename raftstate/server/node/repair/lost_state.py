@@ -5,7 +5,7 @@ so it remains the same member, with its id and incarnation. Its applied state is
 Until the copy is here, its peers see a follower that does not answer.
 
 The copy must contain all entries up to the log's boundary. Later entries are in the log. If the copy ends
-after the log, the log begins anew after the copy, as after an installation of a snapshot that a crash
+after the log, the log starts over after the copy, as after an installation of a snapshot that a crash
 interrupted.
 
 The peer's state may be wrong without anybody knowing yet. Then the comparison of digests finds that soon

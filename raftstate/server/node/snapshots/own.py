@@ -56,7 +56,7 @@ class OwnSnapshots:
     """Makes and keeps the snapshots of this node.
 
     Args:
-        fitness: says whether this node may serve its data.
+        health: says whether this node may serve its data.
         applied_index: returns the last index applied here.
         log_boundary: returns the index of the last entry that was removed from the log.
         why_not: returns why this node has no state to offer; empty: it has one.

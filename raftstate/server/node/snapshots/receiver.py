@@ -67,7 +67,7 @@ class SnapshotReceiver:
     """Receives the snapshots that this node is offered.
 
     Args:
-        fitness: gets the reason for operators if a snapshot was refused.
+        health: gets the reason for operators if a snapshot was refused.
         step: gives the core a message, and takes a turn.
     """
 

@@ -1,1 +1,1 @@
-"""Tells watches what has changed."""
+"""Delivers changes to watches."""

@@ -138,7 +138,7 @@ class Groups:
             self.tail = (compacted, 0)
 
     def restart(self) -> None:
-        """Begin anew on a state that may have another history. There must be no groups."""
+        """Start over on a state that may have another history. There must be no groups."""
         self._compacted = 0
         self.tail = _FIRST
 
