@@ -21,6 +21,7 @@ from chaos.invariants.membership_changes import MembershipChanges
 from chaos.invariants.read_index import ReadIndex
 from chaos.invariants.snapshot_gap import SnapshotGap
 from chaos.sim.run.core_probe import CoreInvariants, CoreProbe
+from chaos.sim.world.memory_storage import MemoryStorage
 from raftstate.server.node.consensus.leadership import LOG_WRITE_STALL_NS
 from raftstate.server.node.peers.messages import Forward, PeerBody, SnapshotFinished, SnapshotOffer
 from raftstate.server.raft.election import TRANSFER_CONTEXT
@@ -28,7 +29,6 @@ from raftstate.server.raft.errors import Compacted, Damaged, Unavailable
 from raftstate.server.raft.membership import ConfChangeError, next_conf_state
 from raftstate.server.raft.progress import ProgressState
 from raftstate.server.raft.roles import Role
-from raftstate.server.raft.storage import MemoryStorage
 from raftstate.server.raft.types import (
     NONE,
     ConfChange,

@@ -6,10 +6,10 @@ import random
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
+from chaos.sim.world.memory_storage import MemoryStorage
 from raftstate.errors import StorageError
 from raftstate.server.node.environment import Done
 from raftstate.server.raft.errors import Damaged
-from raftstate.server.raft.storage import MemoryStorage
 from raftstate.server.raft.types import Entry, HardState, Snapshot
 
 if TYPE_CHECKING:

@@ -13,8 +13,9 @@ import sys
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from types import FrameType
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
+import msgspec
 import typer
 
 from raftstate.cli._shared.dashes import START
@@ -23,6 +24,7 @@ from raftstate.errors import InvalidArgumentError
 if TYPE_CHECKING:
     from rich.console import Console
     from rich.table import Table
+    from rich.text import Text
 
     from raftstate.client import KeyValue
 
@@ -192,3 +194,15 @@ def interrupted_once() -> Iterator[None]:
     finally:
         for each, handler in previous.items():
             signal.signal(each, handler)
+
+
+def cell(text: str | None) -> Text:
+    """Return a cell of a table. A str would be parsed as markup."""
+    from rich.text import Text
+
+    return Text(printable((text or "").encode()))
+
+
+def plain(value: object) -> Any:
+    """Return a value as data that JSON can hold."""
+    return msgspec.to_builtins(value, enc_hook=str, str_keys=True)

@@ -11,7 +11,16 @@ import msgspec
 import typer
 from rich.text import Text
 
-from raftstate.cli._shared.common import group, new_table, print_json, print_table, print_text, printable
+from raftstate.cli._shared.common import (
+    cell,
+    group,
+    new_table,
+    plain,
+    print_json,
+    print_table,
+    print_text,
+    printable,
+)
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.cli.models.agent_metrics import metrics
 from raftstate.client import Client
@@ -66,7 +75,7 @@ def list_agents(
                 continue
             age = _duration((datetime.now(UTC) - status.changed_at).total_seconds())
             cells = status.name, status.state, age, status.owner, status.context
-            table.add_row(*map(_text, cells), _short(status.data))
+            table.add_row(*map(cell, cells), _short(status.data))
     if table.rows:
         print_table(table)
 
@@ -105,13 +114,13 @@ def history(
     table = new_table("#", "time (UTC)", "event", "state", "after", "by", "data", "why", right=["#", "after"])
     for each in events:
         if options.json:
-            print_json(_plain(each))
+            print_json(plain(each))
             continue
         when, spent = f"{each.at:%Y-%m-%d %H:%M:%S}", _duration(each.seconds)
         event = each.event + (f" ({each.other})" if each.other else "")
         cells = str(each.position), when, event, "refused" if each.error else _way(each), spent, each.by
         why = "; ".join(filter(None, (each.why, each.error)))
-        table.add_row(*map(_text, cells), _short(each.sent), _text(why))
+        table.add_row(*map(cell, cells), _short(each.sent), cell(why))
     if table.rows:
         print_table(table)
 
@@ -210,16 +219,16 @@ def stats(
     if options.json:
         keys = "source", "event", "target", "count"
         made = [dict(zip(keys, (*way, count), strict=True)) for way, count in found.transitions.items()]
-        print_json({**msgspec.structs.asdict(found), "states": _plain(found.states), "transitions": made})
+        print_json({**msgspec.structs.asdict(found), "states": plain(found.states), "transitions": made})
         return
     columns = "agents", "longest idle", "time in all", "mean time"
     states = new_table("state", *columns, right=columns)
     for state, each in found.states.items():
         times = each.idle_s if each.agents else None, each.seconds, each.mean_s
-        states.add_row(_text(state), f"{each.agents:,}", *map(_duration, times))
+        states.add_row(cell(state), f"{each.agents:,}", *map(_duration, times))
     transitions = new_table("from", "event", "to", "count", right=["count"])
     for way, count in found.transitions.items():
-        transitions.add_row(*map(_text, way), f"{count:,}")
+        transitions.add_row(*map(cell, way), f"{count:,}")
     for table in (states, transitions):
         if table.rows:
             print_table(table)
@@ -261,7 +270,7 @@ def _parsed(data: str | None) -> object:
 
 def _print_transition(options: ClusterOptions, done: Transition) -> None:
     readable = printable(f"{done.event}: {_way(done)}".encode()) + ("" if done.new else " (was done before)")
-    options.report({**_plain(done), "new": done.new}, readable)
+    options.report({**plain(done), "new": done.new}, readable)
 
 
 def _way(done: Transition) -> str:
@@ -269,21 +278,12 @@ def _way(done: Transition) -> str:
 
 
 def _fields(status: AgentStatus) -> dict[str, Any]:
-    return {**_plain(status), "events": status.events}
-
-
-def _plain(value: object) -> Any:
-    return msgspec.to_builtins(value, enc_hook=str, str_keys=True)
-
-
-def _text(text: str | None) -> Text:
-    """Return a cell of a table. A str would be parsed as markup."""
-    return Text(printable((text or "").encode()))
+    return {**plain(status), "events": status.events}
 
 
 def _short(data: object) -> Text:
-    text = "" if data is None else jsonlib.dumps(_plain(data), ensure_ascii=False)
-    return _text(text[:_SHOWN_MAX] + "..." * (len(text) > _SHOWN_MAX))
+    text = "" if data is None else jsonlib.dumps(plain(data), ensure_ascii=False)
+    return cell(text[:_SHOWN_MAX] + "..." * (len(text) > _SHOWN_MAX))
 
 
 def _duration(seconds: float | None) -> str:

@@ -9,9 +9,8 @@ from typing import Annotated, Any
 
 import msgspec
 import typer
-from rich.text import Text
 
-from raftstate.cli._shared.common import group, new_table, print_json, print_table, printable
+from raftstate.cli._shared.common import cell, group, new_table, print_json, print_table
 from raftstate.cli._shared.functions import imported
 from raftstate.cli._shared.periods import SinceOption, UntilOption, period_of
 from raftstate.cli._shared.remote import ClusterOptions
@@ -51,7 +50,7 @@ def list_owners(options: ClusterOptions) -> None:
             if options.json:
                 print_json({"owner": owner, "memories": count})
             else:
-                table.add_row(_cell(owner), f"{count:,}")
+                table.add_row(cell(owner), f"{count:,}")
     if table.rows:
         print_table(table)
 
@@ -107,7 +106,7 @@ def history(options: ClusterOptions, owner: OwnerArgument, id: IdArgument) -> No
                 each.result or "",
                 "" if each.score is None else f"{each.score:g}",
             )
-            table.add_row(f"{each.at:%Y-%m-%d %H:%M:%S}", *map(_cell, texts))
+            table.add_row(f"{each.at:%Y-%m-%d %H:%M:%S}", *map(cell, texts))
     if table.rows:
         print_table(table)
 
@@ -197,10 +196,6 @@ def _print(options: ClusterOptions, found: list[Remembered]) -> None:
             print_json(each.to_dict())
         else:
             when = f"{each.updated_at:%Y-%m-%d %H:%M:%S}"
-            table.add_row(each.id, when, _cell(each.kind), f"{each.times:,}", _cell(str(each)))
+            table.add_row(each.id, when, cell(each.kind), f"{each.times:,}", cell(str(each)))
     if table.rows:
         print_table(table)
-
-
-def _cell(text: str) -> Text:
-    return Text(printable(text.encode()))  # a str would be parsed as markup

@@ -16,7 +16,15 @@ import typer
 from rich.text import Text
 
 from raftstate._connect import connect_async
-from raftstate.cli._shared.common import group, new_table, print_json, print_table, print_text, printable
+from raftstate.cli._shared.common import (
+    group,
+    new_table,
+    plain,
+    print_json,
+    print_table,
+    print_text,
+    printable,
+)
 from raftstate.cli._shared.functions import imported
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.cli.models.queue_metrics import metrics
@@ -89,9 +97,9 @@ def show(
 
 def _show_job(options: ClusterOptions, job: Job) -> None:
     result = job.result(timeout=options.timeout) if job.status == "done" else None
-    fields, lines = _fields(job) | _plain({"result": result, "progress": job.last_progress()}), job.logs()
+    fields, lines = _fields(job) | plain({"result": result, "progress": job.last_progress()}), job.logs()
     if options.json:
-        print_json({**fields, "traceback": job.traceback, "log": _plain(lines)})
+        print_json({**fields, "traceback": job.traceback, "log": plain(lines)})
         return
     for name, value in fields.items():
         if value is not None:
@@ -240,16 +248,12 @@ def _job(queue: Queue, id: str) -> Job:
 
 
 def _fields(job: Job) -> dict[str, Any]:
-    fields: dict[str, Any] = _plain({name: getattr(job, name) for name in (*_FIELDS, *_TIMES)})
+    fields: dict[str, Any] = plain({name: getattr(job, name) for name in (*_FIELDS, *_TIMES)})
     return fields
 
 
-def _plain(value: object) -> Any:
-    return msgspec.to_builtins(value, enc_hook=str, str_keys=True)
-
-
 def _json(value: object) -> str:
-    return jsonlib.dumps(_plain(value), ensure_ascii=False)
+    return jsonlib.dumps(plain(value), ensure_ascii=False)
 
 
 def _text(text: str, length_max: int | None = None) -> Text:

@@ -11,8 +11,8 @@ from raftstate._util.sync_wrapper import SyncIterator
 from raftstate.cli._shared.common import group, new_table, print_json, print_table, printable
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.errors import InvalidArgumentError, OutOfRangeError
+from raftstate.models.base.filters import time_of
 from raftstate.models.web_session.rows import HANDLE_LENGTH, SessionRows, is_token
-from raftstate.models.web_session.web_session import time_of
 
 app = group("session", "List and end web sessions.")
 

@@ -8,9 +8,17 @@ from typing import Annotated, Any
 
 import msgspec
 import typer
-from rich.text import Text
 
-from raftstate.cli._shared.common import group, new_table, print_json, print_table, print_text, printable
+from raftstate.cli._shared.common import (
+    cell,
+    group,
+    new_table,
+    plain,
+    print_json,
+    print_table,
+    print_text,
+    printable,
+)
 from raftstate.cli._shared.periods import SinceOption, UntilOption, period_of
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.client import Client
@@ -102,12 +110,12 @@ def show(
     table = new_table("step", "done", "took", "result", right=["took"])
     for step in steps:
         took = "" if step.seconds is None else f"{step.seconds:,.3f} s"
-        table.add_row(_text(step.name), f"{step.done_at:{_TIME}}", took, _result(step))
+        table.add_row(cell(step.name), f"{step.done_at:{_TIME}}", took, _result(step))
     print_table(table)
     table = new_table("checkpoint", "saved", "state", "stored", "tag")
     for each in checkpoints:
         sizes = (f"{each.size:,} bytes", f"{each.stored_bytes:,} bytes")
-        table.add_row(each.id, f"{each.created_at:{_TIME}}", *sizes, _text(each.tag or ""))
+        table.add_row(each.id, f"{each.created_at:{_TIME}}", *sizes, cell(each.tag or ""))
     print_table(table)
 
 
@@ -141,10 +149,10 @@ def events(
     table = new_table("event", "time", "type", "correlation", "data", right=["event"])
     for event in found:
         if options.json:
-            print_json(_plain(event))
+            print_json(plain(event))
             continue
-        texts = event.type, event.correlation_id or "", jsonlib.dumps(_plain(event.data), ensure_ascii=False)
-        table.add_row(str(event.position), f"{event.at:{_TIME}}", *map(_text, texts))
+        texts = event.type, event.correlation_id or "", jsonlib.dumps(plain(event.data), ensure_ascii=False)
+        table.add_row(str(event.position), f"{event.at:{_TIME}}", *map(cell, texts))
     if table.rows:
         print_table(table)
 
@@ -173,7 +181,7 @@ def timeline(
         if options.json:
             print_json({"revision": revision, "at": time.isoformat(), "what": what, "name": which})
         else:
-            table.add_row(f"{time:{_TIME}}", what, _text(which), _text(more))
+            table.add_row(f"{time:{_TIME}}", what, cell(which), cell(more))
     if not options.json:
         print_table(table)
 
@@ -199,7 +207,7 @@ def _print_thread(client: Client, name: str, limit: int, json: bool) -> None:
             row = {"at": step.at.isoformat(), "what": "checkpoint", "name": step.id}
             print_json({**row, "step": step.number, "nodes": step.nodes})
         else:
-            nodes = _text(", ".join(step.nodes))
+            nodes = cell(", ".join(step.nodes))
             table.add_row(f"{step.at:{_TIME}}", str(step.number), nodes, step.id)
     if not json:
         print_table(table)
@@ -221,7 +229,7 @@ def diff(
     with options.client() as client:
         found = client.workflow(name).diff(old, new)
     for each in found:
-        options.report(_plain(each), str(each))
+        options.report(plain(each), str(each))
 
 
 @app.command()
@@ -244,7 +252,7 @@ def restore(
             raise OutOfRangeError(f"workflow {name!r} has no checkpoint")
         if save:
             workflow.checkpoint(restored.state, restored.checkpoint.metadata)
-    state = _plain(restored.state)
+    state = plain(restored.state)
     options.report(state, jsonlib.dumps(state, indent=2, ensure_ascii=False))
 
 
@@ -275,7 +283,7 @@ def verify(options: ClusterOptions, name: NameArgument) -> None:
     with options.client() as client:
         damaged = _open(client, name).verify()
     for each in damaged:
-        options.report(_plain(each), printable(each.reason.encode()))
+        options.report(plain(each), printable(each.reason.encode()))
     if damaged:
         raise typer.Exit(1)
 
@@ -349,14 +357,5 @@ def _unknown(name: str) -> OutOfRangeError:
     return OutOfRangeError(f"there is no workflow {name!r}; `raftstate workflow list` shows the names")
 
 
-def _text(name: str) -> Text:
-    """Return a name for a table cell, because a str would be parsed as markup."""
-    return Text(printable(name.encode()))
-
-
 def _result(step: Step) -> str:
     return step.error or f"{step.size:,} bytes"
-
-
-def _plain(value: object) -> Any:
-    return msgspec.to_builtins(value, enc_hook=str, str_keys=True)

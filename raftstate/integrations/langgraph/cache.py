@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from langgraph.cache.base import BaseCache
@@ -23,7 +23,6 @@ from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import pack, prefix_range
 from raftstate.models.codec.codec import decode_row
 
-T = TypeVar("T")
 Key = tuple[tuple[str, ...], str]
 """A namespace, and a key in it."""
 

@@ -89,3 +89,8 @@ def has_metadata(metadata: object, wanted: Mapping[Any, Any]) -> bool:
     """Return whether metadata has all these keys with these values."""
     given = metadata if isinstance(metadata, dict) else {}
     return all(key in given and given[key] == value for key, value in wanted.items())
+
+
+def time_of(ms: int) -> datetime:
+    """Return a time in ms since 1970 as a datetime."""
+    return datetime.fromtimestamp(ms / 1_000, UTC)

@@ -15,7 +15,7 @@ import asyncio
 import errno
 import secrets
 from collections.abc import AsyncIterator
-from datetime import UTC, datetime
+from datetime import datetime
 
 import msgspec
 from msgspec.structs import replace
@@ -24,6 +24,7 @@ from raftstate.errors import InvalidArgumentError
 from raftstate.models.base import records
 from raftstate.models.base.change import Change, commit, commit_all
 from raftstate.models.base.chunks import CHUNK_BYTES, ID_BYTES, Chunks, ChunkWriter, clean_up
+from raftstate.models.base.filters import time_of
 from raftstate.models.base.ownership import owned, unowned
 from raftstate.models.base.records import ListRow, Record, Records
 from raftstate.models.base.store import Store
@@ -79,10 +80,6 @@ def _stamped(head: FileRecord) -> FileRecord:
     return replace(head, changed_ms=now_ms, until_ms=head.keep_ms and now_ms + head.keep_ms)
 
 
-def _time(ms: int) -> datetime:
-    return datetime.fromtimestamp(ms / 1_000, UTC)
-
-
 def exists_already(name: str) -> FileExistsError:
     """Return the error for mode "x"."""
     return FileExistsError(errno.EEXIST, "the store has a file of this name already", name)
@@ -132,8 +129,8 @@ class Files:
         start = self.heads.key("name", prefix.encode(errors="surrogatepass")[:_LISTED_BYTES])[:-1]
         async for head in self.heads.listed(start, start + b"\xff", timeout=self.timeout):
             if head.id.startswith(prefix) and not head.has_expired:
-                expires_at = _time(head.until_ms) if head.until_ms else None
-                yield FileInfo(head.id, head.size, _time(head.changed_ms), expires_at)
+                expires_at = time_of(head.until_ms) if head.until_ms else None
+                yield FileInfo(head.id, head.size, time_of(head.changed_ms), expires_at)
 
     def _replacing(self, old: FileRecord | None, new: FileRecord | None) -> Change:
         change = self.heads.change(old, new)

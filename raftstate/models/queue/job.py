@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections.abc import Callable
-from datetime import UTC, datetime
+from datetime import datetime
 from functools import cached_property
 from typing import Any, NamedTuple
 
@@ -21,6 +21,7 @@ from raftstate.errors import (
 )
 from raftstate.models.base.arguments import check_seconds
 from raftstate.models.base.change import Change
+from raftstate.models.base.filters import time_of
 from raftstate.models.base.follow import AsyncFollower
 from raftstate.models.base.records import id_component
 from raftstate.models.base.scan import scan
@@ -124,22 +125,22 @@ class AsyncJob:
     @property
     def created_at(self) -> datetime:
         """When it was added."""
-        return _time(self._record.created_ms)
+        return time_of(self._record.created_ms)
 
     @property
     def due_at(self) -> datetime | None:
         """It does not begin before this time; None: it has no delay."""
-        return _time(self._record.due_ms) if self._record.due_ms else None
+        return time_of(self._record.due_ms) if self._record.due_ms else None
 
     @property
     def started_at(self) -> datetime | None:
         """When its last try began."""
-        return _time(self._record.started_ms) if self._record.started_ms else None
+        return time_of(self._record.started_ms) if self._record.started_ms else None
 
     @property
     def ended_at(self) -> datetime | None:
         """When it was done, died or was cancelled."""
-        return _time(self._record.ended_ms) if self._record.ended_ms else None
+        return time_of(self._record.ended_ms) if self._record.ended_ms else None
 
     # ---- for everybody
 
@@ -328,7 +329,3 @@ class AsyncJob:
             raise FailedPreconditionError(f"only the worker that runs {self._what} can write to it")
         if self.is_stopped:
             raise ConflictError(f"{self._what} is no longer with this worker; nothing was written")
-
-
-def _time(time_ms: int) -> datetime:
-    return datetime.fromtimestamp(time_ms / 1_000, UTC)

@@ -6,13 +6,14 @@ They have nothing to do with the client sessions in which the store applies each
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 from types import EllipsisType, TracebackType
 from typing import Self
 
 from raftstate._util.sync_wrapper import Run
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.base.arguments import owner_component, plain_owner
+from raftstate.models.base.filters import time_of
 from raftstate.models.base.store import Store
 from raftstate.models.codec.migrations import Migrations
 from raftstate.models.web_session.contents import Contents
@@ -201,11 +202,6 @@ async def by_handle(rows: SessionRows, handle: str, migrations: Migrations | Non
     listed = AsyncWebSession(SessionRequest(rows, "", found.record.keep_ms, migrations))
     listed._request.take(found, listed)
     return listed
-
-
-def time_of(ms: int) -> datetime:
-    """Return a time in ms since 1970 as a datetime."""
-    return datetime.fromtimestamp(ms / 1_000, UTC)
 
 
 def _checked(migrations: Migrations | None) -> Migrations | None:

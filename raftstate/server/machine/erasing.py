@@ -10,7 +10,7 @@ deleted it already. So all nodes change the same rows here.
 
 from __future__ import annotations
 
-from raftstate.errors import DataLossError
+from raftstate.server.machine.history import chained_row, check_key
 from raftstate.server.machine.keyspace import Keyspace
 from raftstate.server.machine.rows.layout import (
     MILESTONE_VERSIONS,
@@ -20,7 +20,6 @@ from raftstate.server.machine.rows.layout import (
     milestone_key,
     milestone_row,
     milestones_after,
-    name_key,
     read_head,
     read_milestone,
 )
@@ -64,17 +63,10 @@ def _erase_versions(keyspace: Keyspace, key: bytes, deletion: tuple[int, int]) -
     tables, at = keyspace.tables, deletion
     while True:
         row_key = change_key(*at)
-        row = tables.get(Table.CHANGES, row_key)
-        if row is None:
-            raise DataLossError(
-                f"change {at[0]}.{at[1]} of {name_key(key)} is missing, and it is not compacted"
-            )
+        row = chained_row(tables, key, at, row_key)
         keyspace.budget.spend(1, len(row))
         (_, kind, _, create, version, lease, previous_revision, previous_sub), found = read_head(row_key, row)
-        if found != key:
-            raise DataLossError(
-                f"change {at[0]}.{at[1]} should be of {name_key(key)}, and is of {name_key(found)}"
-            )
+        check_key(at, key, found)
         if kind == ChangeKind.ERASED:
             return  # an earlier erase has done the rest
         previous = previous_revision, previous_sub

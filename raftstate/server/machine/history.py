@@ -94,18 +94,6 @@ def find_at(tables: ReadTables, key: bytes, revision: int) -> tuple[int, KeyChan
     return None if found is None else (found[0], found[2])
 
 
-def scan_at(
-    tables: ReadTables, start: bytes, end: bytes | None, revision: int
-) -> Iterator[tuple[int, KeyChange]]:
-    """Yield (revision, change) as `find_at` does, for each key with start <= key < end (None: no end), in key
-    order.
-
-    Arguments and errors as there; `start` may be longer than a key can be.
-    """
-    for key, live, change in rows_at(tables, start, end, revision):
-        yield live[0], change or read_live_change(tables, key, live)
-
-
 def rows_at(
     tables: ReadTables, start: bytes, end: bytes | None, revision: int, compacted_revision: int = 0
 ) -> Iterator[FoundRow]:
@@ -253,17 +241,13 @@ def _walk_back(
     at = begin
     for _ in range(MILESTONE_VERSIONS + 1):
         row_key = change_key(*at)
-        row = tables.get(_CHANGES, row_key)
-        if row is None:
-            raise DataLossError(
-                f"change {at[0]}.{at[1]} of {name_key(key)} is missing, and it is not compacted"
-            )
+        row = chained_row(tables, key, at, row_key)
         if at[0] <= revision:
             change = read_change(row_key, row)
-            _check_key(at, key, change.key)
+            check_key(at, key, change.key)
             return (*at, change) if change.kind is _PUT else None
         (_, _, _, _, version, _, previous_revision, previous_sub), found = read_head(row_key, row)
-        _check_key(at, key, found)
+        check_key(at, key, found)
         if version == 1:
             return None
         at = (previous_revision, previous_sub)
@@ -273,7 +257,16 @@ def _walk_back(
     )
 
 
-def _check_key(at: tuple[int, int], key: bytes, found: bytes) -> None:
+def chained_row(tables: ReadTables, key: bytes, at: tuple[int, int], row_key: bytes) -> bytes:
+    """Return the row of the change `at`, to which the chain of `key` leads. Raises `DataLossError`."""
+    row = tables.get(_CHANGES, row_key)
+    if row is None:
+        raise DataLossError(f"change {at[0]}.{at[1]} of {name_key(key)} is missing, and it is not compacted")
+    return row
+
+
+def check_key(at: tuple[int, int], key: bytes, found: bytes) -> None:
+    """Raise `DataLossError` unless the key `found` in the change `at` is `key`."""
     if found != key:
         raise DataLossError(
             f"change {at[0]}.{at[1]} should be of {name_key(key)}, and is of {name_key(found)}"

@@ -19,6 +19,7 @@ from typing import NamedTuple
 import msgspec
 from xxhash import xxh3_64_intdigest
 
+from raftstate.server.machine.rows.tables import prefix_end
 from raftstate.server.machine.rows.user_records import (
     Directory,
     PutRole,
@@ -205,10 +206,10 @@ class Keys:
         self._ends: list[bytes | None] = []
         for start in shortest:
             if self._ends and self._ends[-1] == start:  # one ends where the next begins
-                self._ends[-1] = _after(start)
+                self._ends[-1] = prefix_end(start)
             else:
                 self._starts.append(start)
-                self._ends.append(_after(start))
+                self._ends.append(prefix_end(start))
 
     def first_outside(self, key: bytes) -> bytes | None:
         """Return the first key from `key` on that does not belong to the set; None: all do."""
@@ -225,12 +226,6 @@ class Keys:
             return False
         last = self._ends[at]
         return last is None or (start < last and end is not None and end <= last)
-
-
-def _after(prefix: bytes) -> bytes | None:
-    """Return the first key after all keys with a prefix; None: there is none."""
-    stem = prefix.rstrip(b"\xff")
-    return stem[:-1] + bytes([stem[-1] + 1]) if stem else None
 
 
 _BACKUP_RIGHTS = (Right(READ), Right(READ + WRITE, b"raftstate/admin/backup/"))

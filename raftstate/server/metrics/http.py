@@ -86,11 +86,6 @@ class HttpServer:
         self._silent: dict[asyncio.StreamWriter, None] = {}
         """Connections without a request so far, oldest first."""
 
-    @property
-    def connections_open(self) -> int:
-        """The number of open connections."""
-        return len(self._connections)
-
     async def start(self, host: str, port: int) -> int:
         """Start listening and return the port. With `port` 0, the system chooses it.
 

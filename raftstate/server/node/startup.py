@@ -11,7 +11,7 @@ from raftstate.server.machine.types import Member
 from raftstate.server.node.environment import Timing
 from raftstate.server.raft.config import Config
 from raftstate.server.raft.errors import Compacted, Damaged, Unavailable
-from raftstate.server.raft.storage import Storage
+from raftstate.server.raft.storage import Storage, next_readable_term
 from raftstate.server.raft.types import NONE, ConfState, HardState, Snapshot
 from raftstate.server.storage.log.log import LogStore
 
@@ -125,7 +125,7 @@ def reset_to_finish(log: Storage, applied_index: int, applied_term: int) -> Hard
             return None
     except Damaged as error:
         # A later entry's term is just as good, because terms never decrease along a log.
-        if _next_term(log, applied_index + 1) >= applied_term:
+        if next_readable_term(log.term, applied_index + 1) >= applied_term:
             return None
         found = str(error)
     except (Compacted, Unavailable):
@@ -141,14 +141,6 @@ def reset_to_finish(log: Storage, applied_index: int, applied_term: int) -> Hard
     if saved.term >= applied_term:
         return HardState(saved.term, saved.vote, applied_index)
     return HardState(applied_term, NONE, applied_index)
-
-
-def _next_term(log: Storage, index: int) -> int:
-    while True:
-        try:
-            return log.term(index)  # the last entry's term is always readable
-        except Damaged:
-            index += 1
 
 
 def core_config(

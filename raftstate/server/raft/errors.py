@@ -38,9 +38,5 @@ class Damaged(DataLossError):
     """
 
 
-class SnapshotOutOfDate(RaftstateError):
-    """A snapshot is not newer than the one that the storage holds."""
-
-
 class SnapshotTemporarilyUnavailable(RaftstateError):
     """The storage has no snapshot ready; the leader asks again later."""

@@ -17,7 +17,7 @@ import msgspec
 
 from raftstate.errors import InvariantError
 from raftstate.server.raft.errors import Compacted, Damaged, Unavailable
-from raftstate.server.raft.storage import NO_LIMIT, Storage, entries_bytes, limit_entries
+from raftstate.server.raft.storage import NO_LIMIT, Storage, entries_bytes, limit_entries, next_readable_term
 from raftstate.server.raft.types import Entry, Snapshot
 from raftstate.server.raft.unstable import Unstable
 
@@ -265,16 +265,9 @@ class RaftLog:
             unread = None
         if unread is None:
             return 0
-        if entries[-1].term > self._next_readable_term(entries[-1].index + 1):
+        if entries[-1].term > next_readable_term(self.term, entries[-1].index + 1):
             return min(entries[-1].index, max(unread_from, self.committed + 1))
         raise unread
-
-    def _next_readable_term(self, index: int) -> int:
-        while True:
-            try:
-                return self.term(index)  # the term of the last entry can always be read
-            except Damaged:
-                index += 1
 
     def find_conflict_by_term(self, index: int, term: int) -> EntryId:
         """Guess where this log and another one begin to agree, given one entry id of the other log.

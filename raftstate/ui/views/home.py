@@ -12,7 +12,7 @@ from raftstate.admin.doctor.finding import Finding, Verdict, failed, note, warni
 from raftstate.client import NodeStatus
 from raftstate.client.connection.engine import engine_of
 from raftstate.errors import ConfigError, RaftstateError, UnimplementedError
-from raftstate.models.web_session.web_session import time_of
+from raftstate.models.base.filters import time_of
 from raftstate.protocol import backup_note, wrapped_keys
 from raftstate.protocol.sealed import NO_KEYS
 from raftstate.ui.live import seldom

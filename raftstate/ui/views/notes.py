@@ -21,10 +21,10 @@ from msgspec.structs import replace
 from raftstate.errors import ConflictError, PermissionDeniedError, RaftstateError
 from raftstate.models.base.change import Change, commit
 from raftstate.models.base.expiring import Expiring
+from raftstate.models.base.filters import time_of
 from raftstate.models.base.records import ListRow, Record, id_component, now_ms
 from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import Element
-from raftstate.models.web_session.web_session import time_of
 from raftstate.ui.logins import Visitor
 from raftstate.ui.spans import Span
 from raftstate.ui.views.lists import LIMIT, After, Limit, Page, named, page, rows_of

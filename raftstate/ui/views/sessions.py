@@ -8,9 +8,10 @@ from typing import Any, ClassVar
 import msgspec
 
 from raftstate.errors import OutOfRangeError
+from raftstate.models.base.filters import time_of
 from raftstate.models.base.store import Row
 from raftstate.models.web_session.rows import SessionRecord, SessionRows
-from raftstate.models.web_session.web_session import by_handle, time_of
+from raftstate.models.web_session.web_session import by_handle
 from raftstate.ui.logins import Visitor
 from raftstate.ui.spans import Span, span_of
 from raftstate.ui.views import lists

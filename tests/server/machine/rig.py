@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 import msgspec
 
@@ -18,10 +18,11 @@ from raftstate.pb.v1.pipeline_pb2 import (
 )
 from raftstate.pb.v1.txn_pb2 import Compare, RangeOp, RequestOp, TxnCommand
 from raftstate.server.machine.digest import BUCKET_MASK, BUCKETS, SUM_MASK
+from raftstate.server.machine.history import rows_at
 from raftstate.server.machine.machine import Machine
 from raftstate.server.machine.reader import Reader
 from raftstate.server.machine.rows.hot_rows import META_KEY, meta_row, read_meta
-from raftstate.server.machine.rows.layout import checksum, read_index, read_live_change
+from raftstate.server.machine.rows.layout import KeyChange, checksum, read_index, read_live_change
 from raftstate.server.machine.rows.tables import ReadTables, Table
 from raftstate.server.machine.types import (
     MACHINE_VERSION,
@@ -208,3 +209,15 @@ def recount(tables: ReadTables) -> list[int]:
         change = read_live_change(tables, key, read_index(key, row))
         sums[checksum(key) & BUCKET_MASK] += change.checksum
     return [total & SUM_MASK for total in sums]
+
+
+def scan_at(
+    tables: ReadTables, start: bytes, end: bytes | None, revision: int
+) -> Iterator[tuple[int, KeyChange]]:
+    """Yield (revision, change) as `find_at` does, for each key with start <= key < end (None: no end), in key
+    order.
+
+    Arguments and errors as there; `start` may be longer than a key can be.
+    """
+    for key, live, change in rows_at(tables, start, end, revision):
+        yield live[0], change or read_live_change(tables, key, live)

@@ -17,7 +17,6 @@ from raftstate.server.machine.history import (
     key_value,
     previous_pair,
     rows_at,
-    scan_at,
 )
 from raftstate.server.machine.rows.layout import (
     ChangeKind,
@@ -35,6 +34,7 @@ from raftstate.server.machine.rows.layout import (
 from raftstate.server.machine.rows.tables import Table
 from raftstate.server.machine.types import Code, KeyValue
 from tests.server.machine.chronicle import AWKWARD_KEYS, Chronicle
+from tests.server.machine.rig import scan_at
 
 
 def found_at(tables: MemoryTables, key: bytes, revision: int) -> KeyValue | None:

@@ -14,7 +14,6 @@ from raftstate.pb.v1.pipeline_pb2 import Command
 from raftstate.pb.v1.txn_pb2 import RequestOp
 from raftstate.protocol.wrapped_keys import PREFIX
 from raftstate.server.machine.commands.checks import check
-from raftstate.server.machine.history import scan_at
 from raftstate.server.machine.keyspace import key_value
 from raftstate.server.machine.machine import Machine
 from raftstate.server.machine.rows.hot_rows import read_sums
@@ -44,6 +43,7 @@ from tests.server.machine.rig import (
     recount,
     renew,
     revoke,
+    scan_at,
     txn,
 )
 from tests.server.machine.store_model import Outcome, StoreModel

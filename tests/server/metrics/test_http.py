@@ -132,8 +132,8 @@ async def test_a_client_that_does_not_read_the_answer_is_disconnected(
     reader, writer = await asyncio.open_connection("127.0.0.1", port, limit=1 << 10)
     writer.write(asked("GET", "/large"))
     # The reader buffers twice its limit, and then receives nothing more until `read` is called.
-    await until(lambda: server.connections_open == 1)
-    await until(lambda: server.connections_open == 0)
+    await until(lambda: len(server._connections) == 1)
+    await until(lambda: len(server._connections) == 0)
     try:
         assert len(await reader.read()) < 64 << 20
     except ConnectionResetError:
@@ -173,7 +173,7 @@ async def test_at_the_limit_new_connections_are_closed_while_all_others_have_req
     server = HttpServer({"/slow": slow})
     port = await server.start("127.0.0.1", 0)
     slow_ones = [asyncio.create_task(exchange(port, asked("GET", "/slow"))) for _ in range(2)]
-    await until(lambda: server.connections_open == 2 and not server._silent)
+    await until(lambda: len(server._connections) == 2 and not server._silent)
     with pytest.raises((ConnectionResetError, AssertionError)):
         assert await exchange(port, asked("GET", "/slow"))
     free.set()

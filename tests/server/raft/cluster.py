@@ -20,6 +20,7 @@ from random import Random
 
 import msgspec
 
+from chaos.sim.world.memory_storage import MemoryStorage
 from raftstate.server.raft.conf_change import decode_conf_change
 from raftstate.server.raft.config import Config
 from raftstate.server.raft.errors import ProposalDropped, StepPeerNotFound
@@ -27,7 +28,7 @@ from raftstate.server.raft.membership import ConfChangeError
 from raftstate.server.raft.rawnode import RawNode
 from raftstate.server.raft.ready import Ready
 from raftstate.server.raft.roles import Role
-from raftstate.server.raft.storage import NO_LIMIT, MemoryStorage
+from raftstate.server.raft.storage import NO_LIMIT
 from raftstate.server.raft.types import (
     LOCAL_APPEND_THREAD,
     LOCAL_APPLY_THREAD,

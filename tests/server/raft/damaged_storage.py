@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from chaos.sim.world.memory_storage import MemoryStorage
 from raftstate.server.raft.errors import Damaged
-from raftstate.server.raft.storage import MemoryStorage
 from raftstate.server.raft.types import Entry
 
 

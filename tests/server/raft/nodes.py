@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from random import Random
 
+from chaos.sim.world.memory_storage import MemoryStorage
 from raftstate.server.raft.conf_change import decode_conf_change
 from raftstate.server.raft.config import Config
 from raftstate.server.raft.rawnode import RawNode
 from raftstate.server.raft.roles import Role
-from raftstate.server.raft.storage import MemoryStorage
 from raftstate.server.raft.types import (
     ConfState,
     Entry,

@@ -2,10 +2,11 @@ from __future__ import annotations
 
 import pytest
 
+from chaos.sim.world.memory_storage import MemoryStorage, SnapshotOutOfDate
 from raftstate.errors import InvariantError
-from raftstate.server.raft.errors import Compacted, SnapshotOutOfDate, Unavailable
+from raftstate.server.raft.errors import Compacted, Unavailable
 from raftstate.server.raft.log import EntryId, RaftLog
-from raftstate.server.raft.storage import NO_LIMIT, MemoryStorage, entry_bytes, limit_entries
+from raftstate.server.raft.storage import NO_LIMIT, entry_bytes, limit_entries
 from raftstate.server.raft.types import ConfState, Entry, Snapshot, SnapshotMetadata
 from raftstate.server.raft.unstable import Unstable
 from tests.server.raft.nodes import entry, stored

@@ -2,12 +2,13 @@ from __future__ import annotations
 
 import pytest
 
+from chaos.sim.world.memory_storage import MemoryStorage
 from raftstate.errors import InvariantError
 from raftstate.server.raft.errors import ProposalDropped, SnapshotTemporarilyUnavailable, Unavailable
 from raftstate.server.raft.progress import ProgressState
 from raftstate.server.raft.rawnode import RawNode
 from raftstate.server.raft.roles import Role
-from raftstate.server.raft.storage import NO_LIMIT, MemoryStorage, entry_bytes
+from raftstate.server.raft.storage import NO_LIMIT, entry_bytes
 from raftstate.server.raft.types import ConfState, Entry, HardState, Message, MessageType, Snapshot
 from tests.server.raft.cluster import Cluster
 from tests.server.raft.nodes import ELECTION_TICKS, acknowledge, build, elected, entry, leading, stored, work

@@ -77,3 +77,9 @@ class WriteTables(ReadTables, Protocol):
     def delete(self, table: Table, key: bytes) -> bool:
         """Delete one row; return whether it was there."""
         ...
+
+
+def prefix_end(prefix: bytes) -> bytes | None:
+    """Return the first key after all keys that begin with `prefix`; None: there is none."""
+    stem = prefix.rstrip(b"\xff")
+    return stem[:-1] + bytes((stem[-1] + 1,)) if stem else None

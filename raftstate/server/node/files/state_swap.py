@@ -20,7 +20,6 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import TypeVar
 
-from raftstate._util.logs import get_logger
 from raftstate._util.threads import Workers
 from raftstate.errors import ClosedError, DataLossError, FailedPreconditionError
 from raftstate.server.machine.machine import Machine
@@ -35,8 +34,6 @@ from raftstate.server.storage.directory import raise_format
 from raftstate.server.storage.log.log import LogStore
 from raftstate.server.storage.state.snapshot import PreparedGeneration
 from raftstate.server.storage.state.state import StateStore
-
-log = get_logger("raftstate.node.files.state_swap")
 
 T = TypeVar("T")
 

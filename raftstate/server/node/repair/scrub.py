@@ -15,7 +15,7 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Callable, Sequence
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from raftstate._util.logs import get_logger
 from raftstate._util.threads import Workers
@@ -33,7 +33,6 @@ from raftstate.server.storage.state.state import StateStore
 
 log = get_logger("raftstate.node.repair.scrub")
 
-T = TypeVar("T")
 
 PASS_S_MIN = 60.0
 """Shortest time between the starts of two passes, so that a small state is not read all the time."""

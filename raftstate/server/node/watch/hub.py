@@ -84,11 +84,6 @@ class WatchHub:
 
     # -- what the node calls
 
-    @property
-    def stream_count(self) -> int:
-        """The number of open streams."""
-        return len(self._streams)
-
     def applied(self) -> None:
         """Take note that a transaction was committed. This is cheap: the work follows on a later turn of the
         loop."""

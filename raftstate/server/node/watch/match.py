@@ -12,6 +12,7 @@ from collections.abc import Iterable
 from typing import Generic, TypeVar
 
 from raftstate.server.machine.limits import KEY_BYTES_MAX
+from raftstate.server.machine.rows.tables import prefix_end
 
 T = TypeVar("T")
 
@@ -19,12 +20,6 @@ _NO_END = b"\xff" * (KEY_BYTES_MAX + 1)
 """After every key."""
 _RECENT_MAX = 64
 """Length of the list of new ranges. Searching it takes about as long as searching a tree."""
-
-
-def prefix_end(prefix: bytes) -> bytes | None:
-    """Return the first key after all keys that begin with `prefix`; None: there is none."""
-    stem = prefix.rstrip(b"\xff")
-    return stem[:-1] + bytes((stem[-1] + 1,)) if stem else None
 
 
 class Intervals(Generic[T]):

@@ -385,7 +385,6 @@ class LogTransactions:
         os.close(old_file)
         self._main = self._environment.open_db()
         self._meta = copy.meta
-        self._reset_id = 0
         return LogWrite((), self._hard_state, copy.meta, in_new_files=True)
 
     def _require_no_failure(self) -> None:

@@ -31,7 +31,6 @@ SNAPSHOT_PREFIX = "snapshot-"
 """The prefix of snapshot files in the data directory. No start needs them."""
 
 _NAME = re.compile(r"state-([1-9][0-9]{0,8})\Z")
-_POLL_S = 0.01
 
 
 @dataclass(frozen=True, slots=True)

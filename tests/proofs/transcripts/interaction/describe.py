@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import msgspec
 
+from chaos.sim.world.memory_storage import SnapshotOutOfDate
 from raftstate.errors import RaftstateError
 from raftstate.server.raft.conf_change import decode_conf_change
 from raftstate.server.raft.errors import (
     Compacted,
     Damaged,
     ProposalDropped,
-    SnapshotOutOfDate,
     SnapshotTemporarilyUnavailable,
     StepLocalMessage,
     StepPeerNotFound,

@@ -7,8 +7,8 @@ from dataclasses import replace
 from random import Random
 from typing import TYPE_CHECKING
 
+from chaos.sim.world.memory_storage import MemoryStorage
 from raftstate.server.raft.config import Config, ReadOnlyOption
-from raftstate.server.raft.storage import MemoryStorage
 from raftstate.server.raft.types import (
     ConfChange,
     ConfChangeTransition,

@@ -11,11 +11,10 @@ from typing import Any
 
 from raftstate.errors import RaftstateError
 from raftstate.pb.v1.pipeline_pb2 import Command
-from raftstate.server.machine.rows.tables import ReadTables
+from raftstate.server.machine.rows.tables import ReadTables, prefix_end
 from raftstate.server.machine.types import CompactTo
 from raftstate.server.node.service import WatchEnd, WatchEvent, WatchNews, WatchSpec
 from raftstate.server.node.watch.hub import WatchHub
-from raftstate.server.node.watch.match import prefix_end
 from raftstate.server.node.watch.pending import WatchLimits
 from raftstate.server.node.watch.scan import Held, SliceLimits
 from raftstate.server.node.watch.stream import Watches

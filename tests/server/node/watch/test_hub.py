@@ -327,7 +327,7 @@ async def test_the_limits_of_watches_and_streams_are_enforced() -> None:
     await created(stream, spec(3, b"k"))
     stream.close()
     stream.close()
-    assert (rig.hub.watch_count, rig.hub.stream_count) == (0, 0)
+    assert (rig.hub.watch_count, len(rig.hub._streams)) == (0, 0)
     await created(rig.open(), spec(1, b"k"), spec(2, b"k"))
 
 

@@ -4,7 +4,8 @@ import random
 
 import pytest
 
-from raftstate.server.node.watch.match import Intervals, _Tree, prefix_end
+from raftstate.server.machine.rows.tables import prefix_end
+from raftstate.server.node.watch.match import Intervals, _Tree
 
 
 @pytest.mark.parametrize(
