@@ -202,9 +202,8 @@ class AsyncFollower:
     def __init__(
         self, store: Store, prefixes: Sequence[bytes], look: Look, position: str, kind: Hashable = None
     ) -> None:
-        # Models wrap their store. Its method `watch` is the same for all of them.
         self._shared_watches = [
-            _shared_watches.setdefault((os.getpid(), store.watch, prefix), _SharedWatch(store, prefix))
+            _shared_watches.setdefault((os.getpid(), store.outside, prefix), _SharedWatch(store, prefix))
             for prefix in prefixes
         ]
         self._look = look
