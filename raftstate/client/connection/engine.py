@@ -8,11 +8,12 @@ from typing import Literal, NamedTuple
 from raftstate.errors import UnimplementedError
 
 Capability = Literal["nodes", "users", "addresses", "folder"]
-"""
-    nodes       runs raftstate's nodes, which have a status, mirrors, times of revisions, backups and `forget`
-    users       knows raftstate's users and tokens
-    addresses   is reached over a network, perhaps with TLS
-    folder      lives in a local folder
+"""What an engine may have:
+
+    nodes       raftstate's nodes, which have a status, mirrors, times of revisions, backups and `forget`
+    users       raftstate's users and tokens
+    addresses   addresses in a network, perhaps with TLS
+    folder      a local folder
 """
 
 
