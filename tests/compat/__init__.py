@@ -1,11 +1,22 @@
 """Compatibility tests: later commits keep everything that a release offers, and can open its data
 directories.
 
-Each release that changed a data format has a folder here, named after its commit:
+These commits brought new formats:
 
-    folder     directory format    machine version
-    591387e    1                   3
-    316fe7e    1                   4
+    since       directory format    machine version    backup format
+    591387e     1                   3                  none
+    2660f6b     1                   4                  1
+    80b79b49    2                   5                  1
+    964cd558    3                   6                  2
+
+Each release has a folder here, named after its commit. So have two commits between releases:
+
+    folder      released    has the formats of
+    591387e     yes         591387e
+    316fe7e     yes         2660f6b
+    ec38c40     no          80b79b49
+    1e0f204     no          964cd558
+    05b4839f    yes         964cd558
 
 The tests use only checked-in files. They need neither the git history nor the old release.
 
@@ -17,6 +28,7 @@ module moves, update `offer.py`.
 
 1. Check out its commit elsewhere and set it up with all extras, as `make_data.py` describes.
 2. Create its folder, which takes a minute or two: `../old/.venv/bin/python tests/compat/make_data.py
-   tests/compat/COMMIT`.
-3. Add it to the table above, and commit the folder. The tests find it automatically.
+   tests/compat/COMMIT`. Then run `with_models.py`, as it describes.
+3. Add it to the tables above, name it as `NEWEST` in `releases.py`, and commit the folder. Where a test takes
+   seconds, `make test` runs it only for the oldest and the newest release, and `make test-slow` for the rest.
 """

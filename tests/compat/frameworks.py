@@ -10,9 +10,14 @@ A program imports its framework by itself, because few environments have them al
 from __future__ import annotations
 
 import asyncio
+import json
 import operator
+import os
+import subprocess
+import sys
 import uuid
 from collections.abc import Callable
+from pathlib import Path
 from typing import Annotated, Any, TypedDict
 
 import raftstate
@@ -146,9 +151,20 @@ def pydantic_ai(url: str) -> Any:
     return asyncio.run(turn())
 
 
+def django(url: str) -> Any:
+    """A session, caches and tasks: see `django_site`."""
+    command = [sys.executable, "-c", "import django_site; django_site.main()"]
+    environment = {**os.environ, "SITE_STORE": url}
+    ran = subprocess.run(
+        command, cwd=Path(__file__).parent, env=environment, stdout=subprocess.PIPE, check=True
+    )
+    return json.loads(ran.stdout)
+
+
 PROGRAMS: dict[str, Callable[[str], Any]] = {
     "agents": openai_agents,
     "claude_agent_sdk": claude_agent_sdk,
+    "django": django,
     "fastmcp": fastmcp,
     "langgraph": langgraph,
     "pydantic_ai": pydantic_ai,

@@ -2,7 +2,7 @@
 
     git worktree add ../old COMMIT && make -C ../old setup
     (cd ../old && .venv/bin/pip install -c constraints.txt \\
-      -e '.[backup,claude-agent-sdk,fastmcp,langgraph,openai-agents,pydantic-ai]')
+      -e '.[backup,claude-agent-sdk,django,fastmcp,langgraph,openai-agents,pydantic-ai]')
     ../old/.venv/bin/python tests/compat/make_data.py tests/compat/COMMIT
 
 It writes these files into that folder:
@@ -19,7 +19,7 @@ It writes these files into that folder:
     offer.json         what the release offers to programs: names, commands, settings, ...
     values.json        a pickle of each kind of value that programs get from a store or give to it
 
-`with_keys` makes the files that have encryption keys.
+`with_keys` makes the files that have wrapped keys, and `with_models` those with data of every model.
 
 This also needs an etcd on PATH. Archives that exist already are kept, and only the JSON files are written
 again. The cluster has fixed ports, so its settings can stay unchanged. These ports are outside the ranges for
@@ -216,6 +216,8 @@ def make_cluster(folder: Path) -> None:
         client.put("secret", b"to be erased")
         # An erase cuts the log, so n3 needs a snapshot when it is back.
         erased = client.erase("secret")
+        while sum(member.state == "done" for member in client.erase_progress(erased)) < 2:
+            pass
         cluster.restart("n3")
         while any(member.state != "done" for member in client.erase_progress(erased)):
             pass

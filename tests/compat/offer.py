@@ -1,22 +1,29 @@
 """Describes the public interface of the installed raftstate as JSON: names, arguments, commands and more.
 
-This module works with every release since 591387e. If the modules that define these names move, only this
-file must change.
+This module describes 05b4839f and later commits. If the modules that define these names move, only
+this file must change.
 """
 
 from __future__ import annotations
 
 import ast
+import asyncio
 import dataclasses
 import functools
 import importlib
 import inspect
 import json
+import logging
 import pkgutil
+import subprocess
+import sys
+import tempfile
 import textwrap
 import types
 import typing
 from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -31,12 +38,25 @@ PROTOCOLS = {
     *("__len__", "__getitem__", "__await__", "__eq__", "__ne__", "__lt__", "__le__", "__gt__", "__ge__"),
 }
 """The methods behind `with`, `for`, `await`, `len` and comparisons. They belong to the interface."""
-OUR_OWN = {"arrival", "begin", "done", "fill", "response", "result", "size_bytes", "take"}
+OUR_OWN = {
+    *("arrival", "begin", "done", "fill", "interval", "prepare_assign"),
+    *("response", "result", "size_bytes", "take"),
+}
 """Members of public classes that only the library itself uses, although they have no underscore."""
+NOT_OUR_OWN = {"AsyncJob", "AsyncRemembered", "Job", "JobStatus", "MemoryVersion", "QueueStats", "Remembered"}
+"""In these classes, `done` and `result` are for programs."""
+MADE_BY_PROGRAMS = {"Keyring", "LocalCluster"}
 
 INTEGRATIONS = {
     "agents": ["openai_agents.RaftSession"],
     "claude_agent_sdk": ["claude_agent_sdk.RaftSessionStore"],
+    "django": [
+        "django_cache.RaftCache",
+        "django_client.client",
+        "django_client.close",
+        "django_queue.RaftBackend",
+        "django_sessions.SessionStore",
+    ],
     "fastmcp": ["fastmcp.RaftKeyValue"],
     "langgraph": [
         "langgraph.AsyncRaftSaver",
@@ -49,6 +69,8 @@ INTEGRATIONS = {
         "pydantic_ai.RaftDurability",
         "pydantic_ai.durable",
         "pydantic_ai_conversations.RaftConversationStore",
+        "pydantic_ai_events.fail_external_event",
+        "pydantic_ai_events.resolve_external_event",
     ],
 }
 """The names in `raftstate.integrations`, by the package of their framework."""
@@ -58,6 +80,11 @@ def everything() -> dict[str, Any]:
     """Return the whole interface, by topic."""
     return {
         "python": python_names(),
+        "modules": modules(),
+        "classes": classes(),
+        "loggers": loggers(),
+        "ui": ui(),
+        "mcp": mcp_tools(),
         "commands": commands(),
         "exit codes": exit_codes(),
         "settings": settings(),
@@ -68,6 +95,10 @@ def everything() -> dict[str, Any]:
 
 def python_names() -> dict[str, Any]:
     """Return the public names of the packages, each with its members or arguments."""
+    return {name: _described(thing) for name, thing in _named().items()}
+
+
+def _named() -> dict[str, Any]:
     from raftstate import state, testing
 
     named = {f"raftstate.{name}": getattr(raftstate, name) for name in raftstate.__all__}
@@ -79,7 +110,163 @@ def python_names() -> dict[str, Any]:
     named["raftstate.testing.LocalCluster"] = testing.LocalCluster
     # The functions there are the library's own.
     named |= {f"raftstate.state.{name}": getattr(state, name) for name in state.__all__ if name[0].isupper()}
-    return {name: _described(thing) for name, thing in named.items()}
+    return named
+
+
+def _module(path: str) -> Any:
+    """Import a module by the path below `raftstate` that programs use. Such a path must never change."""
+    return importlib.import_module(f"raftstate.{path}")
+
+
+def modules() -> dict[str, Any]:
+    """Return the names of the other modules that programs import. Most are in `python_names`, too."""
+    errors = [name for name in raftstate.__all__ if name.endswith("Error")]
+    found: dict[str, Any] = {}
+    for path, names, twin in (
+        ("client", _module("client").__all__, raftstate),
+        ("errors", errors, raftstate),
+        ("models", _module("models").__all__, _module("state")),
+    ):
+        same = [name for name in names if getattr(_module(path), name, None) is getattr(twin, name, ...)]
+        found[path] = {f"the same as in {twin.__name__}": same}
+    for path, names in _MORE_NAMES.items():
+        found.setdefault(path, {}).update({name: _made(getattr(_module(path), name)) for name in names})
+    # Programs set this number, so the module that they get must be the one that reads it.
+    source = ast.walk(ast.parse(inspect.getsource(_module("models.memory_index"))))
+    read = {node.id for node in source if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Load)}
+    found["models.memory_index"]["reads KEPT_BYTES_MAX"] = "KEPT_BYTES_MAX" in read
+    return found
+
+
+_MORE_NAMES = {
+    "integrations.asgi": ["SessionMiddleware"],
+    "models": ["conversations", "names"],
+    "models.agent_drawing": ["mermaid", "svg"],
+    "models.memory_index": ["KEPT_BYTES_MAX"],
+    "supervisor": [
+        *("Death", "LocalCluster", "NodeProcess", "free_ports", "is_free"),
+        *("NODES_DEFAULT", "SERVE_COMMAND", "START_TIMEOUT_S", "STOP_TIMEOUT_S"),
+    ],
+}
+
+
+def public_classes() -> dict[str, type]:
+    """Return the public classes that need no framework, by the names under which programs import them."""
+    named = _named()
+    for path, names in _MORE_NAMES.items():
+        named |= {f"raftstate.{path}.{name}": getattr(_module(path), name) for name in names}
+    return {name: thing for name, thing in named.items() if inspect.isclass(thing)}
+
+
+def classes() -> dict[str, str]:
+    """Return for each public class the module and the name by which pickles find it."""
+    return {name: f"{kind.__module__}:{kind.__qualname__}" for name, kind in public_classes().items()}
+
+
+def loggers() -> list[str]:
+    """Return the names of all loggers. A new process looks, so that no test's loggers are among them."""
+    command = [sys.executable, __file__]
+    return subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout.split()
+
+
+def _loggers_here() -> list[str]:
+    """Import all modules, make the loggers that they make only within functions, and ask `logging`."""
+    from raftstate._util.logs import get_logger
+
+    # No module that needs a framework has a logger, and the frameworks take long to load.
+    sys.modules.update(dict.fromkeys([*INTEGRATIONS, "django_tasks", "key_value", "langchain_core"]))
+    for found in pkgutil.walk_packages(raftstate.__path__, "raftstate.", onerror=lambda name: None):
+        if found.name.endswith("__main__"):
+            continue
+        try:
+            module = importlib.import_module(found.name)
+        except ImportError:
+            continue
+        source = inspect.getsource(module) if "ogger(" in Path(module.__file__).read_text() else ""
+        for node in ast.walk(ast.parse(source)):
+            if isinstance(node, ast.Call) and ast.unparse(node.func).endswith(("getLogger", "get_logger")):
+                with suppress(NameError):  # the name is an argument of the function around it
+                    eval(ast.unparse(node), {"logging": logging, "get_logger": get_logger, **vars(module)})
+    made = logging.root.manager.loggerDict.items()
+    return sorted(
+        name for name, each in made if name.startswith("raftstate") and isinstance(each, logging.Logger)
+    )
+
+
+def ui() -> dict[str, Any]:
+    """Return the routes of `raftstate ui`, and the arguments and fields of its JSON."""
+    from raftstate.ui.app import Site
+    from raftstate.ui.openapi import document
+
+    routes = Site(None, None)._routes()
+    found: dict[str, Any] = {
+        "routes": sorted(
+            f"{method} {route.path}" for route in routes for method in getattr(route, "methods", ["GET"])
+        )
+    }
+    whole = document()
+    for path, methods in whole["paths"].items():
+        for method, call in methods.items():
+            parameters = call.get("parameters", [])
+            takes = {
+                "properties": {each["name"]: each["schema"] for each in parameters},
+                "required": [each["name"] for each in parameters if each["required"]],
+            }
+            if "requestBody" in call:
+                takes = call["requestBody"]["content"]["application/json"]["schema"]
+            [(kind, answer)] = call["responses"]["200"]["content"].items()
+            fields = sorted(set(_schema_fields(answer["schema"], whole)))
+            found[f"{method.upper()} {path}"] = {**_arguments(takes), "answers": kind, "fields": fields}
+    failure = call["responses"]["default"]["content"]["application/json"]["schema"]
+    found["failures"] = sorted(set(_schema_fields(failure, whole)))
+    found["security"] = whole["components"]["securitySchemes"]
+    return found
+
+
+def mcp_tools() -> dict[str, Any]:
+    """Return the tools of `raftstate mcp`, as a client sees them. This needs the extra `fastmcp`."""
+    from fastmcp import Client
+    from fastmcp.client.transports import StdioTransport
+
+    async def listed(folder: str) -> list[Any]:
+        arguments = ["-m", "raftstate", "mcp", "--url", f"embedded:{folder}/store"]
+        server = StdioTransport(sys.executable, arguments, keep_alive=False, log_file=Path(folder, "log"))
+        async with Client(server) as client:
+            return [tool.model_dump(by_alias=True, exclude_none=True) for tool in await client.list_tools()]
+
+    with tempfile.TemporaryDirectory() as folder:
+        tools = asyncio.run(listed(folder))
+    return {tool["name"]: {**_arguments(tool["inputSchema"]), "hints": tool["annotations"]} for tool in tools}
+
+
+def _arguments(schema: dict[str, Any]) -> dict[str, Any]:
+    """Return the arguments in a JSON Schema, with their types, choices and defaults."""
+    found = {}
+    for name, field in schema["properties"].items():
+        forms = field.get("anyOf", [field])
+        found[name] = {"types": [form.get("type", "any") for form in forms]}
+        if choices := [choice for form in forms for choice in form.get("enum", [])]:
+            found[name] |= {"types": [], "choices": choices}
+        if "default" in field:
+            found[name]["default"] = field["default"]
+    return {"arguments": found, "required": schema.get("required", [])}
+
+
+def _schema_fields(
+    schema: Any, whole: dict[str, Any], path: str = "", within: tuple[str, ...] = ()
+) -> Iterator[str]:
+    """Yield the paths of all fields in a schema of an OpenAPI document, without the names of classes."""
+    if not isinstance(schema, dict):
+        return
+    if (name := schema.get("$ref", "").rpartition("/")[2]) and name not in within:
+        yield from _schema_fields(whole["components"]["schemas"][name], whole, path, (*within, name))
+    for form in schema.get("anyOf", []):
+        yield from _schema_fields(form, whole, path, within)
+    for item in (schema.get("items"), schema.get("additionalProperties"), *schema.get("prefixItems", [])):
+        yield from _schema_fields(item, whole, f"{path}[]", within)
+    for name, field in schema.get("properties", {}).items():
+        yield f"{path}.{name}".lstrip(".")
+        yield from _schema_fields(field, whole, f"{path}.{name}", within)
 
 
 def integration(package: str) -> dict[str, Any]:
@@ -88,10 +275,13 @@ def integration(package: str) -> dict[str, Any]:
     for path in INTEGRATIONS[package]:
         module, _, name = path.rpartition(".")
         thing = getattr(importlib.import_module(f"raftstate.integrations.{module}"), name)
-        found[path] = (
-            {**_class(thing), "()": _signature(thing)} if inspect.isclass(thing) else _signature(thing)
-        )
+        found[path] = _made(thing)
     return found
+
+
+def _made(thing: Any) -> Any:
+    """Describe a thing. If it is a class, programs call its constructor."""
+    return {**_class(thing), "()": _signature(thing)} if inspect.isclass(thing) else _described(thing)
 
 
 def _described(thing: Any) -> Any:
@@ -103,13 +293,15 @@ def _described(thing: Any) -> Any:
 
 
 def _class(kind: type) -> dict[str, Any]:
-    """Return the members of a class. Only data classes and exceptions have their constructor listed, because
-    programs get all other objects from methods."""
+    """Return the members of a class. Only values, exceptions and `MADE_BY_PROGRAMS` have their constructor
+    listed, because programs get all other objects from methods."""
     ours = [base for base in kind.__mro__ if base.__module__.startswith("raftstate")]
     found: dict[str, Any] = {}
     if issubclass(kind, BaseException):
         found["bases"] = [base.__name__ for base in kind.__mro__[1:-1]]
-    if issubclass(kind, BaseException | msgspec.Struct) or dataclasses.is_dataclass(kind):
+    is_value = issubclass(kind, BaseException | msgspec.Struct | tuple) or dataclasses.is_dataclass(kind)
+    our_own = OUR_OWN - {"done", "result"} if kind.__name__ in NOT_OUR_OWN else OUR_OWN
+    if is_value or kind.__name__ in MADE_BY_PROGRAMS:
         found["()"] = _signature(kind)
     for base in ours:
         names = {*vars(base), *inspect.get_annotations(base), *_set_by_init(base)}
@@ -117,7 +309,7 @@ def _class(kind: type) -> dict[str, Any]:
             if (name.startswith("_") and name not in PROTOCOLS) or name in found:
                 continue
             member = getattr(kind, name, None)
-            if name not in OUR_OWN and vars(base).get(name, "") is not None:
+            if name not in our_own and vars(base).get(name, "") is not None:
                 called = inspect.isroutine(member) and not isinstance(member, functools.cached_property)
                 found[name] = _signature(member) if called else "attribute"
     return dict(sorted(found.items()))
@@ -142,6 +334,7 @@ def _signature(function: Any) -> str:
             continue
         if parameter.default is not inspect.Parameter.empty:
             plain = type(parameter.default) in (bool, int, float, str, bytes, tuple, types.NoneType)
+            plain = plain and sys.executable not in str(parameter.default)
             parameter = parameter.replace(default=parameter.default if plain else ...)
         parameters.append(parameter.replace(annotation=inspect.Parameter.empty))
     text = str(inspect.Signature(parameters)).replace("=Ellipsis", "=...")
@@ -269,3 +462,7 @@ def as_text(value: Any, indent: str = "") -> str:
         return line
     rows = [f"{indent} {json.dumps(key)}: {as_text(each, indent + ' ')}" for key, each in value.items()]
     return "{\n" + ",\n".join(rows) + f"\n{indent}}}"
+
+
+if __name__ == "__main__":
+    print(*_loggers_here())

@@ -12,6 +12,8 @@ from __future__ import annotations
 
 import json
 import os
+import re
+import shlex
 import signal
 import socket
 import subprocess
@@ -221,6 +223,78 @@ def run_newer(runs: Runs, running: Path, scratch: Path) -> None:
     runs.local("backup list", "backup", "list", str(scratch / "backup"))
     runs.local("backup verify", "backup", "verify", str(scratch / "backup"))
     runs.local("restore", "restore", str(scratch / "backup"), str(scratch / "restored"))
+
+
+def run_models(url: str) -> dict[str, Any]:
+    """Run the commands of the models and of keys on an encrypted store that `models.fill` has written."""
+    runs = Runs(url)
+
+    def each(*lines: str) -> None:
+        for line in lines:
+            runs.remote(line, *shlex.split(line))
+
+    for model in ("queue", "agent"):
+        code, lines = run([model, "metrics", "--url", url], interrupt=False)
+        # The name of each sample, with the names of its labels.
+        samples = {re.sub(r'=".*?"| \S+$', "", line.decode().strip()) for line in lines if line[:1] != b"#"}
+        runs.found[f"{model} metrics"] = {"exit code": code, "metrics": sorted(samples)}
+    each(
+        "upkeep",
+        "queue list",
+        "queue show ended",
+        "queue show ended done",
+        "queue show ended absent",
+        "queue show absent",
+        "queue retry ended --dead",
+        "queue retry waiting a",
+        "queue retry waiting",
+        "queue cancel waiting a",
+        "queue cancel ended done",
+        "queue work builtins:repr --queue waiting --until-empty",
+        "queue work builtins:absent",
+        "agent list",
+        "agent list --idle never",
+        "agent show 'billing of ann'",
+        "agent show absent",
+        "agent history 'billing of ann'",
+        "agent send 'billing of ann' paid",
+        "agent send 'billing of ann' approved",
+        "agent back 'billing of ann'",
+        "agent hand-over 'billing of ann' 'billing of bob'",
+        "agent draw 'billing of ann'",
+        "agent draw 'billing of ann' --svg",
+        "agent draw refunds",
+        "agent stats",
+        "agent delete refunds",
+        "agent delete absent",
+        "memory list",
+        "memory show ann",
+        "memory search ann tea",
+        "memory forget ann 0000000000000000",
+    )
+    id = runs.remote("memory add", "memory", "add", "eve", "likes coffee")["id"]
+    runs.remote("memory update", "memory", "update", "eve", id, "likes milk")
+    runs.remote("memory history", "memory", "history", "eve", id)
+    runs.remote("memory forget", "memory", "forget", "eve", id)
+    handle = runs.remote("session list", "session", "list", "--owner", "bob")["handle"]
+    runs.remote("session end HANDLE", "session", "end", handle)
+    runs.remote("session end, ended", "session", "end", handle)
+    runs.local("keys new", "keys", "new")
+    each(
+        "session end",
+        "session end --owner ann",
+        "conversation list --owner bob --newest 5",
+        "memory erase bob",
+        "keys init",
+        "keys init --move --wait",
+        "keys add zoe",
+        "keys rotate --to fixture",
+        "keys rotate --to absent",
+        "keys forget ann --wait",
+        "keys forget nobody",
+        "keys list",
+    )
+    return runs.found
 
 
 if __name__ == "__main__":

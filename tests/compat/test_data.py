@@ -19,20 +19,15 @@ import raftstate
 from raftstate.pb.v1 import kv_pb2
 from tests.compat import held, runs, with_keys
 from tests.compat.lost import check_kept
+from tests.compat.releases import each_with, with_file
 from tests.support.etcd_server import EtcdServer, needs_etcd
-
-
-def with_file(name: str) -> list[Path]:
-    """Return the folders of the releases that have such a file."""
-    return sorted(path.parent for path in Path(__file__).parent.glob(f"*/{name}"))
-
 
 RELEASES = with_file("held.json")
 TIMEOUT_S = 30.0
 
 # A test may have to wait until another run of these tests ends: see `one_at_a_time`.
 pytestmark = pytest.mark.timeout(600)
-releases = pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.name)
+releases = pytest.mark.parametrize("release", each_with("held.json"))
 
 
 def contents(release: Path, name: str) -> dict[str, Any]:
@@ -69,19 +64,19 @@ def test_an_embedded_store_opens_with_all_its_contents(release: Path, name: str,
     assert {path.stat().st_mode & 0o777 for path in (folder / "data").rglob("*/")} == {0o700}
 
 
-@pytest.mark.parametrize("release", with_file("backup.tar.xz"), ids=lambda path: path.name)
+@pytest.mark.parametrize("release", each_with("backup.tar.xz"))
 def test_a_backup_can_be_restored(release: Path, tmp_path: Path) -> None:
     assert held.restored(release / "backup.tar.xz", tmp_path) == contents(release, "backup")
 
 
-@pytest.mark.parametrize("release", with_file("keys.json"), ids=lambda path: path.name)
+@pytest.mark.parametrize("release", each_with("keys.json"))
 def test_a_store_and_a_backup_with_wrapped_keys_keep_their_contents(release: Path, tmp_path: Path) -> None:
     before, found = json.loads((release / "keys.json").read_text()), with_keys.read(release, tmp_path)
     assert (topics(found["store"], before["store"]), found["backup"]) == (before["store"], before["backup"])
 
 
 @needs_etcd
-@pytest.mark.parametrize("release", with_file("etcd.json"), ids=lambda path: path.name)
+@pytest.mark.parametrize("release", each_with("etcd.json"))
 def test_workflows_and_conversations_on_an_etcd_are_kept(release: Path, tmp_path: Path) -> None:
     with EtcdServer(tmp_path) as server, raftstate.connect(server.url, timeout=TIMEOUT_S) as client:
         for key, value in json.loads((release / "etcd.json").read_text()):
@@ -98,7 +93,7 @@ class Cluster(NamedTuple):
     """Endpoint of each node -> its content right after the start."""
 
 
-@pytest.fixture(scope="module", params=RELEASES, ids=lambda path: path.name)
+@pytest.fixture(scope="module", params=each_with("held.json"))
 def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """Run the three stored nodes of a release with their original settings."""
     folder = held.unpack(request.param / "cluster.tar.xz", tmp_path_factory.mktemp("cluster"))

@@ -10,14 +10,25 @@ from pathlib import Path
 
 import pytest
 
-from tests.compat import frameworks, held, offer
+from tests.compat import frameworks, held, offer, with_models
 from tests.compat.lost import check_kept
+from tests.compat.releases import NEWEST, with_file
+from tests.compat.test_models import forms, places, recorded, releases
 
-RELEASES = sorted(path.parent for path in Path(__file__).parent.glob("*/frameworks.json"))
+PROGRAMS = [
+    pytest.param(
+        release,
+        package,
+        id=f"{release.name}-{package}",
+        marks=() if release.name == NEWEST else pytest.mark.slow,
+    )
+    for release in with_file("frameworks.json")
+    for package in json.loads((release / "frameworks.json").read_text())
+]
+"""Each release with each framework that it knows."""
 
 
-@pytest.mark.parametrize("package", frameworks.PROGRAMS)
-@pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.name)
+@pytest.mark.parametrize(("release", "package"), PROGRAMS)
 def test_a_program_continues_with_what_an_earlier_release_has_stored(
     release: Path, package: str, tmp_path: Path
 ) -> None:
@@ -26,3 +37,24 @@ def test_a_program_continues_with_what_an_earlier_release_has_stored(
     check_kept(release.name, before["offer"], offer.integration(package))
     url = f"embedded:{held.unpack(release / 'embedded.tar.xz', tmp_path)}"
     assert json.loads(json.dumps(frameworks.PROGRAMS[package](url))) == before["found"]
+
+
+@pytest.mark.slow
+@releases
+@forms
+@places
+@pytest.mark.parametrize("package", frameworks.PROGRAMS)
+def test_a_program_continues_in_each_kind_of_store(
+    release: Path, form: str, place: str, package: str, tmp_path: Path
+) -> None:
+    pytest.importorskip(package, reason=f"needs the package {package}; see docs/development.md")
+    with with_models.opened(release, form, place, tmp_path) as url:
+        found = json.loads(json.dumps(frameworks.PROGRAMS[package](url)))
+    assert found == recorded(release, f"{form} {place}")["frameworks"][package]
+
+
+@pytest.mark.slow
+@releases
+def test_the_mcp_server_has_its_tools_with_their_arguments(release: Path) -> None:
+    pytest.importorskip("fastmcp", reason="needs the package fastmcp; see docs/development.md")
+    check_kept(release.name, json.loads((release / "offer.json").read_text())["mcp"], offer.mcp_tools())

@@ -10,7 +10,8 @@ import pytest
 import raftstate
 from raftstate.encryption.keyring import KEYS_VARIABLE, new_master_key
 from tests.compat import frameworks, held
-from tests.compat.test_data import TIMEOUT_S, contents, releases, with_file
+from tests.compat.test_data import TIMEOUT_S, contents, releases
+from tests.compat.test_frameworks import PROGRAMS
 from tests.support.commands import Run
 
 pytestmark = pytest.mark.slow
@@ -49,8 +50,7 @@ def test_pairs_workflows_and_conversations_are_kept(
         assert set(client.conversations()) == {name for name in owners if owners[name] is None}
 
 
-@pytest.mark.parametrize("package", frameworks.PROGRAMS)
-@pytest.mark.parametrize("release", with_file("frameworks.json"), ids=lambda path: path.name)
+@pytest.mark.parametrize(("release", "package"), PROGRAMS)
 def test_programs_with_frameworks_continue(
     release: Path, package: str, tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import pickle
 from pathlib import Path
 from typing import Any
 
@@ -12,10 +13,14 @@ from raftstate._util.tomlfile import dump_toml
 from raftstate.config.sources import load_settings
 from tests.compat import offer
 from tests.compat.lost import check_kept, lost
+from tests.compat.releases import with_file
 
-RELEASES = sorted(path.parent for path in Path(__file__).parent.glob("*/offer.json"))
+RELEASES = with_file("offer.json")
 NOW = {
     "python": offer.python_names,
+    "modules": offer.modules,
+    "loggers": offer.loggers,
+    "ui": offer.ui,
     "commands": offer.commands,
     "exit codes": offer.exit_codes,
     "settings": offer.settings,
@@ -35,12 +40,37 @@ def offered(release: Path, topic: str) -> Any:
     return before
 
 
-@pytest.mark.parametrize("topic", NOW)
-@pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.name)
+def with_topics(*topics: str) -> list[Any]:
+    """Return each release with each of these topics that it has recorded."""
+    return [
+        pytest.param(
+            release, topic, id=f"{release.name}-{topic}", marks=pytest.mark.slow if topic == "loggers" else ()
+        )
+        for release in RELEASES
+        for topic in json.loads((release / "offer.json").read_text())
+        if topic in topics
+    ]
+
+
+@pytest.mark.parametrize(("release", "topic"), with_topics(*NOW))
 def test_the_interface_of_an_earlier_release_still_exists(release: Path, topic: str) -> None:
     before = offered(release, topic)
     assert before
     check_kept(release.name, before, NOW[topic]())
+
+
+@pytest.mark.parametrize(("release", "topic"), with_topics("classes"))
+def test_pickles_find_each_public_class_where_it_was_defined(release: Path, topic: str) -> None:
+    now, found = offer.public_classes(), {}
+    for name, path in offered(release, topic).items():
+        try:
+            # This pickle has nothing but a module and a name.
+            kind = pickle.loads(b"c%s\n." % path.replace(":", "\n").encode())
+        except (ImportError, AttributeError) as error:
+            found[name] = repr(error)
+        else:
+            found[name] = path if kind is now.get(name) else f"another thing: {kind!r}"
+    check_kept(release.name, offered(release, topic), found)
 
 
 @pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.name)

@@ -12,8 +12,9 @@ import pytest
 
 from tests.compat import values
 from tests.compat.lost import check_kept
+from tests.compat.releases import FOLDER, NEWEST, OLDEST, with_file
 
-RELEASES = sorted(path.parent for path in Path(__file__).parent.glob("*/values.json"))
+RELEASES = with_file("values.json")
 LOAD = "import pickle, sys; pickle.loads(sys.stdin.buffer.read())"
 
 
@@ -28,7 +29,17 @@ def test_pickled_values_of_an_earlier_release_can_be_loaded(release: Path) -> No
     check_kept(release.name, before, now)
 
 
-@pytest.mark.parametrize("name", ["KeyValue", "Checkpoint"])
-def test_a_program_that_has_not_imported_raftstate_can_load_them(name: str) -> None:
-    value = json.loads((RELEASES[0] / "values.json").read_text())[name]
+@pytest.mark.parametrize(
+    ("release", "name"),
+    [
+        (OLDEST, "KeyValue"),
+        (OLDEST, "Checkpoint"),
+        *(
+            pytest.param(NEWEST, name, marks=pytest.mark.slow)
+            for name in ("KeyValue", "Checkpoint", "Transition")
+        ),
+    ],
+)
+def test_a_program_that_has_not_imported_raftstate_can_load_them(release: str, name: str) -> None:
+    value = json.loads((FOLDER / release / "values.json").read_text())[name]
     subprocess.run([sys.executable, "-c", LOAD], input=b64decode(value["pickle"]), check=True)

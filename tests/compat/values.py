@@ -5,9 +5,11 @@ This module works with every release since 591387e.
 
 from __future__ import annotations
 
+import inspect
 import pickle
 from base64 import b64encode
 from collections.abc import Iterator
+from queue import SimpleQueue
 from typing import Any
 
 import msgspec
@@ -26,6 +28,8 @@ def pickled(client: raftstate.Client) -> dict[str, Any]:
 def fields(value: Any) -> Any:
     """Return the fields of a value as JSON, with lists as objects, so that `lost` compares each item."""
     found = value.__dict__ if isinstance(value, Exception) else value
+    if type(value).__name__ == "AgentStats":  # JSON has no tuples as keys
+        found = msgspec.structs.replace(value, transitions=[*value.transitions.items()])
     return _without_lists(msgspec.json.decode(msgspec.json.encode(found)))
 
 
@@ -45,7 +49,8 @@ def _values(client: raftstate.Client) -> Iterator[Any]:
     yield client.put(key, b"2", prev_kv=True)
     yield client.get(key)
     yield client.range(prefix="values/")
-    yield client.status()[0]
+    # The true endpoint names a folder of this machine.
+    yield msgspec.structs.replace(client.status()[0], endpoint="embedded:store")
     compare = raftstate.where(key).exists()
     commands = (
         raftstate.Put(key, b"3"),
@@ -79,3 +84,36 @@ def _values(client: raftstate.Client) -> Iterator[Any]:
     yield client.erase(key)
     yield client.members()
     yield client.users()
+    if hasattr(client, "queue"):  # since 05b4839f
+        yield from _newer_values(client)
+
+
+def _newer_values(client: raftstate.Client) -> Iterator[Any]:
+    from raftstate import models
+
+    queue = client.queue("values")
+    job = queue.add({"a": 1})
+    queue.work(lambda job: job.log("hi"), until_empty=True)
+    yield from (queue.stats(), job.logs()[0])
+    with job.follow() as updates:
+        yield next(update.data for update in updates if isinstance(update.data, models.JobStatus))
+    agent = client.agent("values", states={"idle": {"go": "busy"}, "busy": {}})
+    yield from (agent.send("go", {"a": 1}), agent.status(), agent.stats(), agent.stats().states["busy"])
+    with agent.follow() as updates:
+        yield next(updates)
+    yield client.memory("values").add("likes tea").history()[0]
+    chat = client.conversation("more values", owner="eve", title="A title")
+    edited = chat.edit(chat.append("hi").id, "ho")
+    chat.summarize("a greeting", upto=edited.id)
+    yield from (edited.edits[0], chat.summary(), chat.details(), client.recent_conversations("eve")[0])
+    with client.file("values", "w", keep=60) as file:
+        file.write("hi")
+    yield next(iter(client.files("values")))
+    reports: SimpleQueue[Any] = SimpleQueue()
+    client.workflow("values", on_checkpoint=reports.put).checkpoint({"a": 3})
+    yield reports.get(timeout=30)
+    # These come only from rare events, or from the program.
+    yield models.Part("m1", "hi", 0, False)
+    yield models.Damaged("id", "a reason")
+    yield models.Undecided(("a",), 1, 2, 3)
+    yield raftstate.ForgetResult(**dict.fromkeys(inspect.signature(raftstate.ForgetResult).parameters, 1))

@@ -1,0 +1,52 @@
+"""Later commits read what every model of a release has stored, and go on with it."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import raftstate
+from tests.compat import models, with_models
+from tests.compat.lost import check_kept
+from tests.compat.releases import each_with
+from tests.support.etcd_server import needs_etcd
+
+releases = pytest.mark.parametrize("release", each_with("models.json"))
+forms = pytest.mark.parametrize("form", with_models.FORMS)
+places = pytest.mark.parametrize("place", ["embedded", "backup", pytest.param("etcd", marks=needs_etcd)])
+
+
+def recorded(release: Path, name: str) -> dict[str, Any]:
+    return json.loads((release / "models.json").read_text())[name]
+
+
+@releases
+@forms
+def test_every_model_reads_what_a_release_has_stored(release: Path, form: str, tmp_path: Path) -> None:
+    with with_models.opened(release, form, "embedded", tmp_path) as url, raftstate.connect(url) as store:
+        assert models.read(store) == recorded(release, f"{form} embedded")["read"]
+
+
+@pytest.mark.slow
+@releases
+@forms
+@places
+def test_every_model_goes_on_with_what_a_release_has_stored(
+    release: Path, form: str, place: str, tmp_path: Path
+) -> None:
+    before = recorded(release, f"{form} {place}")
+    with (
+        with_models.opened(release, form, place, tmp_path) as url,
+        raftstate.connect(url, timeout=30) as store,
+    ):
+        assert models.read(store) == before["read"]
+        assert models.go_on(store, forget=with_models.can_forget(form, place)) == before["gone on"]
+
+
+@pytest.mark.slow
+@releases
+def test_the_commands_of_the_models_give_the_same_fields_and_codes(release: Path, tmp_path: Path) -> None:
+    check_kept(release.name, recorded(release, "commands"), with_models.commands(release, tmp_path))
