@@ -33,7 +33,6 @@ class Run(Protocol):
 
     def __call__(self, coroutine: Coroutine[Any, Any, T], /) -> T:
         """Return what it returns; raise what it raises."""
-        ...
 
 
 class SyncWrapper(Generic[A_co]):

@@ -55,7 +55,6 @@ class HasId(Protocol):
     @property
     def id(self) -> int:
         """The lease's id."""
-        ...
 
 
 def encode_key(key: Key, field: str = "key") -> bytes:

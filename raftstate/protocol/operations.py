@@ -34,19 +34,15 @@ class Operation(Protocol[T]):
     @property
     def size_bytes(self) -> int:
         """An upper bound of the command's size on the wire."""
-        ...
 
     def fill(self, command: pipeline_pb2.Command) -> None:
         """Write the operation into a command that so far holds only its serial."""
-        ...
 
     def done(self, revision: int) -> T:
         """Return the result for an answer that holds only a revision."""
-        ...
 
     def result(self, answer: pipeline_pb2.Answer) -> T:
         """Return the result from an answer without an error."""
-        ...
 
 
 class _Command:

@@ -75,6 +75,7 @@ def test_a_store_and_a_backup_with_wrapped_keys_keep_their_contents(release: Pat
     assert (topics(found["store"], before["store"]), found["backup"]) == (before["store"], before["backup"])
 
 
+@pytest.mark.gate
 @needs_etcd
 @pytest.mark.parametrize("release", each_with("etcd.json"))
 def test_workflows_and_conversations_on_an_etcd_are_kept(release: Path, tmp_path: Path) -> None:
@@ -118,6 +119,7 @@ def one_at_a_time() -> Iterator[None]:
         os.close(shared)
 
 
+@pytest.mark.gate
 @pytest.mark.processes
 def test_each_node_of_a_cluster_opens_with_all_its_contents(cluster: Cluster) -> None:
     before = contents(cluster.release, "cluster")
@@ -128,6 +130,7 @@ def test_each_node_of_a_cluster_opens_with_all_its_contents(cluster: Cluster) ->
         goes_on(client, before["revision"])
 
 
+@pytest.mark.gate
 @pytest.mark.processes
 def test_a_write_that_is_sent_again_after_the_upgrade_is_not_applied_again(cluster: Cluster) -> None:
     with raftstate.connect(",".join(cluster.endpoints), timeout=TIMEOUT_S) as client:
@@ -143,6 +146,7 @@ def test_a_write_that_is_sent_again_after_the_upgrade_is_not_applied_again(clust
         assert client.get("in-session") == before
 
 
+@pytest.mark.gate
 @pytest.mark.processes
 def test_commands_and_http_paths_give_the_same_fields_and_codes(cluster: Cluster, tmp_path: Path) -> None:
     """`check`, `recover` and `serve` get the folder of a stopped member."""

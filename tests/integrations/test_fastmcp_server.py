@@ -70,6 +70,7 @@ def status_of(url: str, **headers: str) -> int:
             return response.status
 
 
+@pytest.mark.gate
 async def test_what_one_session_notes_over_stdio_the_next_finds_over_http(url: str, tmp_path: Path) -> None:
     with raftstate.connect(url, timeout=60) as store:
         store.delete("", prefix=True)
@@ -109,6 +110,7 @@ async def test_what_one_session_notes_over_stdio_the_next_finds_over_http(url: s
         assert [each.text for each in store.memory("default").recent()] == ["10 % off", "likes green tea"]
 
 
+@pytest.mark.gate
 def test_ctrl_c_ends_a_server_whose_stdin_is_still_open(url: str) -> None:
     hello = {"protocolVersion": "2025-06-18", "capabilities": {}, "clientInfo": {"name": "t", "version": "1"}}
     pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
@@ -141,6 +143,7 @@ def lazy(texts):
 """
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("name", ["embed", "model", "lazy"])
 async def test_the_server_searches_with_the_embedding_that_it_is_given(
     url: str, tmp_path: Path, name: str
@@ -154,6 +157,7 @@ async def test_the_server_searches_with_the_embedding_that_it_is_given(
         assert [each["text"] for each in await call(client, "recall", query="a")] == ["aaa", "bbb"]
 
 
+@pytest.mark.gate
 @pytest.mark.in_clear
 async def test_the_rights_of_the_callers_token_decide(tmp_path: Path) -> None:
     with LocalCluster(tmp_path / "cluster", nodes=1, port=0) as cluster:

@@ -38,31 +38,24 @@ class Files(Protocol):
     @property
     def name(self) -> str:
         """The path or URL, for messages. It contains no secrets."""
-        ...
 
     def read(self, path: str) -> bytes | None:
         """Return a file's content, or None if the file doesn't exist."""
-        ...
 
     def write(self, path: str, content: bytes) -> None:
         """Write or replace a file atomically and durably."""
-        ...
 
     def create(self, path: str, content: bytes) -> bool:
         """Write a file if it doesn't exist yet; return whether it was written."""
-        ...
 
     def remove(self, path: str) -> None:
         """Remove a file if it exists."""
-        ...
 
     def list(self, folder: str = "") -> list[str]:
         """Return the sorted paths of all files in a folder and below it; none if the folder doesn't exist."""
-        ...
 
     def sizes(self, folder: str) -> dict[str, int]:
         """Return the size in bytes of each file in a folder and below it, by path."""
-        ...
 
 
 def open_place(place: str, *, machine_identity: bool = False) -> Files:

@@ -34,18 +34,15 @@ class Stream(Protocol[Outgoing, Incoming]):
 
     async def write(self, message: Outgoing) -> None:
         """Send a message. Waits while the node accepts no more. Raises `RpcFailure` if the call has ended."""
-        ...
 
     async def read(self) -> Incoming | None:
         """Return the next message; None: the node has ended the call normally.
 
         Raises `RpcFailure` if it ended with an error.
         """
-        ...
 
     def cancel(self) -> None:
         """End the call. Harmless if it has ended."""
-        ...
 
 
 class Transport(Protocol):
@@ -72,12 +69,9 @@ class Transport(Protocol):
         Raises `RpcFailure`, `ClosedError` after `close`, and `FailedPreconditionError` if this process may
         not make calls.
         """
-        ...
 
     def stream(self, address: str, method: Method[Request, Response]) -> Stream[Request, Response]:
         """Begin a call of a streaming method. Raises the errors of `unary`, except `RpcFailure`."""
-        ...
 
     async def close(self) -> None:
         """End everything for good. Open calls fail."""
-        ...

@@ -25,11 +25,9 @@ class SharedLoop(Protocol):
 
     def begin(self, call: Call[Any]) -> None:
         """Run a call on the loop. If the loop has ended, the call fails with `ClosedError`."""
-        ...
 
     async def remove_user(self) -> bool:
         """Remove a user. Runs on the loop. Return whether the loop now ends because it has no users left."""
-        ...
 
 
 class LoopThread:

@@ -92,11 +92,9 @@ class Journal(Protocol):
 
     def unique(self, name: str) -> str:
         """Return a name for a step that is the same when the code runs again."""
-        ...
 
     async def record(self, name: str, body: Callable[[], Any]) -> Any:
         """Run a step with exactly this name."""
-        ...
 
 
 class Waiter(ExternalEventWaiter):

@@ -55,7 +55,6 @@ class Chat(Protocol):
     @property
     def messages(self) -> Callable[..., Any]:
         """See `AsyncConversation.messages`."""
-        ...
 
 
 class _ExtractedFact(msgspec.Struct):

@@ -27,7 +27,6 @@ class Timer(Protocol):
 
     def cancel(self) -> None:
         """Cancel the call. Harmless if it was already made."""
-        ...
 
 
 class Clock(Protocol):
@@ -35,23 +34,18 @@ class Clock(Protocol):
 
     def monotonic_ns(self) -> int:
         """Return a monotonic time that is never slewed."""
-        ...
 
     def boot_ns(self) -> int:
         """Return a monotonic time that keeps running while the machine sleeps."""
-        ...
 
     def wall_ns(self) -> int:
         """Return the time of day. It only serves to detect pauses of the machine, by its jumps."""
-        ...
 
     def call_later(self, delay_s: float, callback: Callable[[], None]) -> Timer:
         """Call the function once, after `delay_s` seconds."""
-        ...
 
     def call_soon(self, callback: Callable[[], object]) -> None:
         """Call the function after the events that are waiting now."""
-        ...
 
 
 class Thread(Protocol):
@@ -59,11 +53,9 @@ class Thread(Protocol):
 
     def run(self, work: Callable[[], T], done: Callable[[T | BaseException], None]) -> None:
         """Do the work after all earlier work. `done` gets its result or error on the event loop."""
-        ...
 
     async def end(self) -> None:
         """Wait for the last work and its `done`, and end the thread."""
-        ...
 
 
 class LogDisk(Protocol):
@@ -74,7 +66,6 @@ class LogDisk(Protocol):
 
         If that fails, call it with the error. Then no later request will become durable either.
         """
-        ...
 
     def install(
         self, publish: Callable[[], None], hard_state: HardState, index: int, term: int, done: Done
@@ -82,34 +73,28 @@ class LogDisk(Protocol):
         """In order with the appends: call `publish`, which may block; then restart the log after the boundary
         (`index`, `term`), and save `hard_state`, whose commit index is `index`. `done`: as for `append`.
         """
-        ...
 
     @property
     def damaged(self) -> Sequence[int]:
         """The indexes of the damaged records found so far, ascending. A new object whenever this changes."""
-        ...
 
     def refill(self, entries: Sequence[Entry], anchor: tuple[int, int] | None, done: Done) -> None:
         """Replace damaged records in place, if the log still contains the `anchor` (index, term); None: the
         entries are committed. Intact records stay unchanged. `done`: as for `append`.
         """
-        ...
 
     def compact(self, to_index: int, done: Done) -> None:
         """Remove the entries up to `to_index`, which are durably applied. `done`: as for `append`."""
-        ...
 
     @property
     def outstanding_since_ns(self) -> int | None:
         """Since when the disk has had a write to do without finishing any, in the clock's time; None: it has
         nothing to do.
         """
-        ...
 
     @property
     def writing_bytes(self) -> int:
         """The size of the entries in the current write. Larger writes take longer."""
-        ...
 
 
 class PreparedState(Protocol):
@@ -118,16 +103,13 @@ class PreparedState(Protocol):
     @property
     def cluster_id(self) -> int:
         """The cluster that it belongs to."""
-        ...
 
     @property
     def metadata(self) -> SnapshotMetadata:
         """Its last applied entry and its configuration."""
-        ...
 
     def discard(self) -> None:
         """Remove it. If it is already in use, it stays."""
-        ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,15 +130,12 @@ class SnapshotBuild(Protocol):
 
     def feed(self, data: bytes, done: Done) -> None:
         """Take the next bytes. `done` is called when they are processed."""
-        ...
 
     def finish(self, done: Callable[[PreparedState | BaseException], None]) -> None:
         """After all bytes: verify everything and make it durable."""
-        ...
 
     def discard(self) -> None:
         """Cancel the build and remove what exists. Harmless after `finish` is done."""
-        ...
 
 
 class SnapshotDisk(Protocol):
@@ -166,33 +145,26 @@ class SnapshotDisk(Protocol):
         """Write a snapshot of the current state. Return a function that cancels it; `done` is then not
         called.
         """
-        ...
 
     def read(
         self, file: SnapshotFile, offset: int, size: int, done: Callable[[bytes | BaseException], None]
     ) -> None:
         """Read a part of a snapshot file."""
-        ...
 
     def remove(self, file: SnapshotFile) -> None:
         """Remove a snapshot file."""
-        ...
 
     def why_no_room(self, raw_bytes: int) -> str:
         """Return why the disk has no room for a state of this size, as readable text; empty: it has."""
-        ...
 
     def build(self) -> SnapshotBuild:
         """Begin to build a state. Only one at a time."""
-        ...
 
     def make_current(self, prepared: PreparedState) -> None:
         """Make the next start open `prepared`, durably. Blocks; may be called on any thread."""
-        ...
 
     def adopt(self, prepared: PreparedState) -> None:
         """Let readers and writers use a state that has become current: see `Applier.replace`."""
-        ...
 
 
 class Applier(Protocol):
@@ -210,23 +182,19 @@ class Applier(Protocol):
 
         `lazily`: nobody is waiting, so the entries may wait a moment to share a transaction with later ones.
         """
-        ...
 
     @property
     def is_busy(self) -> bool:
         """Whether entries are being applied on a thread, or can't be applied because the state is damaged.
         Nobody else may use the machine meanwhile."""
-        ...
 
     @property
     def log_boundary(self) -> int:
         """The last entry that was removed from the log, or soon will be. The log does not continue older
         snapshots."""
-        ...
 
     def apply_now(self) -> None:
         """Apply postponed entries at once, because somebody is waiting for them now."""
-        ...
 
     def replace(
         self, adopt: Callable[[], None], done: Done, *, bring_up: Callable[[], None] | None = None
@@ -242,7 +210,6 @@ class Applier(Protocol):
                 installed snapshot. It contains all entries that wait to be applied, so these are dropped, and
                 the log begins after it.
         """
-        ...
 
 
 class GoneError(FailedPreconditionError):
@@ -254,7 +221,6 @@ class Network(Protocol):
 
     def send(self, to: int, body: PeerBody) -> bool:
         """Send a message. Return False if it was certainly not sent."""
-        ...
 
 
 @dataclass(frozen=True, slots=True)

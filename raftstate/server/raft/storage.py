@@ -69,7 +69,6 @@ class Storage(Protocol):
         Without `Config.applied`, it is the configuration at the boundary, because the entries after it are
         applied again.
         """
-        ...
 
     def entries(self, lo: int, hi: int, max_bytes: int) -> list[Entry]:
         """Return the entries from `lo` up to, not including, `hi`.
@@ -87,7 +86,6 @@ class Storage(Protocol):
             Unavailable: an entry in the range is not there.
             Damaged: an entry in the range can't be read.
         """
-        ...
 
     def term(self, index: int) -> int:
         """Return the term of the entry at `index`, which may be the boundary.
@@ -98,19 +96,15 @@ class Storage(Protocol):
             Damaged: the entry can't be read. The last entry's term is always readable, because votes depend
                 on it.
         """
-        ...
 
     def first_index(self) -> int:
         """The index after the boundary, whether there is an entry or not."""
-        ...
 
     def last_index(self) -> int:
         """The index of the last entry; the boundary if there is none."""
-        ...
 
     def snapshot(self) -> Snapshot:
         """The newest snapshot. Raises `SnapshotTemporarilyUnavailable` while one is being made."""
-        ...
 
 
 def next_readable_term(term_at: Callable[[int], int], index: int) -> int:

@@ -30,7 +30,6 @@ class Pairs(Protocol):
 
     def add(self) -> common_pb2.KeyValue:
         """Append an empty pair, and return it."""
-        ...
 
 
 def header(

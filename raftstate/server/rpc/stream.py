@@ -16,10 +16,8 @@ class Stream(Protocol):
 
     async def read(self) -> bytes | None:
         """Return the client's next message, serialized; None: the client has finished."""
-        ...
 
     async def write(self, message: Message) -> None:
         """Send a message. The handler must not modify it afterwards. Waits while the client accepts no
         more.
         """
-        ...

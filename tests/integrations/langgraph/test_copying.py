@@ -117,6 +117,7 @@ class _StopsEarly(RaftSaver):
         super().put_writes(*arguments)
 
 
+@pytest.mark.gate
 def test_threads_are_copied_with_history_subgraphs_and_open_questions(
     source: Any, store: raftstate.Client
 ) -> None:
@@ -150,6 +151,7 @@ class _OldSaver(RaftSaver):
         return (current or 0) + 1
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("kind", [RaftSaver, _OldSaver])
 def test_threads_can_move_to_another_saver_and_go_on_there(
     source: Any, store: raftstate.Client, kind: type[RaftSaver]

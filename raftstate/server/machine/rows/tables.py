@@ -35,17 +35,14 @@ class ReadTables(Protocol):
 
     def get(self, table: Table, key: bytes) -> bytes | None:
         """Return the value under `key`, or None."""
-        ...
 
     def scan(
         self, table: Table, start: bytes = b"", end: bytes | None = None
     ) -> Iterator[tuple[bytes, bytes]]:
         """Yield (key, value) for start <= key < end (None: no end), in order of key."""
-        ...
 
     def count(self, table: Table) -> int:
         """Return the number of rows of a table, without reading them."""
-        ...
 
 
 class CommittedTables(ReadTables, Protocol):
@@ -53,7 +50,6 @@ class CommittedTables(ReadTables, Protocol):
 
     def count_between(self, table: Table, start: bytes, end: bytes | None) -> int:
         """Return how many rows have start <= key < end (None: no end), without reading them."""
-        ...
 
 
 class WriteTables(ReadTables, Protocol):
@@ -61,22 +57,18 @@ class WriteTables(ReadTables, Protocol):
 
     def put(self, table: Table, key: bytes, value: bytes) -> None:
         """Insert or replace one row."""
-        ...
 
     def put_many(self, table: Table, rows: Sequence[tuple[bytes, bytes]], *, append: bool = False) -> None:
         """Insert or replace rows in ascending order of key.
 
         `append`: every key is greater than all keys in the table.
         """
-        ...
 
     def delete_many(self, table: Table, keys: Sequence[bytes]) -> None:
         """Delete rows, given in ascending key order. Missing ones are ignored."""
-        ...
 
     def delete(self, table: Table, key: bytes) -> bool:
         """Delete one row; return whether it was there."""
-        ...
 
 
 def prefix_end(prefix: bytes) -> bytes | None:
