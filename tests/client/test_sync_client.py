@@ -102,7 +102,7 @@ async def test_a_client_that_is_garbage_collected_ends_its_thread(
 @pytest.mark.parametrize("end", ["", "del store", "store.close()"])
 async def test_a_process_ends_cleanly_with_or_without_close(cluster: FakeCluster, end: str) -> None:
     script = (
-        "import sys, raftstate; from raftstate.client import pipeline;"
+        "import sys, raftstate; from raftstate.client.batching import pipeline;"
         f"pipeline.CLOSE_SESSION_S = {TIMEOUT_S};"
         f"store = raftstate.connect(sys.argv[1], timeout={TIMEOUT_S}); store.put('k', b'1'); {end}"
     )
@@ -149,7 +149,7 @@ store.put("after", b"1")
 
 FORK_IN_A_COROUTINE = """
 import asyncio, os, raftstate
-from raftstate.client import fork
+from raftstate.client.runtime import fork
 
 async def main():
     client = raftstate.connect_async("127.0.0.1:1")

@@ -32,7 +32,7 @@ class Clock:
 
 
 class _Unaware(WorkflowExpiry):
-    async def look(self, timeout: float | None) -> None:
+    async def refresh(self, timeout: float | None) -> None:
         return None
 
     def stamping(self, store: Any) -> Any:

@@ -64,7 +64,7 @@ def test_doctor_accepts_the_node_s_folder_and_its_data_folder(
         return []
 
     for part in (host, disk, cluster):
-        monkeypatch.setattr(part, "look", look)
+        monkeypatch.setattr(part, "diagnose", look)
     for given in (folder, folder / "data"):
         assert json.loads(run("doctor", "--data", str(given), "--json").out)["checks"] == []
         _, data, members = seen[-3:]

@@ -175,7 +175,7 @@ def test_a_thread_of_langgraph_needs_langgraph_to_be_shown(
     with raftstate.connect(url) as store:
         store.put(Namespace("t", "").checkpoint_key("1f1fd22d-0b63-6dda-bfff-09af867da0cc"), b"")
     monkeypatch.setitem(sys.modules, "langgraph.checkpoint.base", None)
-    monkeypatch.delitem(sys.modules, "raftstate.integrations.langgraph", raising=False)
+    monkeypatch.delitem(sys.modules, "raftstate.integrations.langgraph.saver", raising=False)
     monkeypatch.delitem(sys.modules, "raftstate.integrations.langgraph.timeline", raising=False)
     told = "raftstate: 't' is a thread of LangGraph, which is not installed here: pip install langgraph\n"
     assert run("workflow", "timeline", "t") == (1, b"", told)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import Callable
 from typing import Any
@@ -114,6 +115,7 @@ class Counting:
         if not self._open:
             self.together.append([])
         self._open += 1
+        await asyncio.sleep(0)  # the node's thread may answer before the other reads have begun
         row = await self._store.get(key, **options)
         self._open -= 1
         self.together[-1].append(0 if row is None else len(row.value))
