@@ -11,7 +11,7 @@ from typing import TypeVar
 
 import msgspec
 
-PREFIX = b"raftstate/admin/backup/"
+PREFIX = b"raftstate/backup/"
 """The prefix of all keys about backups."""
 LAST_KEY = PREFIX + b"last"
 FAILED_PREFIX = PREFIX + b"failed/"

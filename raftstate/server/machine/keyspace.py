@@ -49,7 +49,7 @@ _PUT, _DELETE = ChangeKind.PUT, int(ChangeKind.DELETE)
 
 NEVER: IndexRow = (0, 0, 0, 0, 0, 0)
 """The index row of a missing key: no previous change, version 0, nothing to subtract from the sums."""
-_NEVER_ENCRYPTED = (b"\x07keys", b"raftstate/admin/backup/")
+_NEVER_ENCRYPTED = (b"\x07keys", b"raftstate/backup/")
 """The prefixes of wrapped keys, of notes about them, and of the notes of backups, which run without keys."""
 
 

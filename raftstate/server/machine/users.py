@@ -228,7 +228,7 @@ class Keys:
         return last is None or (start < last and end is not None and end <= last)
 
 
-_BACKUP_RIGHTS = (Right(READ), Right(READ + WRITE, b"raftstate/admin/backup/"))
+_BACKUP_RIGHTS = (Right(READ), Right(READ + WRITE, b"raftstate/backup/"))
 """The additional rights for taking a backup: to read every key, and to write the keys that record backups."""
 
 

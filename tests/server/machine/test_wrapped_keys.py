@@ -80,7 +80,7 @@ def test_an_encrypted_store_refuses_puts_that_need_no_key() -> None:
         txn(2, [], [op_put(b"a", needs=REQUIRED)], [op_put(b"b")]),
         put(3, b"a", needs=REQUIRED),
         put(4, KEY),
-        put(5, b"raftstate/admin/backup/last"),
+        put(5, b"raftstate/backup/last"),
         delete(6, b"old"),
     )
     assert codes(found) == {1: REFUSED, 2: REFUSED, 3: None, 4: None, 5: None, 6: None}

@@ -1,6 +1,6 @@
 # For each alert, there are series for which it fires and series for which it does not. Each alert has a job that is
 # named after it. `promtool test rules` runs these tests. There are few groups, because each needs its own database.
-rule_files: [../../docs/alerts.yml]
+rule_files: [../../../docs/alerts.yml]
 evaluation_interval: 1m
 tests:
   - name: fire
