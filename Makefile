@@ -11,7 +11,7 @@ FIND_PYTHON := for p in python3.14 python3.13 python3.12 python3.11 python3; do 
 	if $$p -c 'import sys, venv, ensurepip; sys.exit(sys.version_info < (3, 11))' >/dev/null 2>&1; then echo $$p; break; fi; done
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo docker test test-slow test-keys test-all prove chaos coverage verify fix proto docs bench record-sim record-chaos test-peers test-ui test-integrations mutants cases clean
+.PHONY: help setup demo docker test test-slow test-keys test-all prove chaos coverage verify fix proto docs site bench record-sim record-chaos test-peers test-ui test-integrations mutants cases clean
 
 help:  ## List the targets.
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 18
@@ -137,15 +137,24 @@ record-chaos: $(VENV)/.dev  ## Break real nodes for MINUTES (30, at most 50), re
 	@$(PY) -m chaos run everything --seconds $$(($(MINUTES) * 60)) --out out/recorded --ledger chaos/ledger/live.jsonl; \
 	  code=$$?; $(PY) docs/generate.py && exit $$code
 
-docs: $(VENV)/.dev  ## Generate the reference of settings, metrics and errors in docs/.
+docs: $(VENV)/.dev  ## Generate docs/reference: the API, commands, settings, metrics and errors.
 	@$(PY) docs/generate.py
 
+$(VENV)/.site: $(VENV)/.run
+	@echo "installing what builds the site"
+	@$(PY) -m pip install $(PIP_FLAGS) -c constraints.txt -e '.[site]'
+	@touch $@
+
+site: $(VENV)/.site  ## Build the manual as a site with search, in site/.
+	@NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build
+	@echo "to read it: $(PY) -m http.server --bind 127.0.0.1 --directory site 8000"
+
 # It takes all of the machine: what else runs there is in the figures, too.
-bench: $(VENV)/.peers  ## Measure beside etcd, Redis, SQLite and PostgreSQL (some 10 minutes), and write docs/performance.md.
+bench: $(VENV)/.peers  ## Measure beside etcd, Redis, SQLite and PostgreSQL (some 10 minutes), and write docs/evidence/performance.md.
 	@$(PY) -m bench all --json bench/results.json
 	@$(PY) -m bench.plots
 	@$(PY) docs/generate.py
 
 clean:  ## Remove .venv and everything generated that is not tracked.
-	@rm -rf $(VENV) build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis .coverage
+	@rm -rf $(VENV) build dist site *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis .coverage
 	@find . -name __pycache__ -type d -prune -exec rm -rf {} +

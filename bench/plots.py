@@ -1,4 +1,4 @@
-"""Draws docs/performance.png from bench/results.json.
+"""Draws docs/evidence/performance.png from bench/results.json.
 
     python -m bench.plots
 
@@ -15,7 +15,7 @@ from typing import Any
 from bench.output import ROOT
 
 RESULTS = ROOT / "bench" / "results.json"
-PLOT = ROOT / "docs" / "performance.png"
+PLOT = ROOT / "docs/evidence/performance.png"
 COLOURS = {"raftstate": "#2563eb", "etcd": "#94a3b8", "redis": "#fb923c"}
 
 

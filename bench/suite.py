@@ -1,4 +1,4 @@
-"""Measures everything that docs/performance.md shows, in one run of a few minutes.
+"""Measures everything that docs/evidence/performance.md shows, in one run of a few minutes.
 
 Run nothing else on the machine during that time. The figures come from `compare`, `idle`, `lag`, `failover`,
 `jobs` and `agents`.
@@ -17,7 +17,7 @@ from bench.load import Keys
 from bench.options import positive, positive_int
 from bench.systems import parse_peers
 
-HELP = "measure everything in docs/performance.md, like `make bench`"
+HELP = "measure everything in docs/evidence/performance.md, like `make bench`"
 CASES = (
     Case("put", 1),
     Case("put", 64),

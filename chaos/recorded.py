@@ -47,7 +47,7 @@ def commit() -> str:
     head = _git("rev-parse", "--short", "HEAD").stdout.strip()
     if not head:
         return "unknown"
-    but = (":(top,exclude)chaos/ledger", ":(top,exclude)docs/chaos.md")
+    but = (":(top,exclude)chaos/ledger", ":(top,exclude)docs/evidence/chaos.md")
     changed = _git("diff", "--quiet", "HEAD", "--", ":(top)", *but).returncode
     return f"{head}+" if changed else head
 

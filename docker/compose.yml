@@ -1,4 +1,4 @@
-# Three nodes on this machine. docs/docker.md says how to use them.
+# Three nodes on this machine. docs/operations/docker.md says how to use them.
 #
 # Clients on this machine use 127.0.0.1:7001-7003. The nodes advertise these addresses.
 # Clients in containers join the network `clients`, and use raftstate://n1:7001,n2:7002,n3:7003.

@@ -1,4 +1,4 @@
-# Alert rules over the metrics of raftstate's nodes (docs/metrics.md), for Prometheus.
+# Alert rules over the metrics of raftstate's nodes (docs/reference/metrics.md), for Prometheus.
 #
 #   rule_files: [alerts.yml]
 #   scrape_configs:
@@ -101,7 +101,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value | humanizePercentage }} of the calls to {{ $labels.grpc_service }} on {{ $labels.instance }} fail."
-          action: "Group grpc_server_handled_total by grpc_code, and look up the code in docs/errors.md."
+          action: "Group grpc_server_handled_total by grpc_code, and look up the code in docs/reference/errors.md."
 
   - name: raftstate-followers
     rules:
@@ -258,7 +258,7 @@ groups:
         annotations:
           summary: "The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}. From then on nobody connects to it."
           action: "Issue a new one (raftstate certs issue), and copy it over the old one. The node takes it without a restart."
-      # `raftstate queue metrics --listen HOST:PORT` serves this metric; see docs/jobs.md.
+      # `raftstate queue metrics --listen HOST:PORT` serves this metric; see docs/models/jobs.md.
       - alert: RaftstateQueueStuck
         expr: raftstate_queue_oldest_seconds > 600
         for: 5m

@@ -69,6 +69,7 @@ IN_THE_ROOT = {
     "Makefile",
     "README.md",
     "constraints.txt",
+    "mkdocs.yml",
     "pyproject.toml",
 }
 

@@ -119,7 +119,8 @@ def run(name: str, framework: Framework) -> bool:
         "tests/compat/test_frameworks.py",
         "tests/compat/test_move.py",
     )
-    chosen = "integrations or agents.md or langgraph.md or sessions.md or _agent or frameworks or objects"
+    # "integrations" also matches each program in the docs that imports one: its test's id ends so.
+    chosen = "integrations or _agent or frameworks or objects"
     ours = (*tests, *shared, "-k", chosen)
     passes = run_tests(python, ROOT, *ours)
     if framework.source:

@@ -1,4 +1,4 @@
-"""Every row of the table of rights in docs/security.md: what it is for works with exactly these rights."""
+"""Each use in the table of rights in docs/operations/security.md works with exactly those rights."""
 
 from __future__ import annotations
 
@@ -24,7 +24,11 @@ from tests.system.docs.pages import ROOT
 Use = Callable[[raftstate.Client, raftstate.AsyncClient], Awaitable[None]]
 """Uses a store with a client for threads and one for asyncio, both of the same user."""
 ROWS = dict(
-    re.findall(r'^\| (.+) \| `("rw .+")` \|$', (ROOT / "docs/security.md").read_text("utf-8"), re.MULTILINE)
+    re.findall(
+        r'^\| (.+) \| `("rw .+")` \|$',
+        (ROOT / "docs/operations/security.md").read_text("utf-8"),
+        re.MULTILINE,
+    )
 )
 """The rights, as they are typed, by what they are for."""
 
@@ -200,7 +204,7 @@ USES: dict[str, Use] = {
     "all agents; to hand a conversation over, also the rights to conversations": agents,
     "the queue `mail`: to add jobs and to work": one_queue,
     "`together`, besides the keys that its function uses": together,
-    "to step in on [the pages](ui.md#step-in), besides the rights to the thing": step_in,
+    "actions in the web UI, besides the rights to their objects": step_in,
     "all files": files,
     "all web sessions, also those of Django": web_sessions,
     "the memories of `ann`, also through `raftstate mcp`, and `erase` to erase them": one_memory,

@@ -1,6 +1,6 @@
 """Takes pictures of the pages, on three nodes with the data of `shop`.
 
-python -m tests.ui.pictures                 the two in docs/
+python -m tests.ui.pictures                 the two in docs/operations/
 python -m tests.ui.pictures --all FOLDER    every page: light and dark, wide and narrow
 """
 
@@ -20,7 +20,7 @@ from tests.ui import shop
 from tests.ui.browser import Browser, chromium
 from tests.ui.serving import close, serving
 
-DOCS = Path(__file__).resolve().parents[2] / "docs"
+DOCS = Path(__file__).resolve().parents[2] / "docs" / "operations"
 
 
 def take(browser: Browser, url: str, file: Path, *, width: int, dark: bool) -> None:

@@ -1,5 +1,5 @@
 """LangGraph's checkpoints in raftstate. This needs the extra `langgraph`: in a clone,
-`pip install '.[langgraph]'`, elsewhere `pip install 'raftstate[langgraph] @ git+URL-OF-THE-REPOSITORY'`.
+`pip install '.[langgraph]'`.
 
     from raftstate.integrations.langgraph import RaftSaver
 

@@ -1,6 +1,6 @@
 """All metrics of a node. Each is a function: its name is the metric's, and its docstring the help.
 
-docs/metrics.md is generated from this module and `network_metrics`.
+docs/reference/metrics.md is generated from this module and `network_metrics`.
 
 Metrics that etcd also has keep their etcd name and meaning, with raftstate_ in place of etcd_. The gRPC
 metrics have the names that Go's gRPC servers use.

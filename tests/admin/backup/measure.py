@@ -27,7 +27,7 @@ ALONE_S = 10.0
 
 
 def run(*arguments: str) -> tuple[float, float]:
-    """Run a command with the priority from docs/backup.md. Return its time in s and its peak memory in MB."""
+    """Run a command with the backup service's priority. Return its time in s and its peak memory in MB."""
     began = time.monotonic()
     command = ["nice", "-n", "10", sys.executable, "-m", "raftstate", *arguments]
     process = subprocess.Popen(command, stdout=subprocess.DEVNULL)

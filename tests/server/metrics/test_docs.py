@@ -32,24 +32,25 @@ def test_the_generated_pages_are_up_to_date() -> None:
 def test_the_check_names_stale_pages_and_a_run_replaces_them(tmp_path: Path) -> None:
     docs = tmp_path / "docs"
     shutil.copytree(ROOT / "docs", docs)
-    for page in ("settings.md", "metrics.md"):
+    stale = ("reference/api/client.md", "reference/cli.md", "reference/settings.md", "reference/metrics.md")
+    for page in stale:
         (docs / page).write_text((docs / page).read_text("utf-8").replace("|", "!", 1), "utf-8")
-    (docs / "errors.md").unlink()
+    (docs / "reference/errors.md").unlink()
     script = [sys.executable, str(docs / "generate.py")]
     checked = subprocess.run([*script, "--check"], capture_output=True, text=True, check=False)
-    told = "docs are stale (settings.md, metrics.md, errors.md); run `make docs`\n"
+    told = f"docs are stale ({', '.join(stale)}, reference/errors.md); run `make docs`\n"
     assert (checked.returncode, checked.stderr) == (1, told)
     subprocess.run(script, check=True)
-    for page in ("settings.md", "metrics.md", "errors.md"):
+    for page in (*stale, "reference/errors.md"):
         assert (docs / page).read_text("utf-8") == (ROOT / "docs" / page).read_text("utf-8")
 
 
 def test_every_setting_and_metric_has_its_row() -> None:
-    settings = (ROOT / "docs" / "settings.md").read_text("utf-8")
+    settings = (ROOT / "docs/reference/settings.md").read_text("utf-8")
     for model in (NodeSettings, ClusterConfig, MemberConfig):
         for name in model.model_fields:
             assert f"| `{name}` |" in settings or name == "config_file"
-    metrics = (ROOT / "docs" / "metrics.md").read_text("utf-8")
+    metrics = (ROOT / "docs/reference/metrics.md").read_text("utf-8")
     assert all(f"| `{metric.name}` | {metric.kind.value} |" in metrics for metric in METRICS)
 
 

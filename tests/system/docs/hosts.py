@@ -1,4 +1,4 @@
-"""Simulated machines for testing docs/cluster.md. Each has its own network, files, users and processes.
+"""Simulated machines for docs/operations/cluster.md. Each has its own network, files, users and processes.
 
 A host is a process in new namespaces. When its stdin is closed, it ends together with all processes in it. So
 no host outlives the tests, even if they are killed. It sees this machine's programs, a copy of /etc, and

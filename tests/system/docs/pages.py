@@ -9,7 +9,8 @@ from typing import NamedTuple
 
 ROOT = Path(__file__).resolve().parents[3]
 README = ROOT / "README.md"
-PAGES = [README, *sorted((ROOT / "docs").glob("*.md")), ROOT / "chaos/README.md", ROOT / "tests/README.md"]
+MANUAL = sorted((ROOT / "docs").rglob("*.md"))
+PAGES = [README, *MANUAL, ROOT / "chaos/README.md", ROOT / "tests/README.md"]
 LINKED_PAGES = [
     *PAGES,
     ROOT / "ARCHITECTURE.md",

@@ -1,4 +1,4 @@
-"""Checks that docs/chaos.md describes every scenario."""
+"""Checks that docs/evidence/chaos.md describes every scenario."""
 
 from __future__ import annotations
 
@@ -9,6 +9,6 @@ from tests.system.docs.pages import ROOT
 
 
 def test_every_scenario_is_described() -> None:
-    page = (ROOT / "docs/chaos.md").read_text()
+    page = (ROOT / "docs/evidence/chaos.md").read_text()
     table = page[page.index("## Scenarios") : page.index("## The newest recorded run")]
     assert set(re.findall(r"^\| `(.*?)` \|", table, re.M)) == set(SCENARIOS)

@@ -1,5 +1,5 @@
-"""Follows docs/cluster.md on three simulated machines: writes its files, runs its commands in order, and
-compares their output with the page.
+"""Follows docs/operations/cluster.md on three simulated machines: writes its files, runs its commands in
+order, and compares their output with the page.
 
 Three things differ from real machines. Nothing is installed: this clone is mounted where the page installs
 the package. There is no systemd: `Machine` runs the page's unit itself. And there is no sshd: `scp` copies
@@ -24,7 +24,7 @@ from tests.system.docs.pages import ROOT, blocks_of, typed
 
 pytestmark = pytest.mark.gate
 
-PAGE = ROOT / "docs" / "cluster.md"
+PAGE = ROOT / "docs/operations/cluster.md"
 NODES = ("n1", "n2", "n3")
 ADDED = "n4"
 ADDRESSES = {

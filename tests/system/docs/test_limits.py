@@ -1,4 +1,4 @@
-"""Checks that the numbers in docs/limits.md agree with the code."""
+"""Checks that the numbers in docs/reference/limits.md agree with the code."""
 
 from __future__ import annotations
 
@@ -41,6 +41,6 @@ LIMITS = {
 
 @pytest.mark.parametrize("row", LIMITS)
 def test_a_limit_agrees_with_the_code(row: str) -> None:
-    lines = (ROOT / "docs" / "limits.md").read_text().splitlines()
+    lines = (ROOT / "docs/reference/limits.md").read_text().splitlines()
     [cell] = [line.removeprefix(f"| {row} | ") for line in lines if line.startswith(f"| {row} | ")]
     assert cell.startswith(LIMITS[row])

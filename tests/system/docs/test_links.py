@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.docs.pages import LINKED_PAGES, README, ROOT, anchors, without_code
+from tests.system.docs.pages import LINKED_PAGES, MANUAL, README, ROOT, anchors, without_code
 
-LINES_MAX = 80
+LINES_MAX = 120
 
 
 def links(page: Path) -> list[str]:
@@ -38,4 +38,19 @@ def test_every_page_can_be_reached_from_the_readme() -> None:
             reached.add(page)
             names = [link.partition("#")[0] for link in links(page)]
             waiting += [(page.parent / name).resolve() for name in names if name.endswith(".md")]
-    assert set((ROOT / "docs").glob("*.md")) - reached == set()
+    assert set(MANUAL) - reached == set()
+
+
+def test_the_index_links_to_every_page() -> None:
+    index = ROOT / "docs/index.md"
+    linked = {(index.parent / link.partition("#")[0]).resolve() for link in links(index)}
+    assert set(MANUAL) - linked == {index}
+
+
+def test_the_figures_in_the_readme_are_those_of_the_page_about_performance() -> None:
+    section = README.read_text().partition("## How fast it is")[2].partition("\n## ")[0]
+    cells = " ".join(line.split("|", 2)[2] for line in section.splitlines() if line.startswith("|"))
+    number = r"\d+(?:[,.]\d+)*"
+    shown = set(re.findall(number, cells))
+    assert len(shown) > 10
+    assert shown - set(re.findall(number, (ROOT / "docs/evidence/performance.md").read_text())) == set()

@@ -1,4 +1,4 @@
-"""Runs the Python code in README.md and docs/ unchanged, and the guide's commands.
+"""Runs the Python code in README.md and docs/ unchanged, and the quickstart's commands.
 
 If a comment after an expression is a Python value, the expression must have that value. A comment after
 `print(...)` must be the printed line. Each program has at least one such comment.
@@ -31,6 +31,15 @@ def file_of(block: Block) -> str | None:
     """Return the file name in the first line of a block, if there is one."""
     match = re.match(r"# (\w+\.py)\n", block.text)
     return match and match[1]
+
+
+def needs_a_framework(program: Block) -> bool:
+    return "raftstate.integrations" in program.text
+
+
+def id_of(program: Block) -> str:
+    """Return the id of a program's test. `python -m tests.integrations` selects by the word at its end."""
+    return f"{program.id}-integrations" if needs_a_framework(program) else program.id
 
 
 GOES_ON = {"dev", "serve"}
@@ -82,8 +91,13 @@ def checked(code: str) -> tuple[str, list[str], int]:
     return "\n".join(lines), printed, values + len(printed)
 
 
+def test_no_program_is_overlooked() -> None:
+    """A page that is not found, or a block without its language, would silently lose its test."""
+    assert len(PROGRAMS) >= 50
+
+
 @pytest.mark.processes
-@pytest.mark.parametrize("program", PROGRAMS, ids=lambda program: program.id)
+@pytest.mark.parametrize("program", PROGRAMS, ids=id_of)
 def test_a_program_gives_the_values_in_its_comments(
     program: Block,
     url: str,
@@ -91,9 +105,13 @@ def test_a_program_gives_the_values_in_its_comments(
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    if "raftstate.integrations" in program.text:
-        for module in re.findall(r"^from ([\w.]+) import", program.text, re.MULTILINE):
-            pytest.importorskip(module, reason="its framework is not installed")
+    if needs_a_framework(program):
+        try:
+            exec("\n".join(re.findall(r"^from [\w.]+ import .*", program.text, re.MULTILINE)), {})
+        except ModuleNotFoundError as error:
+            if (error.name or "").startswith("raftstate"):
+                raise
+            pytest.skip("its framework is not installed")
     monkeypatch.chdir(tmp_path)
     for name in ("connect", "connect_async"):  # a busy machine may need longer than the default timeout
         monkeypatch.setattr(raftstate, name, partial(getattr(raftstate, name), timeout=TIMEOUT_S))
@@ -110,6 +128,7 @@ def test_a_program_gives_the_values_in_its_comments(
 def test_the_programs_on_conversations_can_share_a_store_and_run_twice(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("RAFTSTATE_URL", f"embedded:{tmp_path / 'store'}")
     programs = [program for program in PROGRAMS if "store.conversation(" in program.text]
     assert len(programs) > 1
@@ -155,14 +174,14 @@ def test_the_shown_settings_are_valid(block: Block, tmp_path: Path) -> None:
 @pytest.mark.gate
 @pytest.mark.processes
 @pytest.mark.usefixtures("url")
-def test_the_commands_of_the_guide_give_the_shown_output(
+def test_the_commands_of_the_quickstart_give_the_shown_output(
     cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    """Run the commands in order, and kill the leader where the guide does."""
+    """Run the commands in order, and kill the leader where the page does."""
     ran = []
     for place, line, shown in commands():
         program, *words = words_of(line)
-        if not place.startswith("docs/guide.md") or words[0] in GOES_ON:
+        if not place.startswith("docs/quickstart.md") or program == "pip" or words[0] in GOES_ON:
             continue
         if program == "kill":
             cluster.kill(cluster.wait_for_leader())

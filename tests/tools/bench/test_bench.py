@@ -209,7 +209,7 @@ def test_growth_returns_the_size_of_the_checkpoints() -> None:
 
 def test_the_image_in_the_docs_shows_the_stored_figures() -> None:
     results = json.loads(RESULTS.read_text())
-    assert is_drawn_from(PLOT, results), "docs/performance.png is stale; run `python -m bench.plots`"
+    assert is_drawn_from(PLOT, results), "docs/evidence/performance.png is stale; run `python -m bench.plots`"
     results["compare"][0]["systems"]["raftstate"]["p50_ms"] += 1
     assert not is_drawn_from(PLOT, results)
 

@@ -24,7 +24,7 @@ with pytest.MonkeyPatch.context() as patch:
 
 
 def test_the_docs_show_the_newest_run_even_if_its_verdict_is_unknown(tmp_path: Path) -> None:
-    page, ledger = (ROOT / "docs" / "chaos.md").read_text("utf-8"), tmp_path / "live.jsonl"
+    page, ledger = (ROOT / "docs/evidence/chaos.md").read_text("utf-8"), tmp_path / "live.jsonl"
     without = chaos_page(page, ledger)
     assert "No run is recorded yet." in without
     run = good_run()
@@ -65,4 +65,5 @@ def test_an_aborted_run_is_recorded_too(
     options = parser.parse_args(["everything", "--out", str(tmp_path), "--ledger", str(ledger)])
     assert command.run(options) == code
     assert json.loads(ledger.read_text())["scenario"] == "everything"
-    assert f"| verdict | {shown} |" in chaos_page((ROOT / "docs" / "chaos.md").read_text("utf-8"), ledger)
+    page = (ROOT / "docs/evidence/chaos.md").read_text("utf-8")
+    assert f"| verdict | {shown} |" in chaos_page(page, ledger)

@@ -1,0 +1,350 @@
+"""Generates the reference of the Python API, by public names, for generate.py.
+
+The classes for threads are derived from the async ones at run time, so the client and the models are read by
+introspection. Integrations are read from their source, because their frameworks need not be installed.
+"""
+
+from __future__ import annotations
+
+import ast
+import importlib
+import inspect
+import re
+import textwrap
+from collections.abc import Iterator
+from functools import cache
+from itertools import groupby, pairwise
+from pathlib import Path
+from typing import Any, NamedTuple, get_args
+
+from text_blocks import GENERATED, escaped, prose, table
+
+import raftstate
+from raftstate import models
+
+PACKAGE = Path(raftstate.__file__).parent
+WIDTH = 84
+"""Longer signatures get a line for each parameter."""
+CONSTRUCTED = {"Delete", "Get", "Keyring", "LocalCluster", "Put", "Range"}
+"""Programs call these classes. They get all others from a call, so the constructors are left out."""
+INTERNAL = {"done", "fill", "holds_for", "response", "result", "size_bytes"}
+"""Members of operations and compares that only the library uses, although they have no underscore."""
+HIDDEN = dict.fromkeys(("Compare", "Delete", "Get", "Put", "Range"), INTERNAL) | {
+    "Keyring": {"has_fetched", "master"},
+    **{name: {"noted"} for name in ("Event", "Message", "Transition")},
+}
+FIRST = ("connect", "connect_async", "Client")
+INTEGRATIONS = {
+    "langgraph": ("RaftSaver", "AsyncRaftSaver", "RaftStore", "RaftCache", "copy_threads"),
+    "openai_agents": ("RaftSession",),
+    "pydantic_ai": (
+        "RaftDurability",
+        "durable",
+        "resolve_external_event",
+        "fail_external_event",
+        "RaftConversationStore",
+    ),
+    "claude_agent_sdk": ("RaftSessionStore",),
+    "fastmcp": ("RaftKeyValue",),
+    "asgi": ("SessionMiddleware",),
+    "django_client": ("client", "close"),
+    "django_sessions": ("SessionStore",),
+    "django_cache": ("RaftCache",),
+    "django_queue": ("RaftBackend",),
+}
+"""The public names in `raftstate.integrations`, by module."""
+TWINS = """
+Signatures are those for threads. A class for [asyncio](../../client.md#asyncio) has the same calls; those
+that it awaits are marked.
+"""
+SECTIONS = re.compile(r"^(Args|Attributes|Returns|Yields|Raises):\n((?:(?: {4}.*)?(?:\n|\Z))*)", re.MULTILINE)
+
+Function = ast.FunctionDef | ast.AsyncFunctionDef
+
+
+class Entry(NamedTuple):
+    """A function, class or method: its heading's level and text, its signature, and its docstring."""
+
+    level: int
+    heading: str
+    code: str
+    doc: str
+
+
+def api_pages() -> dict[str, str]:
+    """Return the text of each page, by its path in docs/."""
+    own = [name for name in raftstate.__all__ if name not in models.__all__ and name != "__version__"]
+    pages = {
+        "client": (
+            "API: raftstate",
+            f"{TWINS} Exceptions are under [errors](../errors.md), and what a client opens under"
+            " [models](models.md).",
+            list(_module(raftstate, [*FIRST, *(name for name in own if name not in FIRST)])),
+        ),
+        "models": (
+            "API: raftstate.models",
+            f"Programs get these objects from a [client](client.md#class-client). {TWINS}",
+            list(_module(models, [name for name in models.__all__ if name[0].isupper()])),
+        ),
+        "integrations": (
+            "API: raftstate.integrations",
+            "Each module needs its framework's [extra](../../quickstart.md#install). The classes implement"
+            " their frameworks' interfaces, so inherited calls are left out.",
+            [entry for module, names in INTEGRATIONS.items() for entry in _integration(module, names)],
+        ),
+        "testing": (
+            "API: raftstate.testing",
+            "See [testing with pytest](../../integrations/pytest.md).",
+            list(_testing()),
+        ),
+    }
+    links = {
+        entry.heading.removeprefix("class "): f"{page}.md#{_anchor(entry.heading)}"
+        for page in ("client", "models")
+        for entry in pages[page][2]
+        if entry.heading not in (*FIRST[:2], "where")
+    }
+    return {
+        f"reference/api/{page}.md": "\n\n".join(
+            [f"# {title}", GENERATED, prose(about), *(_markdown(entry, links) for entry in entries)]
+        )
+        + "\n"
+        for page, (title, about, entries) in pages.items()
+    }
+
+
+# -- by introspection
+
+
+def _module(module: Any, names: list[str]) -> Iterator[Entry]:
+    """Yield the entries for a module's names. A class for asyncio shares that of its twin for threads."""
+    for name in names:
+        thing, path = getattr(module, name), f"{module.__name__}.{name}"
+        if inspect.isfunction(thing):
+            yield Entry(2, name, _signature(path, thing), _doc(thing))
+        elif not inspect.isclass(thing):
+            values = ", ".join(map(repr, get_args(thing)))
+            yield Entry(2, f"type {name}", f"{path} = Literal[{values}]", "")
+        elif not issubclass(thing, Exception) and name.removeprefix("Async") not in set(names) - {name}:
+            yield from _class(path, thing, getattr(module, f"Async{name}", thing))
+
+
+def _class(path: str, kind: type, twin: type) -> Iterator[Entry]:
+    """Yield the entries for a class and its methods. `twin`: the class for asyncio, or `kind` itself."""
+    name, doc = kind.__name__, _doc(twin)
+    if name in CONSTRUCTED:
+        code = _signature(path, kind.__init__).removesuffix(" -> None")
+    else:
+        code = path if twin is kind else f"{path}  # in asyncio: {twin.__name__}"
+        doc = SECTIONS.sub(lambda found: "" if found[1] in ("Args", "Raises") else found[0], doc)
+    members = {key: value for base in _bases(kind) for key, value in vars(base).items()}
+    of_twin = _attributes(twin)
+    rows = [
+        f"    {key}: {prose(of_twin.get(key) or text)}"
+        for key, text in _attributes(kind).items()
+        if _is_shown(name, key) and not re.search(rf"^    (\w+, )*{key}[:,]", doc, re.MULTILINE)
+    ]
+    if rows:
+        heading = "" if re.search(r"^Attributes:\n(?: {4}.*\n?)*\Z", doc, re.MULTILINE) else "\n\nAttributes:"
+        doc = "\n".join([doc.rstrip() + heading, *rows])
+    yield Entry(2, f"class {name}", code, doc)
+    for key in sorted(members):
+        method = getattr(kind, key, None)
+        if _is_shown(name, key) and (inspect.isfunction(method) or inspect.ismethod(method)):
+            other = getattr(twin, key, method)
+            awaited = (
+                "  # in asyncio: await" if twin is not kind and inspect.iscoroutinefunction(other) else ""
+            )
+            yield Entry(3, f"{name}.{key}", _signature(key, method) + awaited, _merged(method, other))
+
+
+def _is_shown(class_name: str, member: str) -> bool:
+    return not member.startswith("_") and member not in HIDDEN.get(class_name, ())
+
+
+def _bases(kind: type) -> list[type]:
+    """Return raftstate's classes among a class and its bases, the class itself last."""
+    return [base for base in reversed(kind.__mro__) if base.__module__.startswith("raftstate")]
+
+
+def _attributes(kind: type) -> dict[str, str]:
+    """Return a class's fields, its properties and what its constructor sets, each with its docstring."""
+    found: dict[str, str] = {}
+    for base in _bases(kind):
+        definition = _definitions(Path(inspect.getfile(base)))[base.__name__]
+        bodies = [node.body for node in definition.body if getattr(node, "name", "") == "__init__"]
+        for body in (definition.body, *bodies):
+            for node, below in pairwise([*body, None]):
+                match node:
+                    case ast.AnnAssign(target=ast.Name(id=name)) if body is definition.body:
+                        found[name] = _text_of(below)
+                    case (
+                        ast.AnnAssign(target=ast.Attribute(attr=name))
+                        | ast.Assign(targets=[ast.Attribute(value=ast.Name(id="self"), attr=name)])
+                    ):
+                        found[name] = _text_of(below) or found.get(name, "")
+        found |= {name: _doc(value) for name, value in vars(base).items() if isinstance(value, property)}
+    return found
+
+
+def _text_of(node: ast.AST | None) -> str:
+    match node:
+        case ast.Expr(value=ast.Constant(value=str(text))):
+            return text
+    return ""
+
+
+def _doc(thing: Any) -> str:
+    return inspect.cleandoc(thing.__doc__ or "")
+
+
+def _merged(method: Any, twin: Any) -> str:
+    """Return the full docstring of a method for threads, which may only refer to that of its async twin."""
+    own, full = _doc(method), _doc(twin)
+    if method is twin or "`Async" not in own:
+        return own or full
+    added = [each for each in re.split(r"(?<=\.) ", prose(own)) if "`Async" not in each]
+    return f"{full.rstrip()}\n\nWith threads: {' '.join(added)}" if added else full
+
+
+def _signature(name: str, function: Any) -> str:
+    """Return a function's signature. Only plain defaults are shown: others print differently in each run."""
+    signature = inspect.signature(function)
+    parameters = []
+    for each in signature.parameters.values():
+        if each.name == "self":
+            continue
+        stars = {each.VAR_POSITIONAL: "*", each.VAR_KEYWORD: "**"}.get(each.kind, "")
+        if each.kind is each.KEYWORD_ONLY and not any(text.startswith("*") for text in parameters):
+            parameters.append("*")
+        is_plain = type(each.default) in (type(None), bool, int, float, str, bytes) or each.default == ()
+        default = "" if each.default is each.empty else f" = {each.default!r}" if is_plain else " = ..."
+        parameters.append(f"{stars}{each.name}{_annotation(': ', each.annotation)}{default}")
+    returned = function.__annotations__.get("return", signature.return_annotation)
+    prefix = "async " if inspect.iscoroutinefunction(function) else ""
+    return _laid_out(prefix + name, parameters, _annotation(" -> ", returned))
+
+
+def _annotation(sign: str, annotation: Any) -> str:
+    if annotation is inspect.Parameter.empty:
+        return ""
+    if isinstance(annotation, str):
+        return sign + annotation
+    return sign + re.sub(r"[\w.]+\.", "", inspect.formatannotation(annotation))  # without modules
+
+
+def _laid_out(name: str, parameters: list[str], returned: str) -> str:
+    line = f"{name}({', '.join(parameters)}){returned}"
+    if len(line) <= WIDTH:
+        return line
+    return "\n".join([f"{name}(", *(f"    {each}," for each in parameters), f"){returned}"])
+
+
+def _testing() -> Iterator[Entry]:
+    for name, node in _definitions(PACKAGE / "testing.py").items():
+        yield Entry(2, f"fixture {name}", f"{name}: {ast.unparse(node.returns)}", ast.get_docstring(node))
+    yield from _module(importlib.import_module("raftstate.testing"), ["LocalCluster"])
+
+
+# -- from the source
+
+
+@cache
+def _definitions(*files: Path) -> dict[str, Any]:
+    """Return the classes and functions that these files define, by name."""
+    nodes = [node for file in files for node in ast.parse(file.read_text("utf-8")).body]
+    return {node.name: node for node in nodes if isinstance(node, ast.ClassDef | Function)}
+
+
+def _integration(module: str, names: tuple[str, ...]) -> Iterator[Entry]:
+    path = PACKAGE / "integrations" / module
+    defined = _definitions(*(sorted(path.glob("*.py")) or [path.with_suffix(".py")]))
+    yield Entry(2, f"raftstate.integrations.{module}", "", "")
+    for name in names:
+        node = defined[name]
+        if not isinstance(node, ast.ClassDef):
+            yield Entry(3, f"{module}.{name}", _source_signature(name, node), ast.get_docstring(node) or "")
+            continue
+        methods = {each.name: each for each in node.body if isinstance(each, Function)}
+        code = _source_signature(name, methods["__init__"]) if "__init__" in methods else name
+        yield Entry(3, f"{module}.{name}", code.removesuffix(" -> None"), ast.get_docstring(node) or "")
+        for key, method in sorted(methods.items()):
+            if not key.startswith("_") and (doc := ast.get_docstring(method)):
+                is_property = "property" in map(ast.unparse, method.decorator_list)
+                code = key if is_property else _source_signature(key, method)
+                yield Entry(4, f"{module}.{name}.{key}", code, doc)
+
+
+def _source_signature(name: str, node: Function) -> str:
+    given = node.args
+
+    def shown(argument: ast.arg, default: ast.expr | None = None) -> str:
+        return ast.unparse(argument) + ("" if default is None else f" = {ast.unparse(default)}")
+
+    positional = [*given.posonlyargs, *given.args]
+    defaults = [*[None] * (len(positional) - len(given.defaults)), *given.defaults]
+    parameters = [each for each in map(shown, positional, defaults) if each not in ("self", "cls")]
+    if given.vararg or given.kwonlyargs:
+        parameters.append(f"*{shown(given.vararg) if given.vararg else ''}")
+    parameters += map(shown, given.kwonlyargs, given.kw_defaults)
+    if given.kwarg:
+        parameters.append(f"**{shown(given.kwarg)}")
+    prefix = "async " if isinstance(node, ast.AsyncFunctionDef) else ""
+    return _laid_out(prefix + name, parameters, f" -> {ast.unparse(node.returns)}" if node.returns else "")
+
+
+# -- Markdown
+
+
+def _anchor(heading: str) -> str:
+    return re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-")
+
+
+def _markdown(entry: Entry, links: dict[str, str]) -> str:
+    """Return an entry as Markdown. `links`: the target for each name that a docstring may refer to."""
+
+    def linked(found: re.Match[str]) -> str:
+        name = re.sub(r"^(raftstate\.(models\.)?)?(Async)?", "", found[1])
+        is_own = name == entry.heading.removeprefix("class ")
+        return f"[{found[0]}]({links[name]})" if name in links and not is_own else found[0]
+
+    parts = [f"{'#' * entry.level} {entry.heading}"]
+    if entry.code:
+        parts.append(f"```py\n{entry.code}\n```")
+    parts += [
+        block if block.startswith("```") else re.sub(r"`([\w.]+)`", linked, escaped(block))
+        for block in _blocks(entry.doc)
+    ]
+    return "\n\n".join(parts)
+
+
+def _blocks(doc: str) -> Iterator[str]:
+    """Yield the paragraphs, examples and sections of a docstring as Markdown."""
+    while found := SECTIONS.search(doc):
+        yield from _paragraphs(doc[: found.start()])
+        yield from _section(found[1], textwrap.dedent(found[2]).strip())
+        doc = doc[found.end() :]
+    yield from _paragraphs(doc)
+
+
+def _paragraphs(text: str) -> Iterator[str]:
+    paragraphs = [each for each in text.strip("\n").split("\n\n") if each.strip()]
+    for is_code, group in groupby(paragraphs, lambda each: each.startswith("    ")):
+        if is_code:
+            yield "```py\n" + textwrap.dedent("\n\n".join(group)) + "\n```"
+            continue
+        for paragraph in group:
+            yield "\n".join(map(prose, re.split(r"\n(?=- )", paragraph))).replace(":\n- ", ":\n\n- ", 1)
+
+
+def _section(title: str, body: str) -> Iterator[str]:
+    if title in ("Returns", "Yields"):
+        yield f"**{title}:** {prose(body)}"
+        return
+    items = [prose(item).partition(":") for item in re.split(r"\n(?=\S)", body)]
+    rows = [(", ".join(f"`{name}`" for name in names.split(", ")), text.strip()) for names, _, text in items]
+    first = {"Args": "argument", "Attributes": "attribute", "Raises": "raises"}[title]
+    if explained := [(names, text.replace("|", r"\|")) for names, text in rows if text]:
+        yield table((first, "when" if title == "Raises" else "meaning"), explained)
+    if plain := [names for names, text in rows if not text]:
+        yield f"**{'Also' if explained else title}:** {', '.join(plain)}."

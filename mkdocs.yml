@@ -1,0 +1,92 @@
+# The manual as a site: `make site`. Neither the build nor the pages load anything from other hosts.
+site_name: raftstate
+site_description: A replicated state store for Python
+use_directory_urls: false  # so that the pages also open as files
+strict: true
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+exclude_docs: |
+  *.py
+  __pycache__/
+hooks: [docs/site_hooks.py]
+extra_css: [site.css]
+extra:
+  generator: false
+
+theme:
+  name: material
+  font: false
+  features: [content.code.copy, navigation.footer, navigation.top, search.highlight, toc.follow]
+  palette:
+    - {media: "(prefers-color-scheme: light)", scheme: default}
+    - {media: "(prefers-color-scheme: dark)", scheme: slate}
+
+plugins:
+  - search:
+      separator: '[\s\-,:!=\[\]()"`/.]+'
+
+markdown_extensions:
+  - pymdownx.highlight
+  - pymdownx.superfences
+  - toc: {permalink: true, toc_depth: 3}
+
+nav:
+  - How do I ...?: index.md
+  - quickstart.md
+  - concepts.md
+  - client.md
+  - choosing.md
+  - upgrading.md
+  - Models:
+      - models/workflows.md
+      - models/jobs.md
+      - models/conversations.md
+      - models/live-chats.md
+      - models/agents.md
+      - models/memory.md
+      - models/sessions.md
+      - models/files.md
+      - models/together.md
+  - Keys:
+      - keys/reads.md
+      - keys/transactions.md
+      - keys/watches.md
+      - keys/leases.md
+      - keys/locks.md
+      - keys/mirrors.md
+  - Integrations:
+      - integrations/langgraph.md
+      - integrations/agent-frameworks.md
+      - integrations/django.md
+      - integrations/fastapi.md
+      - integrations/mcp.md
+      - integrations/pytest.md
+  - Operations:
+      - operations/cluster.md
+      - operations/docker.md
+      - operations/nodes.md
+      - operations/monitoring.md
+      - operations/backup.md
+      - operations/security.md
+      - operations/encryption.md
+      - operations/ui.md
+      - operations/troubleshooting.md
+  - Reference:
+      - reference/api/client.md
+      - reference/api/models.md
+      - reference/api/integrations.md
+      - reference/api/testing.md
+      - reference/cli.md
+      - reference/settings.md
+      - reference/metrics.md
+      - reference/errors.md
+      - reference/limits.md
+  - Evidence:
+      - evidence/guarantees.md
+      - evidence/performance.md
+      - evidence/chaos.md
+      - evidence/why-own-consensus.md
+  - development.md
