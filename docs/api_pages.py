@@ -57,6 +57,8 @@ TWINS = """
 Signatures are those for threads. A class for [asyncio](../../client.md#asyncio) has the same calls; those
 that it awaits are marked.
 """
+PLAIN_DATA = '"Plain data" in the manual'
+"""How docstrings refer to that section."""
 SECTIONS = re.compile(r"^(Args|Attributes|Returns|Yields|Raises):\n((?:(?: {4}.*)?(?:\n|\Z))*)", re.MULTILINE)
 
 Function = ast.FunctionDef | ast.AsyncFunctionDef
@@ -104,6 +106,11 @@ def api_pages() -> dict[str, str]:
         for entry in pages[page][2]
         if entry.heading not in (*FIRST[:2], "where")
     }
+    links |= {
+        entry.heading.removeprefix("langgraph.Async"): f"integrations.md#{_anchor(entry.heading)}"
+        for entry in pages["integrations"][2]
+        if entry.heading.startswith("langgraph.AsyncRaftSaver.")
+    }
     return {
         f"reference/api/{page}.md": "\n\n".join(
             [f"# {title}", GENERATED, prose(about), *(_markdown(entry, links) for entry in entries)]
@@ -132,6 +139,9 @@ def _module(module: Any, names: list[str]) -> Iterator[Entry]:
 def _class(path: str, kind: type, twin: type) -> Iterator[Entry]:
     """Yield the entries for a class and its methods. `twin`: the class for asyncio, or `kind` itself."""
     name, doc = kind.__name__, _doc(twin)
+    if kind is raftstate.Client:  # unlike other twins, the two differ; the last paragraphs are internal
+        own, shared = (_doc(each).split("\n\n")[:-1] for each in (kind, twin))
+        doc = "\n\n".join([*own, f"**AsyncClient:** {shared[0]}", *shared[1:]])
     if name in CONSTRUCTED:
         code = _signature(path, kind.__init__).removesuffix(" -> None")
     else:
@@ -242,7 +252,8 @@ def _laid_out(name: str, parameters: list[str], returned: str) -> str:
 
 def _testing() -> Iterator[Entry]:
     for name, node in _definitions(PACKAGE / "testing.py").items():
-        yield Entry(2, f"fixture {name}", f"{name}: {ast.unparse(node.returns)}", ast.get_docstring(node))
+        kind = re.sub(r"Iterator\[(.*)\]", r"\1", ast.unparse(node.returns))
+        yield Entry(2, f"fixture {name}", f"{name}: {kind}", ast.get_docstring(node))
     yield from _module(importlib.import_module("raftstate.testing"), ["LocalCluster"])
 
 
@@ -315,7 +326,7 @@ def _markdown(entry: Entry, links: dict[str, str]) -> str:
         block if block.startswith("```") else re.sub(r"`([\w.]+)`", linked, escaped(block))
         for block in _blocks(entry.doc)
     ]
-    return "\n\n".join(parts)
+    return "\n\n".join(parts).replace(PLAIN_DATA, "[plain data](../../concepts.md#plain-data)")
 
 
 def _blocks(doc: str) -> Iterator[str]:

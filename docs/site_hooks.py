@@ -35,8 +35,10 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
 
 
 def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
-    """Point a page's links to the pages of their targets."""
+    """Point a page's links to the pages of their targets. Rank the reference lower in the search."""
     uri = Path(page.file.src_uri)
+    if uri.is_relative_to("reference"):
+        page.meta["search"] = {"boost": 0.4}
     folder = ROOT / uri.parent.relative_to(FOLDER) if uri.is_relative_to(FOLDER) else DOCS / uri.parent
 
     def to_page(link: re.Match[str]) -> str:

@@ -67,10 +67,9 @@ def connect_async(
 
     Args:
         url: `[raftstate://]host:port[,host:port...][?cluster=ID&tls=PATH]`. One reachable node is enough;
-            list several, so that one may be down. `embedded:DIR` runs a node within this process, see
-            `raftstate.engines.embedded`. `etcd://host:port[,host:port...]` uses an etcd, see
-            `raftstate.engines.etcd`. None: the environment variable RAFTSTATE_URL, or else
-            127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003.
+            list several, so that one may be down. `embedded:DIR` runs a node within this process.
+            `etcd://host:port[,host:port...]` uses an etcd. None: the environment variable RAFTSTATE_URL, or
+            else 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003.
         timeout: the default timeout of all calls, in seconds. While a call waits for others of this client,
             it begins anew whenever the cluster has answered one of them. The timeout of a single call does
             not.

@@ -305,7 +305,7 @@ class LocalCluster:
     def add_node(self, name: str, *, timeout_s: float = START_TIMEOUT_S, start: bool = True) -> NodeProcess:
         """Add a node to the running cluster, in a folder next to the others, and start it on free ports.
 
-        It may not have caught up when this returns. `raftstate.client.Client.members` shows when it votes.
+        It may not have caught up when this returns. `raftstate.Client.members` shows when it votes.
 
         Args:
             name: a new name in the cluster.

@@ -66,7 +66,7 @@ class AsyncConversation(ConversationQuestions):
 
         Args:
             content: plain data, for example a dict with `role` and `content`; see
-                `raftstate.models.codec.codec`.
+                "Plain data" in the manual.
             id: the message's id. If a message with this id exists, nothing is stored, and `new` is False in
                 the result. None: a new id.
             after: the position of the last message that the caller has seen; 0: none. None: don't check for
@@ -322,9 +322,8 @@ class AsyncConversation(ConversationQuestions):
         covers.
 
         Providers refuse tool calls without results and results without tool calls, and some require that the
-        user speaks first. The returned list is repaired accordingly; the stored messages don't change (see
-        `raftstate.models.conversation.tool_calls`). If the list would end with an answer, unanswered messages
-        are moved to the end.
+        user speaks first. The returned list is repaired accordingly; the stored messages don't change. If
+        the list would end with an answer, unanswered messages are moved to the end.
 
         Args:
             max_tokens: the maximum for all messages together.

@@ -132,7 +132,7 @@ class AsyncQueue:
         """Add a job. When this returns, a majority of the nodes has it on disk.
 
         Args:
-            data: what its worker needs: plain data of up to 1 MB; see `raftstate.models.codec.codec`.
+            data: what its worker needs: plain data of up to 1 MB; see "Plain data" in the manual.
             id: its id. While a job with this id is kept, nothing is added, and `new` is False in the result.
                 So with an id, you can repeat the call after any error. None: a new id.
             delay: how long to wait before it may begin: seconds, or a `timedelta`.

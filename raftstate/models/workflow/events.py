@@ -116,7 +116,7 @@ class AsyncEvents:
 
         Args:
             type: the kind of event.
-            data: plain data; see `raftstate.models.codec.codec`.
+            data: plain data; see "Plain data" in the manual.
             id: the event's id. If an event with this id exists, nothing is stored, and that event is
                 returned, with `new` False. None: a new id.
             causation_id: the id of its cause, for readers.

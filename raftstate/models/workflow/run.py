@@ -236,7 +236,7 @@ class AsyncWorkflowRun(AsyncWorkflow):
                 it with `asyncio.to_thread`.
 
         Returns:
-            The result as restored from the store, as plain data; see `raftstate.models.codec.codec`.
+            The result as restored from the store, as plain data; see "Plain data" in the manual.
 
         Raises:
             ConflictError: another worker has the workflow. The result was not stored.

@@ -126,7 +126,7 @@ class AsyncWorkflow:
         checkpoint. If that can't be read, the new checkpoint has no parent.
 
         Args:
-            state: the state to save; see `raftstate.models.codec.codec` for the types.
+            state: the state to save; see "Plain data" in the manual for the types.
             metadata: a small amount of data of the same types, which `list` returns.
             tag: a name for this checkpoint. If an earlier checkpoint has it, the tag moves to this one.
             events: up to 50 events to store in the same transaction. Each is a dict of arguments for

@@ -1,0 +1,33 @@
+"""Checks that the manual shows the whole public API, and names no internal module."""
+
+from __future__ import annotations
+
+import inspect
+import re
+
+import raftstate
+from raftstate import models
+from tests.system.docs.pages import MANUAL, ROOT
+
+PUBLIC = re.compile(
+    r"raftstate\.(connect|connect_async|where|testing|queue|service|v1"  # also a logger, a unit, the contract
+    r"|models(\.agent_drawing|\.memory_index)?|integrations(\.[a-z]\w+(\.client)?)?)"
+)
+
+
+def test_every_public_class_is_in_the_reference() -> None:
+    text = "".join(page.read_text() for page in MANUAL if page.is_relative_to(ROOT / "docs/reference"))
+    names = {
+        name
+        for module in (raftstate, models)
+        for name in module.__all__
+        if inspect.isclass(getattr(module, name))
+    }
+    assert names - set(re.findall(r"\w+", text)) == set()
+
+
+def test_the_manual_names_no_internal_module() -> None:
+    for page in MANUAL:
+        if page.name != "development.md":
+            named = re.findall(r"\braftstate(?:\.[a-z_]\w*)+", page.read_text())
+            assert [name for name in named if not PUBLIC.fullmatch(name)] == [], page
