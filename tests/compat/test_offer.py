@@ -11,6 +11,7 @@ import pytest
 
 from raftstate._util.tomlfile import dump_toml
 from raftstate.config.sources import load_settings
+from raftstate.protocol import backup_note
 from tests.compat import offer
 from tests.compat.lost import check_kept, lost
 from tests.compat.releases import with_file
@@ -37,6 +38,8 @@ def offered(release: Path, topic: str) -> Any:
     if topic == "settings":
         for path, default in NEW_DEFAULTS.items():
             before[path]["default"] = default
+    if topic == "loggers":
+        before.remove("raftstate.node.files.state_swap")  # it never logged anything
     return before
 
 
@@ -126,3 +129,8 @@ def test_every_earlier_setting_works_in_the_file_and_in_the_environment(
 )
 def test_the_message_names_what_is_missing(before: Any, now: Any, told: list[str]) -> None:
     assert list(lost({"f": before}, {"f": now})) == told
+
+
+def test_the_notes_of_backups_keep_their_keys() -> None:
+    """Stored rights name this prefix. It looks like a path in the source, but must not move with it."""
+    assert backup_note.PREFIX == b"raftstate" + b"/backup/"
