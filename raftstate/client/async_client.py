@@ -38,7 +38,8 @@ T = TypeVar("T")
 
 
 class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCalls):
-    """A client for one event loop, the loop of its first call. Use it in `async with`, or call `close`.
+    """A client for asyncio. Use it in `async with`, or call `close`. After `async with`, you can enter it
+    again.
 
     Every call takes a `timeout` in seconds (None: the client's default) and can be cancelled safely. All
     errors are subclasses of `RaftstateError`. `InvalidArgumentError` is raised before anything is sent.
@@ -50,8 +51,8 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
     batches and may be applied in any order. If the order matters, await one before you start the next. A
     cancelled write may have been applied or not, but it is never applied after a later write of this client.
 
-    After a fork, the child process must not use a client with which the parent has made a call: calls raise
-    `FailedPreconditionError` there.
+    Any event loop may use it, and so may a forked child. Each gets connections and a session of its own.
+    Leases, locks, claims and watches stay with the loop and the process that began them.
 
     `transport` creates the transport for its messages; `raftstate._connect` chooses it by the URL.
     """

@@ -42,7 +42,8 @@ T = TypeVar("T")
 class Client(SyncModelCalls[AsyncClient]):
     """A client that any number of threads may share.
 
-    Use it in a `with` block, or call `close`. Otherwise it is closed when the process ends.
+    Use it in a `with` block, or call `close`. Otherwise it is closed when the process ends. After a `with`
+    block, you can enter it again. A forked child may go on using it.
 
     Calls, arguments, results and errors are those of `AsyncClient`. Each call blocks its thread until it is
     done. Ctrl-C cancels it.
@@ -67,6 +68,8 @@ class Client(SyncModelCalls[AsyncClient]):
         self._starting = threading.RLock()
         self._thread: LoopThread | None = None
         self._closed = False
+        self._may_reopen = False
+        """Whether the end of a `with` block has closed it. A web application's tests enter that again."""
         self._why_closed = "the client is closed; connect again"
         self._finalizer: weakref.finalize[..., Client] | None = None
         fork.reset_in_child(self)
@@ -84,6 +87,10 @@ class Client(SyncModelCalls[AsyncClient]):
         return self._async.timeout_s
 
     def __enter__(self) -> Self:
+        with self._starting:
+            if self._closed and self._may_reopen:
+                self._closed = self._async._closed = False
+                self._thread = self._finalizer = None
         if self._closed:
             raise ClosedError(self._why_closed)
         return self
@@ -91,7 +98,9 @@ class Client(SyncModelCalls[AsyncClient]):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        was_open = not self._closed
         self.close()
+        self._may_reopen = was_open
 
     def close(self) -> None:
         """End the session and the connections.
@@ -99,7 +108,7 @@ class Client(SyncModelCalls[AsyncClient]):
         Pending calls raise `ClosedError`, or `IndefiniteError` for writes that were already sent.
         """
         with self._starting:
-            self._closed = True
+            self._closed, self._may_reopen = True, False
             finalizer, thread = self._finalizer, self._thread
         if thread is not None and finalizer is not None and finalizer.detach() is not None:
             thread.stop(self._async)

@@ -66,10 +66,6 @@ class EncryptingClient(AsyncClient):
         super().__init__(endpoints, timeout=timeout, cluster_id=cluster_id, transport=transport)
         self.encryption = Keys(_Raw(self), keyring)
 
-    def _reset_after_fork(self) -> None:
-        super()._reset_after_fork()
-        self.encryption.forget_parent()
-
     # ---- on the way out
 
     def _put(self, put: Put, timeout: float | None) -> Awaitable[PutResult]:

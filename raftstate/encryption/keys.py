@@ -144,16 +144,12 @@ class Keys:
         self._renew_ns = self._trusted_ns = 0
         self._turns: WeakValueDictionary[Hashable, _Turns] = WeakValueDictionary()
 
-    def forget_parent(self) -> None:
-        """Drop the locks after a fork. Their holders don't run here."""
-        self._turns = WeakValueDictionary()
-
     @asynccontextmanager
     async def turn(self, name: Hashable) -> AsyncIterator[bool]:
         """Let tasks that do the same take turns. This only saves work, so nobody waits in a queue that stands
         still. Yield whether it is this task's turn.
         """
-        lock = self._turns.setdefault(name, _Turns())
+        lock = self._turns.setdefault((asyncio.get_running_loop(), name), _Turns())
         is_held, ended = not lock.locked() and await lock.acquire(), -1
         while not is_held and ended != lock.ended:
             ended = lock.ended

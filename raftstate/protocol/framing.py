@@ -1,4 +1,5 @@
-"""Messages over a plain TCP connection, the fast path between the Python client and a node.
+"""Messages over a plain connection: the fast path between the Python client and a node, and the only one
+between the processes that share a folder.
 
 A frame consists of a kind (1 byte), the length of its body (4 bytes, big-endian) and the body. One connection
 carries one stream, so TCP's flow control applies to the stream:
@@ -13,12 +14,15 @@ carries one stream, so TCP's flow control applies to the stream:
 A client ends a stream by closing the connection. The token is a random number that the node draws when it
 starts, and only reveals on its client port. So this port is useless to anybody who can't reach the client
 port, and a client notices if another node now uses the port.
+
+A folder's socket needs no token, and also carries unary calls. Each is a stream with one message each way;
+the request begins with its timeout. Opening the method `HAND_OVER` there asks the node to leave the folder to
+the caller. The answer is an END with the reason for a refusal, or an empty one.
 """
 
 from __future__ import annotations
 
 import asyncio
-import os
 import socket
 import struct
 from collections import deque
@@ -28,9 +32,12 @@ from typing import cast
 import msgspec
 
 from raftstate._util.address import join_end
+from raftstate._util.inherited import leave_to_parent
 
 _HEAD = struct.Struct("!BI")
 _TOKEN = struct.Struct("!Q")
+_TIMEOUT = struct.Struct("!d")
+HAND_OVER = "Folder/HandOver"
 _READ_AHEAD_BYTES = 1 << 20
 """The maximum size of received frames that nobody has taken yet. Then the connection is not read further."""
 _TURN_BYTES, _TURN_FRAMES = 16 << 10, 8
@@ -77,6 +84,16 @@ def opened_by(body: bytes) -> tuple[int, str, str]:
         raise ValueError(f"{len(body)} bytes open no stream")
     method, _, user_token = body[_TOKEN.size :].decode().partition("\0")
     return _TOKEN.unpack_from(body)[0], method, user_token
+
+
+def with_timeout(timeout_s: float, request: bytes) -> bytes:
+    """Return the body of a unary call's request."""
+    return _TIMEOUT.pack(timeout_s) + request
+
+
+def timed_request(body: bytes) -> tuple[float, bytes]:
+    """Return the timeout and the request. This is the inverse of `with_timeout`."""
+    return _TIMEOUT.unpack_from(body)[0], body[_TIMEOUT.size :]
 
 
 class FrameTooLongError(Exception):
@@ -186,23 +203,15 @@ class Frames(asyncio.Protocol):
         if self._transport is not None:
             self._transport.abort()
 
-    def leave_to_parent(self) -> None:
-        """Release the connection in a forked child. Otherwise the other end would not notice when the parent
-        closes it.
-        """
-        if self._transport is None or not self.is_open:
-            return
-        nowhere = os.open(os.devnull, os.O_RDWR)
-        # Keep the descriptor's number in use, because the transport still closes it.
-        os.dup2(nowhere, self._transport.get_extra_info("socket").fileno(), inheritable=False)
-        os.close(nowhere)
-
     # ---- for asyncio
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """See `asyncio.Protocol`."""
         self._transport = cast(asyncio.Transport, transport)
-        _notice_cuts(transport.get_extra_info("socket"))
+        connection = transport.get_extra_info("socket")
+        leave_to_parent(connection)
+        if connection.family in (socket.AF_INET, socket.AF_INET6):
+            _notice_cuts(connection)
 
     def data_received(self, data: bytes) -> None:
         """See `asyncio.Protocol`."""

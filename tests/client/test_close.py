@@ -71,8 +71,7 @@ def transport(monkeypatch: pytest.MonkeyPatch) -> FailingTransport:
 
 
 def links_of(store: raftstate.AsyncClient) -> Connections:
-    assert store._connections is not None
-    return store._connections
+    return store._connected()
 
 
 def running() -> list[str]:

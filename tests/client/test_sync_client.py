@@ -130,18 +130,9 @@ store = raftstate.connect(sys.argv[1])
 store.put("before", b"1")
 child = os.fork()
 if child == 0:
-    async def use_another():
-        async with raftstate.connect_async(sys.argv[1]) as other:
-            await other.put("child", b"1")
-    refused = 0
-    calls = (lambda: store.put("child", b"1"), lambda: store.get("k"), lambda: asyncio.run(use_another()))
-    for call in calls:
-        try:
-            call()
-        except raftstate.FailedPreconditionError as error:
-            refused += "was forked from one that" in error.message
+    store.put("child", b"1")
     store.close()
-    os._exit(0 if refused == 3 else 1)
+    os._exit(0)
 assert os.waitpid(child, 0)[1] == 0
 store.put("after", b"1")
 """
@@ -154,15 +145,11 @@ from raftstate.client.runtime import fork
 async def main():
     client = raftstate.connect_async("127.0.0.1:1")
     links = client._connected()
-    fork.about_to_open_channel()
+    assert fork.may_use_grpc()
     child = os.fork()
     if child == 0:
-        try:
-            fork.about_to_open_channel()
-        except raftstate.FailedPreconditionError:
-            os._exit(2 if client._connections is links else 0)
-        os._exit(1)
-    print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]), client._connections is links)
+        os._exit(1 if fork.may_use_grpc() else 2 if client._connections else 0)
+    print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]), client._connected() is links)
     await client.close()
 
 asyncio.run(main())
@@ -170,7 +157,7 @@ asyncio.run(main())
 
 
 @pytest.mark.case(74)
-def test_a_child_forked_in_a_coroutine_shares_no_links_and_can_t_open_a_channel() -> None:
+def test_a_child_forked_in_a_coroutine_shares_no_connections_and_does_without_grpcio() -> None:
     done = run(FORK_IN_A_COROUTINE, "")
     assert (done.stdout, done.stderr) == ("0 True\n", "")
 
@@ -184,12 +171,13 @@ async def test_a_child_forked_before_the_first_call_has_a_session_of_its_own(clu
 
 
 @pytest.mark.case(74)
-async def test_a_child_forked_after_the_first_call_is_refused_and_does_not_harm_its_parent(
+async def test_a_child_forked_after_the_first_call_has_a_session_of_its_own_and_leaves_its_parent_s(
     cluster: FakeCluster,
 ) -> None:
     done = await asyncio.to_thread(run, FORK_AFTER_USE, cluster.url)
     assert (done.returncode, done.stderr) == (0, "")
-    assert cluster.executed == [(b"before", b"1"), (b"after", b"1")]
+    assert cluster.executed == [(b"before", b"1"), (b"child", b"1"), (b"after", b"1")]
+    assert len({batch.session.nonce for batch in cluster.batches}) == 2
 
 
 def test_importing_the_package_does_not_import_grpc() -> None:

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import os
-import re
 import tempfile
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import NamedTuple
 
 from raftstate._util.fsync import sync_content, sync_file
+from raftstate._util.mounts import Mount, mount_of, read_mounts
 from raftstate.admin.doctor.finding import Finding, all_of, failed, note, ok, warning
 
 WRITES = 200
@@ -30,27 +29,16 @@ FREE_HARD_BYTES = 256 << 20
 25th of a small disk.
 """
 
-_REMOTE = re.compile(
-    r"^(nfs\d?|cifs|smb\d?|smbfs|9p|afs|ceph|glusterfs|lustre|fuse.*|virtiofs|vboxsf|davfs)$"
-)
 _MEMORY = frozenset({"tmpfs", "ramfs", "devtmpfs"})
 _LAYERED = frozenset({"overlay", "aufs"})
 _WITHOUT_BARRIERS = frozenset({"nobarrier", "barrier=0", "nodiscard,nobarrier"})
-
-
-class Mount(NamedTuple):
-    """A mounted file system."""
-
-    point: Path
-    kind: str
-    options: frozenset[str]
 
 
 def diagnose(data: Path) -> Iterator[Finding]:
     """Yield findings about the place of the data directory, whether it exists or not."""
     folder = nearest(data)
     try:
-        mounts = parse_mounts(Path("/proc/self/mountinfo").read_text("utf-8", "surrogateescape").splitlines())
+        mounts = read_mounts()
     except OSError:
         yield note("file system", "unknown: this system has no /proc/self/mountinfo")
     else:
@@ -69,27 +57,6 @@ def nearest(data: Path) -> Path:
     return folder
 
 
-def parse_mounts(lines: Iterable[str]) -> list[Mount]:
-    """Return the mounts, in the order of /proc/self/mountinfo (see proc(5))."""
-    mounts = []
-    for line in lines:
-        left, _, right = line.partition(" - ")
-        fields, rest = left.split(), right.split()
-        point = re.sub(r"\\([0-7]{3})", lambda match: chr(int(match[1], 8)), fields[4])
-        options = {*fields[5].split(","), *(rest[2].split(",") if len(rest) > 2 else ())}
-        mounts.append(Mount(Path(point), rest[0], frozenset(options)))
-    return mounts
-
-
-def mount_of(path: Path, mounts: Sequence[Mount]) -> Mount | None:
-    """Return the file system of a path: the last one mounted at the deepest point above it. None: a process
-    in a chroot does not see it.
-    """
-    above = [mount for mount in mounts if path.is_relative_to(mount.point)]
-    deepest = max((len(mount.point.parts) for mount in above), default=0)
-    return next((mount for mount in reversed(above) if len(mount.point.parts) == deepest), None)
-
-
 def judge_mount(mount: Mount) -> Finding:
     """Evaluate a file system."""
     check, found = "file system", f"{mount.kind} at {mount.point}"
@@ -97,7 +64,7 @@ def judge_mount(mount: Mount) -> Finding:
         return failed(
             check, f"{found}, mounted read-only", "remount it read-write; the kernel's log may say why"
         )
-    if _REMOTE.match(mount.kind):
+    if mount.is_remote:
         return failed(
             check,
             found,

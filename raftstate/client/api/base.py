@@ -6,15 +6,15 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from types import TracebackType
 from typing import Any, Self, TypeVar
+from weakref import WeakSet
 
-from raftstate._util.loop_calls import Call
 from raftstate.client.batching.reads import ReadReply, ReadRequest
 from raftstate.client.connection.connections import Connections, to_nodes
 from raftstate.client.connection.errors import RpcFailure
 from raftstate.client.connection.transport import Method, Request, Transport
 from raftstate.client.runtime import fork
 from raftstate.client.runtime.greenlets import require_threads
-from raftstate.errors import ClosedError, FailedPreconditionError
+from raftstate.errors import ClosedError
 from raftstate.pb.v1 import cluster_pb2, kv_pb2
 from raftstate.protocol import limits
 from raftstate.protocol.limits import TIMEOUT_S_DEFAULT
@@ -24,8 +24,7 @@ from raftstate.protocol.types import Consistency, IfStale
 T = TypeVar("T")
 SessionRequest = TypeVar("SessionRequest", kv_pb2.GetRequest, kv_pb2.RangeRequest)
 
-_LOOK_S = 0.01
-"""How often to check whether another event loop still runs. Loops don't announce their end."""
+_CLOSED = "the client is closed; connect again"
 
 STATUS_S_MAX = 2.0
 """A node that takes longer to tell its status can't be distinguished from a dead one anyway."""
@@ -47,67 +46,51 @@ class BaseClient:
         self._cluster_id = cluster_id
         self._transport = transport
         self.timeout_s = limits.check_timeout(timeout)
-        self._connections: Connections | None = None
         self._closed = False
-        self._left: Connections | None = None
-        """The connections that `close` is closing, in the task `_closing`."""
-        self._closing: asyncio.Task[None] | None = None
+        self._connections: dict[asyncio.AbstractEventLoop, Connections] = {}
+        """Each event loop that uses this client has connections and a session of its own."""
+        self._closing: set[Connections] = set()
+        self._entered: WeakSet[asyncio.AbstractEventLoop] = WeakSet()
+        """The loops that are inside `async with`."""
+        self._left: WeakSet[asyncio.AbstractEventLoop] = WeakSet()
+        """The loops that have left it. For them, the client is closed until they enter it again."""
         fork.reset_in_child(self)
 
     async def __aenter__(self) -> Self:
         if self._closed:
-            raise ClosedError("the client is closed; connect again")
+            raise ClosedError(_CLOSED)
+        loop = asyncio.get_running_loop()
+        self._left.discard(loop)
+        self._entered.add(loop)
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        await self.close()
+        loop = asyncio.get_running_loop()
+        self._entered.discard(loop)
+        self._left.add(loop)
+        await self._disconnect([each for each in list(self._connections) if each not in self._entered])
 
     async def close(self) -> None:
-        """End the session and the connections. If cancelled, closing continues in the background, and another
-        call of `close` waits for it.
+        """End the sessions and the connections for good. If cancelled, closing continues in the background,
+        and another call of `close` waits for it.
 
         Pending calls raise `ClosedError`, or `IndefiniteError` for writes that were already sent.
 
-        You may call it from another event loop. If the client's own loop has ended, the session expires by
-        itself.
+        You may call it from any event loop. The session of a loop that has ended expires by itself.
         """
         self._closed = True
-        if self._connections is not None:
-            self._left, self._connections = self._connections, None
-        if self._left is None:
-            return
-        if self._left.loop is asyncio.get_running_loop():
-            await self._close_here(self._left)
-        elif not await self._close_there(self._left.loop):
-            await self._left.transport.close()
+        await self._disconnect(list(self._connections))
 
-    async def _close_here(self, connections: Connections) -> None:
-        closing = self._closing
-        if closing is None or closing.cancelled():  # perhaps before it began
-            closing = self._closing = asyncio.create_task(connections.close(), name="raftstate-close")
-        if not closing.done():
-            await asyncio.wait([closing])
-        if not closing.cancelled():
-            closing.result()
-
-    async def _close_there(self, loop: asyncio.AbstractEventLoop) -> bool:
-        """Close the client on its own loop. Return False if that loop has ended, or ends before the client is
-        closed.
-        """
-        closing = Call(self.close())
-        closing.post(loop, closing.begin)
-        while not closing.is_known:
-            if not loop.is_running():
-                closing.cancel()
-                return False
-            await asyncio.sleep(_LOOK_S)
-        try:
-            closing.result()
-        except asyncio.CancelledError:  # the loop is ending
-            return False
-        return True
+    async def _disconnect(self, loops: list[asyncio.AbstractEventLoop]) -> None:
+        """Close the connections of these loops, and wait for those that are being closed already."""
+        for loop in loops:
+            if (connections := self._connections.pop(loop, None)) is not None:
+                self._closing.add(connections)
+        for connections in list(self._closing):
+            await connections.close_from_any_loop()
+            self._closing.discard(connections)
 
     # ---- for the calls
 
@@ -177,7 +160,8 @@ class BaseClient:
     def _in_session(self, request: SessionRequest, consistency: Consistency) -> SessionRequest:
         """For a session read, make sure that it sees at least what this client has seen."""
         if consistency == "session":
-            request.min_applied_index = self._connected().tracker.applied_index
+            trackers = [each.tracker for each in (self._connected(), *self._connections.values())]
+            request.min_applied_index = max(tracker.applied_index for tracker in trackers)
         return request
 
     def _spawn(
@@ -196,23 +180,31 @@ class BaseClient:
     def _connected(self) -> Connections:
         """Return this client's connections on the running loop.
 
-        Raises `ClosedError`, `FailedPreconditionError`.
+        Raises `ClosedError`.
         """
-        connections = self._connections
         loop = asyncio.get_running_loop()
-        if connections is not None and connections.loop is loop:
-            return connections
-        if self._closed:
-            raise ClosedError("the client is closed; connect again")
-        if connections is not None:
-            raise FailedPreconditionError(
-                "this client belongs to another event loop, that of its first call; connect in each loop,"
-                " or use raftstate.connect"
-            )
+        return self._connections.get(loop) or self._connect(loop)
+
+    def _connect(self, loop: asyncio.AbstractEventLoop) -> Connections:
+        if self._closed or loop in self._left:
+            raise ClosedError(_CLOSED)
         require_threads()  # somebody may have replaced them since
-        self._connections = Connections(self.endpoints, loop, self._transport(), self._cluster_id)
-        return self._connections
+        others = list(self._connections.values())
+        made = self._connections[loop] = Connections(
+            self.endpoints, loop, self._transport(), self._cluster_id
+        )
+        for other in others:
+            made.tracker.adopt(other.tracker)
+        # Loops don't announce their end. The newest one's connections stay, so that an embedded node does not
+        # stop and start between two loops.
+        for ended in [each for each in others if each.loop.is_closed()][:-1]:
+            made.spawn(self._drop(ended), "raftstate-disconnect", finishes=True)
+        return made
+
+    async def _drop(self, ended: Connections) -> None:
+        await ended.transport.close()
+        self._connections.pop(ended.loop, None)
 
     def _reset_after_fork(self) -> None:
-        fork.kept += [self._connections, self._left, self._closing]
-        self._connections = self._left = self._closing = None
+        fork.kept += [self._connections, self._closing]
+        self._connections, self._closing = {}, set()

@@ -384,16 +384,17 @@ class Ledger:
             # The caller left just when this arrived, and nobody else will look at it.
             write.future.exception()
 
-    def expire(self, now: float, unsent: Callable[[float], RaftstateError]) -> None:
+    def expire(self, now: float, unsent: Callable[[float], RaftstateError], advice: str = "") -> None:
         """End the writes whose deadline has passed.
 
-        `unsent(timeout_s)`: returns the error for writes that were never sent.
+        `unsent(timeout_s)`: returns the error for writes that were never sent. `advice`: for the
+        errors of the others.
         """
         self._queue_again()
         ahead = len(self._open)  # before this gives them up
         for write in self._waiting():
             if self._due(write) <= now and not write.future.done():
-                write.end(self._late(write, ahead, unsent))
+                write.end(self._late(write, ahead, unsent, advice))
                 self.give_up(write)
         self.queue = deque(write for write in self.queue if not write.future.done())
 
@@ -421,7 +422,9 @@ class Ledger:
         """All unfinished writes: open ones, and queued ones that were never sent."""
         return [*self._open.values(), *(write for write in self.queue if not write.serial)]
 
-    def _late(self, write: Write, ahead: int, unsent: Callable[[float], RaftstateError]) -> RaftstateError:
+    def _late(
+        self, write: Write, ahead: int, unsent: Callable[[float], RaftstateError], advice: str
+    ) -> RaftstateError:
         """Return the reason for a timeout, assuming that the write was never sent or always refused.
 
         `ahead`: how many writes were sent before it.
@@ -430,13 +433,13 @@ class Ledger:
             message = f"no answer came within {write.timeout_s:g} s"
             if write.refusal is not None:
                 message += f"; another copy was refused with: {write.refusal.message}"
-            return DeadlineError(message)
+            return DeadlineError(f"{message}; {advice}" if advice else message)
         if write.refusal is not None:
             return _always_refused(write, write.refusal)
         if self.batches_in_flight or self._settled_at > write.deadline - write.timeout_s:
+            advice = advice or "write less at once, or give it more time (timeout=)"
             return DeadlineError(
-                f"the write waited {write.timeout_s:g} s behind {ahead:,} others and was not sent; write less"
-                " at once, or give it more time (timeout=)"
+                f"the write waited {write.timeout_s:g} s behind {ahead:,} others and was not sent; {advice}"
             )
         return unsent(write.timeout_s)
 

@@ -368,7 +368,7 @@ class Pipeline:
             self._sweep_before(self._no_sweep_until)
             return
         self._catches_up = False
-        self._ledger.expire(now, self._unsent)
+        self._ledger.expire(now, self._unsent, self._tracker.advice)
         earliest = self._ledger.next_deadline()
         if earliest is not None:
             self._sweep_before(earliest)

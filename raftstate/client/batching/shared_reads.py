@@ -93,7 +93,8 @@ class SharedReads:
 
     async def close(self) -> None:
         """See `transport.Transport.close`."""
-        lines = list(self._lines.values())
+        loop = asyncio.get_running_loop()
+        lines = [line for line in self._lines.values() if line.task.get_loop() is loop]  # others have ended
         for line in lines:
             line.task.cancel()
         if lines:

@@ -5,16 +5,19 @@ from __future__ import annotations
 import asyncio
 import sys
 import time
-from typing import Any, Generic
+from collections.abc import Callable
+from contextlib import nullcontext
+from typing import Any, Generic, Protocol
 
 import grpc
 import grpc.aio
 
 from raftstate._util.tls import Certificates, Loaded
 from raftstate.client.connection.errors import RpcFailure, TlsFailure, may_be_tls
+from raftstate.client.connection.names import Names
 from raftstate.client.connection.tls_diagnosis import fault_at
 from raftstate.client.connection.token import NO_TOKEN, Token
-from raftstate.client.connection.transport import Method, Request, Response, Stream
+from raftstate.client.connection.transport import Metadata, Method, Request, Response, Stream
 from raftstate.client.runtime import fork
 from raftstate.errors import ClosedError
 from raftstate.protocol.limits import MESSAGE_BYTES_MAX
@@ -80,14 +83,18 @@ class Channels:
     def __init__(self, certificates: Certificates | None = None, token: Token = NO_TOKEN) -> None:
         self._certificates = certificates
         self._token = token
-        self._channels: dict[str, grpc.aio.Channel] = {}
+        self._channels: dict[str, _Channel] = {}
         self._shown: Loaded | None = None
         """The certificates that these channels use."""
-        self._former: list[grpc.aio.Channel] = []
+        self._former: list[_Channel] = []
         """Channels with older certificates, kept until their calls have ended."""
         self._closed = False
+        self._names = Names(self._moved)
+        self._closing: set[asyncio.Task[None]] = set()
+        self.on_move: Callable[[str], None] = lambda address: None
+        """Called when the channel to an address was given up, because its name leads elsewhere now."""
 
-    def __getitem__(self, address: str) -> grpc.aio.Channel:
+    def _channel(self, address: str) -> _Channel:
         if self._closed:
             raise ClosedError("the client was closed")
         if self._certificates is not None and self._certificates.now() is not self._shown:
@@ -96,15 +103,23 @@ class Channels:
             self._channels.clear()
         channel = self._channels.get(address)
         if channel is None:
-            fork.about_to_open_channel()
             channel = self._channels[address] = self._open(address)
         return channel
 
-    def _open(self, address: str) -> grpc.aio.Channel:
-        if self._shown is None:
-            return grpc.aio.insecure_channel(address, options=_OPTIONS)
-        credentials = grpc.ssl_channel_credentials(self._shown.ca, self._shown.key, self._shown.certificate)
-        return grpc.aio.secure_channel(address, credentials, options=_OPTIONS)
+    def _open(self, address: str) -> _Channel:
+        if fork.may_use_grpc():
+            return _GrpcChannel(address, self._shown)
+        from raftstate.client.connection.forked_channels import ForkedChannel
+
+        keepalive_s = KEEPALIVE_INTERVAL_MS / 1_000, KEEPALIVE_TIMEOUT_MS / 1_000
+        return ForkedChannel(address, self._shown and self._shown.client, keepalive_s)
+
+    def _moved(self, address: str) -> None:
+        if not self._closed and address in self._channels:
+            closing = asyncio.create_task(self._channels.pop(address).close())
+            self._closing.add(closing)
+            closing.add_done_callback(self._closing.discard)
+            self.on_move(address)
 
     async def unary(
         self,
@@ -115,55 +130,92 @@ class Channels:
         silent_s: float | None = None,
     ) -> Response:
         """See `transport.Transport.unary`."""
-        multicallable = self._multicallable("unary_unary", address, method)
         # A unary call gives no sign of life before its response.
-        call: Any = multicallable(
-            request,
-            timeout=_Timeout(timeout_s if silent_s is None else silent_s),
-            metadata=self._metadata(),
-        )
-        try:
-            response: Response = await call
-            return response
-        except grpc.aio.AioRpcError as failure:
-            found = RpcFailure.of(address, failure)
-            if found.error is None and may_be_tls(failure, speaks_tls=self._certificates is not None):
-                fault = await fault_at(address, self._certificates)
-                if fault:
-                    raise TlsFailure(address, found.status, fault, None) from failure
-            raise found from failure
-        except asyncio.CancelledError:
-            # A stopping node cancels its calls, and gRPC reports this like the cancellation of a task.
-            task = asyncio.current_task()
-            if task is None or task.cancelling() or not call.cancelled():
+        timeout_s = timeout_s if silent_s is None else silent_s
+        # Clients ask for a node's status whenever it is silent.
+        with self._names.waiting_for(address) if method.name.endswith("/Status") else nullcontext():
+            try:
+                return await self._channel(address).unary(method, request, timeout_s, self._metadata())
+            except RpcFailure as failure:
+                is_tls = failure.error is None and may_be_tls(
+                    failure, speaks_tls=self._certificates is not None
+                )
+                if is_tls and (fault := await fault_at(address, self._certificates)):
+                    raise TlsFailure(address, failure.status, fault, None) from failure
                 raise
-        raise RpcFailure(address, grpc.StatusCode.CANCELLED, _CANCELLED, None)
 
     def stream(self, address: str, method: Method[Request, Response]) -> Stream[Request, Response]:
         """See `transport.Transport.stream`."""
-        return _GrpcStream(
-            address, self._multicallable("stream_stream", address, method)(metadata=self._metadata())
-        )
+        return self._channel(address).stream(method, self._metadata())
 
-    def _metadata(self) -> tuple[tuple[str, str], ...]:
+    def _metadata(self) -> Metadata:
         token = self._token.read()
         return (("authorization", f"Bearer {token}"),) if token else ()
-
-    def _multicallable(self, kind: str, address: str, method: Method[Request, Response]) -> Any:
-        """Return an object for calling a method. grpc does not cache these, but a client needs only a few."""
-        request: Any = method.request  # messages, all of them
-        response: Any = method.response
-        return getattr(self[address], kind)(
-            method.path,
-            request_serializer=request.SerializeToString,
-            response_deserializer=response.FromString,
-        )
 
     async def close(self) -> None:
         """Close every channel for good. Their open calls end."""
         self._closed = True
         for channel in (*self._former, *self._channels.values()):
             await channel.close()
+
+
+class _Channel(Protocol):
+    """The connection to one node."""
+
+    async def unary(
+        self, method: Method[Request, Response], request: Request, timeout_s: float, metadata: Metadata
+    ) -> Response: ...
+
+    def stream(self, method: Method[Request, Response], metadata: Metadata) -> Stream[Request, Response]: ...
+
+    async def close(self) -> None: ...
+
+
+class _GrpcChannel:
+    """Implements `_Channel` with grpcio. `certificates`: for TLS; None: a plain connection."""
+
+    def __init__(self, address: str, certificates: Loaded | None) -> None:
+        self._address = address
+        target = address.rpartition("://")[2]  # an etcd's address includes the scheme
+        if certificates is None:
+            self._channel = grpc.aio.insecure_channel(target, options=_OPTIONS)
+        else:
+            shown = grpc.ssl_channel_credentials(certificates.ca, certificates.key, certificates.certificate)
+            self._channel = grpc.aio.secure_channel(target, shown, options=_OPTIONS)
+
+    async def unary(
+        self, method: Method[Request, Response], request: Request, timeout_s: float, metadata: Metadata
+    ) -> Response:
+        call = self._multicallable("unary_unary", method)(
+            request, timeout=_Timeout(timeout_s), metadata=metadata
+        )
+        try:
+            response: Response = await call
+            return response
+        except grpc.aio.AioRpcError as failure:
+            raise RpcFailure.of(self._address, failure) from failure
+        except asyncio.CancelledError:
+            # A stopping node cancels its calls, and gRPC reports this like the cancellation of a task.
+            task = asyncio.current_task()
+            if task is None or task.cancelling() or not call.cancelled():
+                raise
+        raise RpcFailure(self._address, grpc.StatusCode.CANCELLED, _CANCELLED, None)
+
+    def stream(self, method: Method[Request, Response], metadata: Metadata) -> Stream[Request, Response]:
+        return _GrpcStream(self._address, self._multicallable("stream_stream", method)(metadata=metadata))
+
+    def _multicallable(self, kind: str, method: Method[Request, Response]) -> Any:
+        """Return an object for calling a method. grpc does not cache these, but a client needs only a few."""
+        request: Any = method.request  # messages, all of them
+        response: Any = method.response
+        return getattr(self._channel, kind)(
+            method.path,
+            request_serializer=request.SerializeToString,
+            response_deserializer=response.FromString,
+        )
+
+    async def close(self) -> None:
+        await self._channel.close()
 
 
 class _GrpcStream(Generic[Request, Response]):

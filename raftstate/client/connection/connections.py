@@ -7,6 +7,7 @@ import contextlib
 from collections.abc import Coroutine
 from typing import Any
 
+from raftstate._util.loop_calls import Call
 from raftstate._util.tls import Certificates
 from raftstate.client.batching.pipeline import Pipeline
 from raftstate.client.batching.reads import Reads
@@ -22,6 +23,9 @@ FINISH_S = 1.0
 """How long `close` waits for work that passes a lock or leadership on, so that others need not wait for the
 lease to expire.
 """
+
+_POLL_S = 0.01
+"""How often to check whether another event loop still runs. Loops don't announce their end."""
 
 HOLDERS_WATCHED_MAX = 10
 """How many watches a client uses to notice that somebody has deleted the key of a lock that it holds. That is
@@ -51,6 +55,7 @@ class Connections:
         self.watches_of_waiting = asyncio.Semaphore(WAITING_WATCHES_MAX)
         self._background: set[asyncio.Task[None]] = set()
         self._finishing: set[asyncio.Task[None]] = set()
+        self._closing: asyncio.Task[None] | None = None
 
     def spawn(
         self, work: Coroutine[Any, Any, None], name: str, *, finishes: bool = False
@@ -63,6 +68,35 @@ class Connections:
         tasks.add(task)
         task.add_done_callback(tasks.discard)
         return task
+
+    async def close_from_any_loop(self) -> None:
+        """Close everything once. If cancelled, that continues, and another call waits for it."""
+        if self.loop is not asyncio.get_running_loop():
+            if not await self._close_on_own_loop():
+                await self.transport.close()
+            return
+        closing = self._closing
+        if closing is None or closing.cancelled():  # perhaps before it began
+            closing = self._closing = asyncio.create_task(self.close(), name="raftstate-close")
+        if not closing.done():
+            await asyncio.wait([closing])
+        if not closing.cancelled():
+            closing.result()
+
+    async def _close_on_own_loop(self) -> bool:
+        """Return False if that loop has ended, or ends before everything is closed."""
+        closing = Call(self.close_from_any_loop())
+        closing.post(self.loop, closing.begin)
+        while not closing.is_known:
+            if not self.loop.is_running():
+                closing.cancel()
+                return False
+            await asyncio.sleep(_POLL_S)
+        try:
+            closing.result()
+        except asyncio.CancelledError:  # the loop is ending
+            return False
+        return True
 
     async def close(self) -> None:
         """Close everything, in an order that allows closing the session. Errors or a cancellation in one part
@@ -85,4 +119,7 @@ class Connections:
 
 def to_nodes(certificates: Certificates | None = None, token: Token = NO_TOKEN) -> Transport:
     """Return a transport to the nodes of a cluster. With certificates, it uses TLS."""
-    return SharedReads(TcpStreams(Channels(certificates, token), certificates, token))
+    channels = Channels(certificates, token)
+    streams = TcpStreams(channels, certificates, token)
+    channels.on_move = streams.disconnect
+    return SharedReads(streams)

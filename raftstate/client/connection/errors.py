@@ -7,6 +7,7 @@ nothing about the outcome of a write.
 from __future__ import annotations
 
 import asyncio
+import ssl
 
 import grpc
 import grpc.aio
@@ -91,6 +92,8 @@ class RpcFailure(Exception):  # noqa: N818  # internal: converted to one of the 
         self.status = status
         self.text = text
         self.error = error
+        self.advice = ""
+        """What a person can do if the node stays silent."""
 
     @classmethod
     def of(cls, address: str, failure: grpc.aio.AioRpcError) -> RpcFailure:
@@ -122,14 +125,17 @@ class TlsFailure(RpcFailure):
     """
 
 
-def may_be_tls(failure: grpc.aio.AioRpcError, *, speaks_tls: bool) -> bool:
+def may_be_tls(failure: RpcFailure, *, speaks_tls: bool) -> bool:
     """Return whether TLS may be the reason for a failed call. It is not the reason if an existing connection
     broke, or if the host is silent.
 
     `speaks_tls`: whether this client uses TLS. Then gRPC's message may not mention it, because it describes
     only the last of the host's addresses.
     """
-    text = failure.details() or ""
+    cause = failure.__cause__
+    if not isinstance(cause, grpc.aio.AioRpcError):
+        return isinstance(cause, ssl.SSLError)
+    text = cause.details() or ""
     if not text.startswith(_NOT_CONNECTED) or _is_silent(text):
         return False
     return speaks_tls or _is_no_client_port(text)

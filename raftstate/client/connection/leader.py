@@ -107,6 +107,8 @@ class LeaderTracker:
         self._tried: dict[str, str] = {}
         self._round: asyncio.Task[str | None] | None = None
         self._ask_s = _ASK_S_MIN
+        self.advice = ""
+        """For the errors of timeouts: that of the last question, if it got no answer."""
 
     # ---- what is known
 
@@ -121,6 +123,12 @@ class LeaderTracker:
         go back in time. None: call `locate` first, to find a node of this cluster.
         """
         return None if not self._is_discovered or self._home in self._strangers else self._home
+
+    def adopt(self, other: LeaderTracker) -> None:
+        """Keep to the cluster that the client has found on another event loop, and to what it has seen."""
+        self.cluster_id = self.cluster_id or other.cluster_id
+        self.birth = self.birth or other.birth
+        self.applied_index = max(self.applied_index, other.applied_index)
 
     def settle(self, address: str) -> bool:
         """Make an endpoint `home`. Return False, with nothing done, if it is unknown."""
@@ -245,6 +253,7 @@ class LeaderTracker:
         try:
             reply = await self._transport.unary(address, STATUS, cluster_pb2.StatusRequest(), timeout_s)
         except RpcFailure as failure:
+            self.advice = failure.advice
             self._strangers.pop(address, None)
             self._untrusted.pop(address, None)
             if isinstance(failure, TlsFailure):
@@ -255,6 +264,7 @@ class LeaderTracker:
             raise
         self._untrusted.pop(address, None)
         self._refused.clear()
+        self.advice = ""
         if self.cluster_id:
             if reply.role == cluster_pb2.ROLE_LEADER and 0 < reply.last_log_index < seen_index:
                 self.note_failure(address, _FORGETFUL)

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import ssl
 import weakref
+from functools import partial
 from typing import Any, Generic, NamedTuple
 
 import grpc
@@ -20,8 +20,7 @@ from raftstate._util.tls import Certificates
 from raftstate.client.connection.errors import RpcFailure
 from raftstate.client.connection.methods import STATUS
 from raftstate.client.connection.token import NO_TOKEN, Token
-from raftstate.client.connection.transport import Method, Request, Response, Stream, Transport
-from raftstate.client.runtime import fork
+from raftstate.client.connection.transport import LazyStream, Method, Request, Response, Stream, Transport
 from raftstate.pb.v1 import cluster_pb2, common_pb2
 from raftstate.protocol.framing import Frame, Frames, FrameTooLongError, Kind, opening
 from raftstate.protocol.limits import MESSAGE_BYTES_MAX
@@ -61,8 +60,8 @@ class TcpStreams:
         """Whether the last attempt got no response at all. Then other ports may be behind the same
         firewall.
         """
-        self._connections: weakref.WeakSet[Frames] = weakref.WeakSet()
-        fork.reset_in_child(self)
+        self._connections: weakref.WeakKeyDictionary[Frames, str] = weakref.WeakKeyDictionary()
+        """With the address of each one's node."""
 
     async def unary(
         self,
@@ -82,7 +81,7 @@ class TcpStreams:
         """See `transport.Transport.stream`."""
         port = self._ports.get(address)
         if port is not None and port not in self._avoided and not self.is_firewalled:
-            return _TcpOrWrappedStream(self, port, address, method)
+            return LazyStream(partial(self._open, port, address, method))
         loop = asyncio.get_running_loop()
         if port is not None and self._avoided.get(port, 0.0) <= loop.time():
             self.avoid(port)
@@ -121,9 +120,25 @@ class TcpStreams:
             self._ports.pop(address, None)
 
     async def connect(self, address: str, port: _StreamPort, method: str) -> Frames | None:
-        """Open a stream for a method at a node, like `_connect`."""
+        """Open a stream for a method at a node; None: the port can't be used from here, or no longer.
+
+        Raises `TimeoutError` if there is no response at all.
+        """
         context = None if self._certificates is None else self._certificates.now().client
-        return await _connect(address, port, method, context, self._token.read())
+        request = opening(port.token, method, self._token.read())
+        try:
+            async with asyncio.timeout(OPEN_S):
+                return await open_stream(
+                    request, host=split_address(address)[0], port=port.number, ssl=context
+                )
+        except TimeoutError:  # before `OSError`, whose subclass it is
+            raise
+        except OSError:
+            return None
+        except RuntimeError:
+            # asyncio looks up names in a thread pool, and Python closes those after the main thread's last
+            # line.
+            return None
 
     def avoid(self, port: _StreamPort) -> None:
         """Record that a port could not be opened."""
@@ -131,100 +146,47 @@ class TcpStreams:
         self._avoided = {each: until for each, until in self._avoided.items() if each in known}
         self._avoided[port] = asyncio.get_running_loop().time() + AVOID_S
 
-    def opened(self, frames: Frames) -> None:
-        """Record a connection on which a stream was opened."""
-        self._connections.add(frames)
+    def disconnect(self, address: str) -> None:
+        """Break the streams to a node whose name has moved. Its old place may have looked like a firewall."""
+        self.is_firewalled = False
+        for frames, to in list(self._connections.items()):
+            if to == address:
+                frames.abort()
 
-    def _reset_after_fork(self) -> None:
-        for frames in self._connections:
-            # Without a free descriptor, the connection lives as long as this child. Everything else must be
-            # forgotten.
-            with contextlib.suppress(OSError):
-                frames.leave_to_parent()
-
-    def wrapped_stream(self, address: str, method: Method[Request, Response]) -> Stream[Request, Response]:
-        """Return a stream of the wrapped transport."""
-        return self._transport.stream(address, method)
-
-
-class _TcpOrWrappedStream(Generic[Request, Response]):
-    """A `transport.Stream` that chooses its path when first used."""
-
-    def __init__(
-        self, owner: TcpStreams, port: _StreamPort, address: str, method: Method[Request, Response]
-    ) -> None:
-        self._owner = owner
-        self._port = port
-        self._address = address
-        self._method = method
-        self._opening = asyncio.Lock()
-        self._stream: Stream[Request, Response] | None = None
-        self._is_cancelled = False
-
-    async def write(self, message: Request) -> None:
-        stream = self._stream or await self._opened()
-        await stream.write(message)
-
-    async def read(self) -> Response | None:
-        stream = self._stream or await self._opened()
-        return await stream.read()
-
-    def cancel(self) -> None:
-        self._is_cancelled = True
-        if self._stream is not None:
-            self._stream.cancel()
-
-    async def _opened(self) -> Stream[Request, Response]:
-        async with self._opening:
-            if self._stream is None:
-                frames = None
-                try:
-                    frames = await self._owner.connect(self._address, self._port, self._method.name)
-                except TimeoutError:
-                    self._owner.is_firewalled = True
-                if frames is None:
-                    self._owner.avoid(self._port)
-                    self._stream = self._owner.wrapped_stream(self._address, self._method)
-                else:
-                    self._owner.opened(frames)
-                    self._stream = _FramedStream[Request, Response](frames, self._address, self._method)
-                if self._is_cancelled:
-                    self._stream.cancel()
-            return self._stream
+    async def _open(
+        self, port: _StreamPort, address: str, method: Method[Request, Response]
+    ) -> Stream[Request, Response]:
+        frames = None
+        try:
+            frames = await self.connect(address, port, method.name)
+        except TimeoutError:
+            self.is_firewalled = True
+        if frames is None:
+            self.avoid(port)
+            return self._transport.stream(address, method)
+        self._connections[frames] = address
+        return FramedStream(frames, address, method)
 
 
-async def _connect(
-    address: str, port: _StreamPort, method: str, context: ssl.SSLContext | None, token: str
-) -> Frames | None:
-    """Open a stream for a method at a node; None: the port can't be used from here, or no longer.
+async def open_stream(request: bytes, **where: Any) -> Frames | None:
+    """Connect, and send the frame that opens a stream. None: the other end has refused it.
 
-    Raises `TimeoutError` if there is no response at all.
+    `where`: the arguments of `loop.create_connection`. Raises `OSError`.
     """
-    host, _ = split_address(address)
-    frames: Frames | None = None
-    is_open = False
+    loop = asyncio.get_running_loop()
+    _, frames = await loop.create_connection(lambda: Frames(MESSAGE_BYTES_MAX + (1 << 20)), **where)
+    answer = None
     try:
-        async with asyncio.timeout(OPEN_S):
-            _, frames = await asyncio.get_running_loop().create_connection(
-                lambda: Frames(MESSAGE_BYTES_MAX + (1 << 20)), host, port.number, ssl=context
-            )
-            frames.send(Kind.OPEN, opening(port.token, method, token))
+        frames.send(Kind.OPEN, request)
+        with contextlib.suppress(FrameTooLongError):
             answer = await frames.receive()
-        is_open = answer is not None and answer.kind == Kind.OPENED
-    except TimeoutError:  # before `OSError`, whose subclass it is
-        raise
-    except (OSError, FrameTooLongError):
-        return None
-    except RuntimeError:
-        # asyncio looks up names in a thread pool, and Python closes those after the main thread's last line.
-        return None
     finally:
-        if frames is not None and not is_open:
+        if answer is None or answer.kind != Kind.OPENED:
             frames.abort()
-    return frames if is_open else None
+    return frames if answer is not None and answer.kind == Kind.OPENED else None
 
 
-class _FramedStream(Generic[Request, Response]):
+class FramedStream(Generic[Request, Response]):
     """Implements `transport.Stream` on a connection that is already open for it."""
 
     def __init__(self, frames: Frames, address: str, method: Method[Request, Response]) -> None:
@@ -235,6 +197,7 @@ class _FramedStream(Generic[Request, Response]):
         self._failure: RpcFailure | None = None
 
     async def write(self, message: Request) -> None:
+        """See `transport.Stream.write`."""
         sent: Any = message  # messages, all of them
         body = sent.SerializeToString()
         if len(body) > MESSAGE_BYTES_MAX:
@@ -247,6 +210,7 @@ class _FramedStream(Generic[Request, Response]):
         await self._frames.drain()
 
     async def read(self) -> Response | None:
+        """See `transport.Stream.read`."""
         if not self._has_ended:
             try:
                 frame = await self._frames.receive()
@@ -262,6 +226,7 @@ class _FramedStream(Generic[Request, Response]):
         return None
 
     def cancel(self) -> None:
+        """See `transport.Stream.cancel`."""
         self._frames.abort()
 
     def _end(self, failure: RpcFailure | None) -> None:

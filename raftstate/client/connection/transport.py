@@ -6,6 +6,8 @@ a socket. In both, all failures are `RpcFailure`s.
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Generic, Protocol, TypeVar
 
@@ -13,6 +15,8 @@ Request = TypeVar("Request")
 Response = TypeVar("Response")
 Outgoing = TypeVar("Outgoing", contravariant=True)
 Incoming = TypeVar("Incoming", covariant=True)
+Metadata = tuple[tuple[str, str], ...]
+"""The headers of a gRPC call."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,3 +79,35 @@ class Transport(Protocol):
 
     async def close(self) -> None:
         """End everything for good. Open calls fail."""
+
+
+class LazyStream(Generic[Request, Response]):
+    """A `Stream` that is opened when first used. `open` raises the errors of that first use."""
+
+    def __init__(self, open: Callable[[], Awaitable[Stream[Request, Response]]]) -> None:
+        self._open = open
+        self._opening = asyncio.Lock()
+        self._stream: Stream[Request, Response] | None = None
+        self._is_cancelled = False
+
+    async def write(self, message: Request) -> None:
+        """See `Stream.write`."""
+        await (self._stream or await self._opened()).write(message)
+
+    async def read(self) -> Response | None:
+        """See `Stream.read`."""
+        return await (self._stream or await self._opened()).read()
+
+    def cancel(self) -> None:
+        """See `Stream.cancel`."""
+        self._is_cancelled = True
+        if self._stream is not None:
+            self._stream.cancel()
+
+    async def _opened(self) -> Stream[Request, Response]:
+        async with self._opening:
+            if self._stream is None:
+                self._stream = await self._open()
+                if self._is_cancelled:
+                    self._stream.cancel()
+            return self._stream

@@ -80,6 +80,8 @@ class Holder:
 
     async def _win(self, value: bytes, timeout: float | None) -> None:
         """Join the queue and wait for the turn."""
+        if self._turn is not None and self._turn.lease._is_inherited:
+            self._turn = None  # the parent's: this process contends like any other
         if self._waiting or (self._turn is not None and not self._turn.is_lost):
             raise FailedPreconditionError(
                 f"this object already holds {self._queue.what}, or waits for it; end that first, or make"
@@ -111,6 +113,10 @@ class Holder:
         turn = self._turn
         if turn is None:
             raise self._not_held()
+        if turn.lease._is_inherited:
+            raise FailedPreconditionError(
+                f"{self._queue.what} is held by the process that this one was forked from"
+            )
         try:
             await turn.release(timeout)
         except LockLostError:
@@ -154,7 +160,7 @@ class Holder:
         """Give the turn back after the body. The body's own `error` takes precedence over errors
         from this.
         """
-        if self._turn is None:
+        if self._turn is None or self._turn.lease._is_inherited:
             return
         try:
             await self._release(None)

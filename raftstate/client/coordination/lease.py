@@ -7,6 +7,7 @@ certainly lives: one time to live, counted from the moment *before* it sent the 
 from __future__ import annotations
 
 import asyncio
+import os
 import sys
 import time
 from collections.abc import Callable
@@ -85,6 +86,13 @@ class AsyncLease:
         self._revoke_sent_s = float("-inf")
         self._over = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
+        self._pid = 0
+        """The process that has granted it or keeps it alive; 0: none yet."""
+
+    @property
+    def _is_inherited(self) -> bool:
+        """Whether it belongs to the process that this one was forked from. Only that one can end it."""
+        return self._pid not in (0, os.getpid())
 
     @property
     def id(self) -> int:
@@ -141,7 +149,7 @@ class AsyncLease:
             )
         sent_s = self._now_s()
         granted = await self._client._execute(GrantLease(self._wanted_id, self._ttl_ms), timeout, first=True)
-        self._id = granted.id
+        self._id, self._pid = granted.id, os.getpid()
         self._note_renewed(granted, sent_s)
         return self
 
@@ -180,6 +188,8 @@ class AsyncLease:
             RaftstateError: otherwise as `AsyncClient.put`. If the lease was not revoked, it expires by
                 itself.
         """
+        if self._is_inherited:
+            raise FailedPreconditionError(self._of_parent())
         revoke = RevokeLease(self.id)
         self._stop()
         self._revoke_sent_s = self._lives_until_s = self._now_s()
@@ -215,10 +225,13 @@ class AsyncLease:
         return lease_status(reply, reply.keys)
 
     async def close(self) -> None:
-        """Revoke the lease, unless it was never granted or is already revoked.
+        """Revoke the lease, unless it was never granted or is already revoked. In a forked child,
+        this leaves the parent's lease alone.
 
         Raises `LeaseNotFoundError` if the lease had already ended; otherwise as `revoke`.
         """
+        if self._is_inherited:
+            return
         self._stop()
         if not self._id or self._revoked:
             return
@@ -238,6 +251,8 @@ class AsyncLease:
         """
         if self._ended:
             raise self._error()
+        if self._is_inherited:
+            raise LeaseNotFoundError(self._of_parent())
         if self.id and self._lives_until_s is not None and self._now_s() >= self._lives_until_s:
             raise LeaseNotFoundError(self._late())
 
@@ -262,6 +277,7 @@ class AsyncLease:
             raise self._error()
         name = f"raftstate-lease-{self.id}"
         if self._task is None:
+            self._pid = self._pid or os.getpid()
             self._task = self._client._spawn(self._keep_alive(), name)
             self._task.add_done_callback(self._keeper_done)
 
@@ -327,6 +343,9 @@ class AsyncLease:
 
     def _error(self) -> LeaseNotFoundError:
         return LeaseNotFoundError(self._ended, field="lease")
+
+    def _of_parent(self) -> str:
+        return f"lease {self._id} belongs to process {self._pid}, from which this one was forked"
 
     def _late(self) -> str:
         if self._lives_until_s == self._revoke_sent_s:

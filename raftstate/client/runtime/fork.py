@@ -2,8 +2,8 @@
 
 If a child continued with its parent's serials, its writes would get the parent's answers. If it continued to
 use gRPC, it would also break the parent, because they share the descriptors that wake gRPC's pollers, and the
-threads behind them only exist in the parent. So a client without calls starts over in a child. A child whose
-parent has opened a channel refuses to make calls.
+threads behind them only exist in the parent. So each client starts over in a child, and a child whose
+parent has used grpcio does without it (`connection.forked_channels`).
 """
 
 from __future__ import annotations
@@ -12,8 +12,6 @@ import os
 import sys
 import weakref
 from typing import Protocol
-
-from raftstate.errors import FailedPreconditionError
 
 # gRPC's own fork handlers restart its threads in the child. Half of the children then crash (SIGSEGV, grpcio
 # 1.85), even without making a call. gRPC reads this variable when it is imported. If somebody has set it, or
@@ -52,15 +50,10 @@ def reset_in_child(owner: _Forgets) -> None:
     _living.add(owner)
 
 
-def about_to_open_channel() -> None:
-    """Record that this process uses gRPC. Raises `FailedPreconditionError` if its parent did."""
-    if _process.inherited:
-        raise FailedPreconditionError(
-            f"process {os.getpid()} was forked from one that had used a raftstate client; gRPC can't be"
-            " used on both sides of a fork; nothing was sent. Fork before the first call, or start processes"
-            " by multiprocessing's method spawn or forkserver"
-        )
+def may_use_grpc() -> bool:
+    """Return whether this process may use grpcio, and record that it does."""
     _process.has_channels = True
+    return not _process.inherited
 
 
 def uses_grpc() -> bool:

@@ -7,6 +7,7 @@ from time import monotonic
 from typing import Self
 
 from raftstate._util.sync_wrapper import Run, UntilClosed
+from raftstate._util.web_threads import until_cancelled
 from raftstate.client.watch.inbox import WatchEvent
 from raftstate.client.watch.watch import AsyncWatch
 from raftstate.errors import ClosedError
@@ -37,7 +38,7 @@ class Watch(UntilClosed[AsyncWatch]):
 
     def __next__(self) -> WatchEvent:
         try:
-            return self.next()
+            return until_cancelled(lambda end: self.next(end and max(0.001, end - monotonic())))
         except ClosedError:
             if self._async.closed:
                 raise StopIteration from None

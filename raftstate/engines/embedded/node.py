@@ -1,54 +1,58 @@
-"""The nodes in this process, and their threads."""
+"""The folders that this process has open, each with a thread. It hosts a folder's node, or is a guest of the
+process that does (`server.app.sharing`). A guest takes over when one of its clients finds the host gone.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import os
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
 import uvloop
 
+from raftstate._util import unix_socket
 from raftstate._util.exit_cleanup import at_end
 from raftstate._util.logs import get_logger
 from raftstate._util.loop_calls import Call, CallQueue, Outcome
 from raftstate._util.threads import OwnThread
+from raftstate.client.connection.engine import EMBEDDED
 from raftstate.client.connection.url import endpoints_of, folder_of
+from raftstate.client.runtime import fork
 from raftstate.config.folder import settings_alone
+from raftstate.engines.embedded.helper_process import HelperProcess
 from raftstate.errors import ClosedError, FailedPreconditionError, RaftstateError, StorageError
 from raftstate.server.app import Node, Restarts, Stores, either
+from raftstate.server.app.sharing import lock_or_find_host, take_directory
 from raftstate.server.rpc.methods import Method as NodeMethod
-from raftstate.server.rpc.methods import StreamMethod, methods_of, serve
+from raftstate.server.rpc.methods import StreamMethod, serve
 from raftstate.server.rpc.stream import Stream
+from raftstate.server.storage.directory import SOCKET, holder_of
 
 log = get_logger("raftstate.embedded.node")
+
+HAND_OVER_S = 0.5
+"""How long a host that has handed its folder over leaves it to the process that asked."""
+RETRY_S = 0.2
+"""The pause after a failed attempt to take a folder over."""
 
 
 def open_node(url: str) -> EmbeddedNode:
     """Open the node of `embedded:DIR[?listen=HOST:PORT]`, or share it if this process already has it open.
 
-    Waits until the node serves. Each call needs a matching `release`.
+    Waits until the node serves, here or in another process. Each call needs a matching `release`.
 
     Raises:
         ConfigError: the URL is malformed, or the directory's settings are invalid.
-        FailedPreconditionError: another process uses the directory (the message names it), the directory
-            contains something else, or it belongs to a cluster of several nodes.
+        FailedPreconditionError: a process that does not share the directory uses it (the message names it),
+            it contains something else, or it belongs to a cluster of several nodes.
         DataLossError, StorageError, WrongClusterError: it can't be opened.
     """
     folder, listen = _parse(url)
     node = _share(folder, listen)
     try:
         node.started.result()
-    except FailedPreconditionError as error:
-        node.release()
-        if folder in _nodes.of_parent and "pid" in error.detail:
-            raise FailedPreconditionError(
-                f"the store in {folder} is open in the process that this one was forked from, and can't"
-                " be used on both sides of a fork; open it in one of them only, after the fork",
-                detail=error.detail,
-            ) from error
-        raise
     except BaseException:
         node.release()
         raise
@@ -69,7 +73,7 @@ class _Nodes:
     def __init__(self) -> None:
         self.open: dict[Path, EmbeddedNode] = {}
         self.of_parent: set[Path] = set()
-        """The folders that were open in the parent process before a fork."""
+        """The folders that a parent process hosted when it forked this one."""
 
     def of(self, folder: Path, listen: str | None) -> EmbeddedNode:
         """Return the node of a folder. It may be closing."""
@@ -123,7 +127,6 @@ class EmbeddedNode:
     def __init__(self, folder: Path, listen: str | None) -> None:
         self.folder = folder
         self.listen = listen
-        self.pid = os.getpid()
         self.failure: BaseException | None = None
         """Why the node could not start, or has halted."""
         self.ending = False
@@ -135,6 +138,13 @@ class EmbeddedNode:
         self.ended: Outcome[None] = Outcome()
         """Set once the loop has ended."""
         self.methods: dict[str, NodeMethod] = {}
+        """Empty unless this process is the host."""
+        self.has_files = False
+        """Whether this process may have the folder's LMDB files open."""
+        self.socket = Path()
+        """Where the host listens. It is known once `started` is set."""
+        self.unreachable: OSError | None = None
+        """Why a client could not reach the host at its last attempt."""
         self.loop = uvloop.new_event_loop()
         self._call_queue = CallQueue(self.loop, self._why_closed)
         # These belong to the loop.
@@ -143,6 +153,12 @@ class EmbeddedNode:
         self._stop = asyncio.Event()
         self._released = asyncio.Event()
         self._streams: set[asyncio.Task[None]] = set()
+        self._host_is_gone = asyncio.Event()
+        self._is_wanted = asyncio.Event()
+        """Set when another process has asked for the folder."""
+        self._problem = ""
+        """Why the last attempt to take the folder over has failed."""
+        self._helper = HelperProcess(EMBEDDED.scheme + str(folder) + (f"?listen={listen}" if listen else ""))
         OwnThread("raftstate-node", self._serve).start()
 
     async def share(self, listen: str | None) -> bool:
@@ -162,16 +178,29 @@ class EmbeddedNode:
         return True
 
     def check(self) -> None:
-        """Raise `FailedPreconditionError` in a forked child, and `ClosedError` if the node has stopped."""
-        if self.pid != os.getpid():
-            raise FailedPreconditionError(
-                f"the node of {self.folder} runs in process {self.pid}, and this is a forked child of it;"
-                " open a store after the fork, in one process only"
-            )
+        """Raise `ClosedError` if the node has stopped."""
         if self.failure is not None:
             raise ClosedError(f"the node of {self.folder} has halted: {self.failure}") from self.failure
         if self.ending:
             raise ClosedError(f"the node of {self.folder} was stopped")
+
+    def try_to_host(self) -> None:
+        """Take the folder over if no process holds it. Any thread may call this; it does not wait."""
+        with suppress(RuntimeError):  # the loop has ended
+            self.loop.call_soon_threadsafe(self._host_is_gone.set)
+
+    def why_silent(self) -> str:
+        """Return why no host answers, and what to do."""
+        if self._problem:
+            return self._problem
+        pid = holder_of(self.socket.parent)
+        if isinstance(self.unreachable, PermissionError):
+            return f"process {pid} hosts the folder, and this user may not connect to {self.socket}"
+        return (
+            f"process {pid} hosts the folder. It may be stopped, in a debugger, or in a call that keeps the"
+            f" GIL: let it go on, or end it. `raftstate serve --data {self.folder}` is a host that does"
+            " nothing else"
+        )
 
     async def undo_share(self, sharing: Call[bool]) -> None:
         """Undo a call of `share` whose caller was interrupted. Runs on the node's loop."""
@@ -187,9 +216,12 @@ class EmbeddedNode:
         """Run a call on the node's loop. If the loop has ended, the call fails with `ClosedError`."""
         self._call_queue.begin(call)
 
-    async def serve_stream(self, method: StreamMethod, stream: Stream) -> None:
-        """Serve a stream on the node's loop until the stream or the node ends."""
+    async def serve_stream(self, name: str, stream: Stream) -> None:
+        """Serve a method's stream on the node's loop until the stream or the node ends."""
         self.check()
+        method = self.methods.get(name)
+        if not isinstance(method, StreamMethod):
+            raise self._why_closed()
         task = asyncio.create_task(serve(method, stream))
         self._streams.add(task)
         task.add_done_callback(self._streams.discard)
@@ -254,53 +286,128 @@ class EmbeddedNode:
         settings = settings_alone(self.folder, {"listen_client": self.listen})
         if len(settings.cluster.members) > 1:
             raise _of_several(self.folder, len(settings.cluster.members))
+        self.socket = settings.data_path / SOCKET
         restarts = Restarts(settings)
-        while True:
-            try:
-                await self._run_once(restarts)
-            except StorageError as error:
-                if not restarts.may_follow(error):
-                    raise
-                await restarts.wait(self._stop)
-                if self._stop.is_set():
-                    raise
-            else:
-                return
-
-    async def _run_once(self, restarts: Restarts) -> None:
-        settings = restarts.settings
-        stores = Stores(settings, distrust=restarts.distrust, with_reserve=False)
-        halted = asyncio.Event()
         try:
-            voters = len(stores.machine.conf_state().voters)
-            if voters > 1:
-                raise _of_several(self.folder, voters)
-            node = Node(
-                settings,
-                stores,
-                halted.set,
-                listen_clients=self.listen is not None,
-                listen_peers=False,
-                default_metrics=False,
-            )
-            try:
-                await node.start()
-                self.methods = methods_of(node.service)
-                restarts.started()
-                if not self.started.is_known:
-                    self.started.succeed(None)
-                await either(self._stop, halted)
-            finally:
-                if self._stop.is_set() or not isinstance(node.failure, StorageError):
-                    self.ending = True
-                    self.failure = self.failure or node.failure
-                await node.stop()
-                for task in self._streams:
-                    task.cancel()
+            while not self._stop.is_set() and not self.ending:
+                self._host_is_gone.clear()
+                await self._take_turn(restarts)
+                self._set_started()
+                if not self.ending:
+                    await either(self._stop, self._host_is_gone)
         finally:
-            stores.close()
+            await self._helper.stop()
+
+    async def _take_turn(self, restarts: Restarts) -> None:
+        """Host the folder for as long as possible, if no other process does."""
+        self._problem = ""
+        try:
+            while not await self._host_until_restart(restarts):
+                pass
+        except RaftstateError as error:
+            if self.ending or not self.started.is_known:
+                raise
+            # The cause may pass, and another process may do better. Meanwhile, calls report it.
+            self._problem = error.message
+            await self._pause(RETRY_S)
+
+    async def _host_until_restart(self, restarts: Restarts) -> bool:
+        """Return False if the disk has stopped the node, and it is time to start it again."""
+        try:
+            if self.folder not in _nodes.of_parent:
+                await self._host(restarts)
+            elif not unix_socket.is_listening(self.socket):
+                self._check_exists()
+                await self._helper.start()
+        except StorageError as error:
+            if not restarts.may_follow(error):
+                raise
+            self._problem = error.message
+            await restarts.wait(self._stop)
+            if self._stop.is_set():
+                raise
+            return False
+        return True
+
+    async def _host(self, restarts: Restarts) -> None:
+        settings = restarts.settings
+        self._check_exists()
+        if self.listen is None or self.started.is_known:
+            directory = await lock_or_find_host(settings)
+        else:
+            directory = await take_directory(settings, unless=self._hand_over())
+        if directory is None:
+            self._problem = ""
+            return
+        self.has_files = True
+        try:
+            with ExitStack() as opened:
+                opened.callback(directory.close)
+                stores = Stores(settings, directory, distrust=restarts.distrust, with_reserve=False)
+                opened.callback(stores.close)
+                await self._run_node(restarts, stores)
+        finally:
+            self.has_files = False
+        if self._is_wanted.is_set():
+            await self._pause(HAND_OVER_S)
+
+    def _check_exists(self) -> None:
+        """Keep a guest from beginning an empty store in place of one that was deleted or unmounted."""
+        if self.started.is_known and not os.path.exists(self.socket.parent / "identity"):
+            raise FailedPreconditionError(f"{self.folder} was deleted or moved while it was open")
+
+    async def _run_node(self, restarts: Restarts, stores: Stores) -> None:
+        voters = len(stores.machine.conf_state().voters)
+        if voters > 1:
+            raise _of_several(self.folder, voters)
+        if self.listen is not None and not fork.may_use_grpc():
+            raise FailedPreconditionError(
+                f"a forked child of a process that has used gRPC can't listen on {self.listen}; leave out"
+                " ?listen=, or run `raftstate serve`"
+            )
+        halted = asyncio.Event()
+        self._is_wanted.clear()
+        node = Node(
+            restarts.settings,
+            stores,
+            halted.set,
+            listen_clients=self.listen is not None,
+            listen_peers=False,
+            hand_over=self._hand_over,
+            default_metrics=False,
+        )
+        try:
+            await node.start()
+            self.methods, self._problem = node.methods, ""
+            restarts.started()
+            self._set_started()
+            await either(self._stop, halted, self._is_wanted)
+        finally:
+            if self._stop.is_set() or not isinstance(node.failure, StorageError | None):
+                self.ending = True
+                self.failure = self.failure or node.failure
+            self.methods = {}
+            await node.stop()
+            for task in self._streams:
+                task.cancel()
         if isinstance(node.failure, StorageError) and not self.ending:
             raise node.failure
+
+    def _hand_over(self) -> str:
+        """See `folder_socket.HandOver`."""
+        if self.listen is not None:
+            return f"it listens on {self.listen}"
+        self._is_wanted.set()
+        return ""
+
+    def _set_started(self) -> None:
+        if not self.started.is_known:
+            self.started.succeed(None)
+
+    async def _pause(self, seconds: float) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await self._stop.wait()
 
     async def _drain(self, has_served: bool) -> None:
         """End everything left on the loop, once nobody uses it any more."""
@@ -330,7 +437,8 @@ def _stop_all() -> None:
 
 
 def _in_child() -> None:
-    _nodes.of_parent |= _nodes.open.keys()
+    _nodes.of_parent |= {folder for folder, node in _nodes.open.items() if node.has_files}
+    fork.kept += _nodes.open.values()
     _nodes.open.clear()
 
 

@@ -9,7 +9,6 @@ import grpc
 import grpc.aio
 
 from raftstate.client.connection.channels import Channels
-from raftstate.client.connection.engine import ETCD
 from raftstate.client.connection.errors import RpcFailure
 from raftstate.client.connection.transport import Method, Request, Response
 from raftstate.pb.etcd import rpc_pb2 as etcd
@@ -41,9 +40,6 @@ _WANTS_USER = "user name is empty"
 
 class Members(Channels):
     """The members of an etcd. Their addresses begin with `etcd://`."""
-
-    def __getitem__(self, address: str) -> grpc.aio.Channel:
-        return super().__getitem__(address.removeprefix(ETCD.scheme))
 
     async def unary(
         self,

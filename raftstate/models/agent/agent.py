@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from raftstate._util.loop_lock import LoopLock
 from raftstate._util.sync_wrapper import SyncWrapper
 from raftstate.errors import ConflictError, FailedPreconditionError, InvalidArgumentError, OutOfRangeError
 from raftstate.models.agent.data import instance_of, is_class
@@ -105,7 +106,7 @@ class AsyncAgent:
         self._own_rows = AgentRows(self._owned)
         """For reading its record. `_rows` also writes those of other agents."""
         self._what = f"agent {name!r}"
-        self._lock = asyncio.Lock()
+        self._lock = LoopLock()
         """Held during writes. Otherwise all but one of several concurrent ones would have to try again."""
 
     # ---- writing
@@ -340,7 +341,7 @@ class AsyncAgent:
             done = outcome, append
             return change + others
 
-        async with self._lock:
+        async with self._lock.here():
             await commit(self._store, prepare, timeout=timeout)
         if isinstance(done, Transition):
             return done

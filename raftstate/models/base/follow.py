@@ -12,17 +12,17 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import os
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable, Hashable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterator, Sequence
 from types import TracebackType
 from typing import Any, NamedTuple, Self, cast
 from weakref import WeakValueDictionary
 
 import msgspec
 
-from raftstate._util.sync_wrapper import SyncIterator, UntilClosed, blocking
+from raftstate._util.sync_wrapper import UntilClosed, blocking
+from raftstate._util.web_threads import until_cancelled
 from raftstate.errors import (
     ClosedError,
     ConflictError,
@@ -41,6 +41,9 @@ PASSING = (NoLeaderError, DeadlineError, ResourceExhaustedError)
 """The errors that end by themselves, when the cluster is back."""
 _PAUSE_S = 0.1
 _WARNINGS_EVERY_S = 60.0
+KEEP_ALIVE_S = 15.0
+"""A fourth of the time after which nginx and most load balancers close a silent connection."""
+_COMMENT = ": keep-alive\n\n"
 
 log = logging.getLogger("raftstate.models.following")
 
@@ -202,10 +205,10 @@ class AsyncFollower:
     def __init__(
         self, store: Store, prefixes: Sequence[bytes], look: Look, position: str, kind: Hashable = None
     ) -> None:
-        self._shared_watches = [
-            _shared_watches.setdefault((os.getpid(), store.outside, prefix), _SharedWatch(store, prefix))
-            for prefix in prefixes
-        ]
+        self._store = store
+        self._prefixes = prefixes
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._shared_watches: list[_SharedWatch] = []
         self._look = look
         self._position = position
         self._kind = kind
@@ -259,7 +262,45 @@ class AsyncFollower:
         if self._closing is not None and not self._closing.done():
             self._closing.set_result(None)
 
+    async def sse(self, keep_alive: float = KEEP_ALIVE_S) -> AsyncIterator[str]:
+        """Yield the updates as server-sent events, for the body of a `text/event-stream` response.
+
+        It begins with a comment, so that the browser sees the stream open.
+
+        Args:
+            keep_alive: send a comment after this many seconds without an update. That keeps proxies from
+                closing the connection, and lets the server notice a reader that has left.
+        """
+        check_seconds(keep_alive, "keep_alive")
+        text: str | None = _COMMENT
+        while text is not None:
+            yield text
+            text = await self._next_event(keep_alive)
+
+    async def _next_event(self, timeout_s: float) -> str | None:
+        """Return an update as a server-sent event, or a comment if none comes in time; None: it is over."""
+        try:
+            update = await self._next(time.monotonic() + timeout_s)
+        except DeadlineError:
+            return _COMMENT
+        return None if update is None else update.sse()
+
+    def _move_to(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Go on from the same position on this event loop. The shared tasks belong to a loop."""
+        self._loop, self._reading, self._closing, self._news = (
+            loop,
+            None,
+            None,
+            self._news._replace(more=True),
+        )
+        self._shared_watches = [
+            _shared_watches.setdefault((loop, self._store.outside, prefix), _SharedWatch(self._store, prefix))
+            for prefix in self._prefixes
+        ]
+
     async def _next(self, end: float | None) -> Update | None:
+        if self._loop is not (loop := asyncio.get_running_loop()) and not self._is_closed:
+            self._move_to(loop)
         while not self._is_closed:
             if self._found:
                 id, kind, load = self._found[0]
@@ -349,4 +390,21 @@ class Follower(UntilClosed[AsyncFollower]):
         return self
 
     def __next__(self) -> Update:
-        return next(SyncIterator(self._async, self._run))
+        update = until_cancelled(lambda end: self._run(self._async._next(end)))
+        if update is None:
+            raise StopIteration
+        return update
+
+    def sse(self, keep_alive: float = KEEP_ALIVE_S) -> Iterator[str]:
+        """Yield the updates as server-sent events; see `AsyncFollower.sse`."""
+        check_seconds(keep_alive, "keep_alive")
+        yield _COMMENT
+        while True:
+            try:
+                update = until_cancelled(lambda end: self._run(self._async._next(end)), keep_alive)
+            except DeadlineError:
+                yield _COMMENT
+                continue
+            if update is None:
+                return
+            yield update.sse()

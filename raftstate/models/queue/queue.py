@@ -114,7 +114,7 @@ class AsyncQueue:
             _seconds(keep_dead, "keep_dead"),
         )
         self._rows = JobRows(store, name)
-        self._groups: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._groups: WeakValueDictionary[object, asyncio.Lock] = WeakValueDictionary()
         """Held while a job is added to a group. Otherwise all but one of several would have to try again."""
 
     async def add(
@@ -170,7 +170,7 @@ class AsyncQueue:
         turn: AbstractAsyncContextManager[object] = nullcontext()
         if group is not None:
             id_component(group, "job", "group")
-            turn = self._groups.setdefault(group, asyncio.Lock())
+            turn = self._groups.setdefault((asyncio.get_running_loop(), group), asyncio.Lock())
         if cron is not None:
             if id is None or delay_s:
                 raise InvalidArgumentError("a job with `cron` needs an id, and no delay", field="cron")

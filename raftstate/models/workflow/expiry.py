@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from functools import cached_property
@@ -10,6 +9,7 @@ from typing import Any
 
 import msgspec
 
+from raftstate._util.loop_lock import LoopLock
 from raftstate.errors import PermissionDeniedError
 from raftstate.models.base.arguments import name_component
 from raftstate.models.base.change import Change
@@ -40,7 +40,7 @@ class WorkflowExpiry(Expiry):
         self._tidies = keep_ms is not None
         """Whether a first write is still to delete some workflows that have expired."""
         self._has_looked = False
-        self._looking = asyncio.Lock()
+        self._looking = LoopLock()
 
     @cached_property
     def _unstamped(self) -> Any:
@@ -63,7 +63,7 @@ class WorkflowExpiry(Expiry):
         """Delete the workflow if it has expired, so that a write begins a new one, and return whether it had.
         Unless `looks`, this reads only the first time, and when the stamp that it knows is due.
         """
-        async with self._looking:
+        async with self._looking.here():
             if self._has_looked and not looks and not (self.seen is not None and self.seen.is_due):
                 return False
             was_expired = await self.clear(timeout)

@@ -6,7 +6,6 @@ and `pruning` add and delete them, and `run` has the steps of a claimed workflow
 
 from __future__ import annotations
 
-import asyncio
 import builtins
 import secrets
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
@@ -15,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
 import msgspec
 
+from raftstate._util.loop_lock import LoopLock
 from raftstate.errors import (
     ConflictError,
     DataLossError,
@@ -105,7 +105,7 @@ class AsyncWorkflow:
         writer = writer or secrets.token_bytes(8)
         self._saver = Saver(self._rows, self._expiry, now, writer, len(migrations or ()))
         self._reporter = Reporter(name, on_checkpoint)
-        self._lock = asyncio.Lock()
+        self._lock = LoopLock()
         self._reads_plain = False
         """Whether the last `restore` was for plain data. Then states need not fit their annotations."""
         self.events = AsyncEvents(self._rows, now, self._expiry)
@@ -166,7 +166,7 @@ class AsyncWorkflow:
         timeout: float | None,
         beside: Callable[[], Awaitable[Change]],
     ) -> Loaded:
-        async with self._lock:
+        async with self._lock.here():
             return await self._saver.save(encoded, metadata, tag, timeout, beside=beside)
 
     def autosave(self, *, every: float = 10.0, timeout: float | None = None) -> AsyncAutosave:
@@ -188,7 +188,7 @@ class AsyncWorkflow:
         """
 
         async def save(encoded: bytes) -> Loaded:
-            async with self._lock:
+            async with self._lock.here():
                 return await self._saver.save(encoded, codec.encode(None), None, timeout)
 
         watch = self._reporter.watch
@@ -263,7 +263,7 @@ class AsyncWorkflow:
     async def _restore(
         self, choice: Choice, type: Any, keys: Collection[Key] | None, timeout: float | None
     ) -> Restored[Any] | None:
-        async with self._lock:
+        async with self._lock.here():
             newest = choice == Choice()
             found = await find(self._rows, self._expiry, choice, timeout)
             if found is None:
@@ -353,7 +353,7 @@ class AsyncWorkflow:
             InvalidArgumentError: neither `keep` nor `older_than` was given, or one of them is malformed.
         """
         retention = Retention(keep, older_than, keep_tagged).checked()
-        async with self._lock:
+        async with self._lock.here():
             await self._expiry.clear(timeout)
             return await prune(self._rows, retention, self._now(), timeout)
 
@@ -483,7 +483,7 @@ class AsyncWorkflow:
 
         A worker that has claimed it can't write any more, so the workflow does not come back.
         """
-        async with self._lock:
+        async with self._lock.here():
             has_events = await self.events.exist(timeout)
             await delete_workflow(self._rows, self.events, timeout)
             if has_events:

@@ -48,6 +48,8 @@ from raftstate.server.node.startup import StartStorage, core_config
 from raftstate.server.raft.rawnode import RawNode
 from raftstate.server.raft.roles import Role
 from raftstate.server.raft.types import NONE
+from raftstate.server.rpc.folder_socket import FolderServer, HandOver
+from raftstate.server.rpc.methods import methods_of
 from raftstate.server.storage.log.writer import LogWriter
 
 if TYPE_CHECKING:
@@ -56,6 +58,7 @@ if TYPE_CHECKING:
 
 log = get_logger("raftstate.server.node")
 
+SERVED = "`raftstate serve` serves it"
 HANDOVER_S_MAX = 0.3
 """How long a stopping leader tries to hand leadership over. It takes about 10 ms if the other node is alive,
 and is impossible if all nodes stop at once.
@@ -70,6 +73,7 @@ class Node(DriverPart):
         stores: the open stores. The caller closes them after `stop`.
         on_halt: called when the node can't continue; `failure` then has the reason.
         listen_clients, listen_peers: whether to open these ports. A node embedded in a program needs neither.
+        hand_over: decides whether to leave the folder to another process that asks for it.
         default_metrics: whether to open a metrics port even if the settings don't mention one.
     """
 
@@ -81,6 +85,7 @@ class Node(DriverPart):
         *,
         listen_clients: bool = True,
         listen_peers: bool = True,
+        hand_over: HandOver = lambda: SERVED,
         default_metrics: bool = True,
     ) -> None:
         self.failure: BaseException | None = None
@@ -103,6 +108,9 @@ class Node(DriverPart):
         self._make_repair()
         self._make_renewal()
         self._make_service()
+        self.methods = methods_of(self.service)
+        """What the processes that name the node's folder can call."""
+        self._guests = FolderServer(self.methods, hand_over)
         self._watch_disk()
         self.driver.add(self)
 
@@ -324,6 +332,8 @@ class Node(DriverPart):
             self.service.stream_port = await open_streams(self._rpc.streams, self._settings)
             self.service.stream_token = self._rpc.streams.token
             await self._rpc.start()
+        if self._stores.directory.listener is not None:
+            await self._guests.start(self._stores.directory.listener)
         await self._start_ops()
         log.info(
             "serving",
@@ -382,6 +392,7 @@ class Node(DriverPart):
         self._rebuilder.close()
         self.integrity.stop()
         try:
+            await self._guests.stop(grace_s=0)  # they ask the next host
             if self._rpc is not None:
                 await self._rpc.stop_serving()
                 await self._rpc.stop(grace_s=1.0)

@@ -22,7 +22,8 @@ from raftstate.errors import FailedPreconditionError
 from raftstate.server.app.parameters import peer_addresses
 from raftstate.server.app.ports import waiting_probes
 from raftstate.server.app.security import port_security
-from raftstate.server.app.stores import StateLostError, Stores, is_waiting, make_data, open_directory
+from raftstate.server.app.sharing import take_directory
+from raftstate.server.app.stores import StateLostError, Stores, is_waiting, make_data
 from raftstate.server.machine.types import MACHINE_VERSION, Member
 from raftstate.server.node.members.first_start import Founders, GrownError, ReplacedError, ask_for_place
 from raftstate.server.node.members.founding import begin, read_founding, write_founding
@@ -52,7 +53,8 @@ async def open_stores(settings: NodeSettings, stop: asyncio.Event, distrust: Set
     Returns None if `stop` was set first. Raises the errors of `serve` for a failed start.
     """
     with contextlib.ExitStack() as opened:
-        directory = open_directory(settings)
+        directory = await take_directory(settings)
+        assert directory is not None
         opened.callback(directory.close)
         if is_waiting(directory) and not await get_place(settings, directory, (), stop):
             return None

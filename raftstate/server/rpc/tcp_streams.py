@@ -10,7 +10,8 @@ import asyncio
 import contextlib
 import secrets
 import socket
-from collections.abc import Iterable, Mapping
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Iterable, Mapping
 
 from google.protobuf.message import Message
 
@@ -31,54 +32,19 @@ CONNECTIONS_MAX = 4_096
 """The maximum number of connections from all clients. The services have lower limits of their own."""
 
 
-class StreamServer:
-    """A node's port for these streams.
+class FrameServer(ABC):
+    """Serves connections that carry frames. Subclasses listen, and decide who may call what.
 
     Args:
-        methods: the node's methods.
         meter: counts the calls.
-        gate: knows who may make calls.
         body_bytes_max: the maximum size of a message.
-        security: the port's security requirements; None: the port is plain.
     """
 
-    def __init__(
-        self,
-        methods: Mapping[str, Method],
-        meter: Meter,
-        gate: Gate,
-        body_bytes_max: int,
-        security: Security | None = None,
-    ) -> None:
-        self.token = secrets.randbits(64)
-        """Identifies this run of the node, because another process may use its port later."""
-        self._methods = methods
+    def __init__(self, meter: Meter, body_bytes_max: int) -> None:
         self._meter = meter
-        self._gate = gate
         self._body_bytes_max = body_bytes_max
-        self._security = security
         self._servers: list[asyncio.Server | Acceptor] = []
         self._serving: set[asyncio.Task[None]] = set()
-
-    async def start(self, addresses: Iterable[str], port: int) -> int:
-        """Listen on the same port of all these IP addresses, and return it. 0 lets the system choose.
-
-        Raises `OSError`, and then listens nowhere.
-        """
-        loop = asyncio.get_running_loop()
-        try:
-            for address in addresses:
-                listener = listen(address, port)
-                port = listener.getsockname()[1]
-                if self._security is None:
-                    self._servers.append(await loop.create_server(self._connected, sock=listener))
-                else:
-                    server = await tls_listener.serve(self._connected, [listener], self._security)
-                    self._servers.append(server)
-        except OSError:
-            self._close()
-            raise
-        return port
 
     def _close(self) -> None:
         for server in self._servers:
@@ -110,29 +76,82 @@ class StreamServer:
                 async with asyncio.timeout(OPEN_S):
                     opening = await frames.receive()
                 if opening is not None and opening.kind == Kind.OPEN:
-                    await self._serve_stream(frames, *opened_by(opening.body))
+                    await self._serve_opened(frames, *opened_by(opening.body))
         finally:
             frames.close()
 
-    async def _serve_stream(self, frames: Frames, token: int, name: str, user_token: str) -> None:
-        method = self._methods.get(name)
-        if (
-            token != self.token
-            or not isinstance(method, StreamMethod)
-            or len(self._serving) > CONNECTIONS_MAX
-        ):
-            return  # the client then uses gRPC, which reports the problem
-        caller = Caller(self._gate, Proof(user_token, frames.certificate_name, frames.peer))
+    @abstractmethod
+    async def _serve_opened(self, frames: Frames, token: int, name: str, user_token: str) -> None:
+        """Serve a connection, which has named a method. Returning without an answer refuses it."""
+
+    async def _serve_stream(self, frames: Frames, method: StreamMethod, caller: Caller) -> None:
+        await self._answer(frames, method, serve(method, ServedStream(frames, self._meter), caller))
+
+    async def _answer(self, frames: Frames, method: Method, serving: Awaitable[None]) -> None:
         frames.send(Kind.OPENED)
         try:
             with self._meter.counting(kind_of(method)):
-                await serve(method, _ServedStream(frames, self._meter), caller)
+                await serving
                 frames.send(Kind.END)
         except RefusedError as error:
             frames.send(Kind.REFUSED, _refused(error.refusal))
         except ConnectionResetError:
             pass  # the client has gone
         await frames.ignore_rest(CLOSE_S)
+
+
+class StreamServer(FrameServer):
+    """A node's port for these streams.
+
+    Args:
+        methods: the node's methods.
+        meter: counts the calls.
+        gate: knows who may make calls.
+        body_bytes_max: the maximum size of a message.
+        security: the port's security requirements; None: the port is plain.
+    """
+
+    def __init__(
+        self,
+        methods: Mapping[str, Method],
+        meter: Meter,
+        gate: Gate,
+        body_bytes_max: int,
+        security: Security | None = None,
+    ) -> None:
+        super().__init__(meter, body_bytes_max)
+        self.token = secrets.randbits(64)
+        """Identifies this run of the node, because another process may use its port later."""
+        self._methods = methods
+        self._gate = gate
+        self._security = security
+
+    async def start(self, addresses: Iterable[str], port: int) -> int:
+        """Listen on the same port of all these IP addresses, and return it. 0 lets the system choose.
+
+        Raises `OSError`, and then listens nowhere.
+        """
+        loop = asyncio.get_running_loop()
+        try:
+            for address in addresses:
+                listener = listen(address, port)
+                port = listener.getsockname()[1]
+                if self._security is None:
+                    self._servers.append(await loop.create_server(self._connected, sock=listener))
+                else:
+                    server = await tls_listener.serve(self._connected, [listener], self._security)
+                    self._servers.append(server)
+        except OSError:
+            self._close()
+            raise
+        return port
+
+    async def _serve_opened(self, frames: Frames, token: int, name: str, user_token: str) -> None:
+        method = self._methods.get(name)
+        # After a refusal the client uses gRPC, which reports the problem.
+        if token == self.token and isinstance(method, StreamMethod) and len(self._serving) <= CONNECTIONS_MAX:
+            caller = Caller(self._gate, Proof(user_token, frames.certificate_name, frames.peer))
+            await self._serve_stream(frames, method, caller)
 
 
 def listen(address: str, port: int) -> socket.socket:
@@ -147,14 +166,15 @@ def _refused(refusal: Refusal) -> bytes:
     return bytes((number,)) + refusal.error.SerializeToString()
 
 
-class _ServedStream:
+class ServedStream:
     """Implements `stream.Stream`."""
 
     def __init__(self, frames: Frames, meter: Meter) -> None:
         self._frames = frames
         self._meter = meter
 
-    async def read(self) -> bytes | None:
+    async def read(self) -> bytes:
+        """See `Stream.read`."""
         self._frames.admit()  # a handler runs only after its caller has shown a valid token
         frame = await self._frames.receive()
         if frame is None or frame.kind != Kind.MESSAGE:
@@ -163,6 +183,7 @@ class _ServedStream:
         return frame.body
 
     async def write(self, message: Message) -> None:
+        """See `Stream.write`."""
         if not self._frames.is_open:
             raise ConnectionResetError("the client has gone")
         body: bytes = message.SerializeToString()

@@ -2,6 +2,7 @@
 
     identity    cluster, node, incarnation, name, format version: JSON, with a checksum
     lock        an exclusive flock for as long as the node runs; holds its process id
+    socket      while a node that is alone in its cluster runs: other processes reach it here
     creating    exists while the directory is being filled for the first time
     recovering  exists while `offline.recover` turns the data into another cluster
     given-up    exists if an earlier release found that the node must never run on this data again; contains
@@ -17,13 +18,19 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
-import weakref
+import socket
+import threading
 from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 
 import msgspec
 import xxhash
 
+from raftstate._util import unix_socket
+from raftstate._util.inherited import leave_to_parent
+from raftstate._util.mounts import is_remote
 from raftstate._util.permissions import FILE_MODE, entries, make_folder, require_access, shut_out_others
 from raftstate.errors import DataLossError, FailedPreconditionError, WrongClusterError
 from raftstate.server.storage.files import (
@@ -44,6 +51,7 @@ _FORMATS_SINCE = (5, 6)
 """The machine versions from which on the data have format 2, and format 3."""
 
 _IDENTITY, _LOCK, _CREATING, _EIO = "identity", "lock", "creating", "eio"
+SOCKET = "socket"
 RECOVERING = "recovering"
 GIVEN_UP = "given-up"
 IDENTITY_LOST = (
@@ -77,14 +85,22 @@ class _Version(msgspec.Struct, frozen=True):
     format_version: int
 
 
+@dataclass(eq=False)
+class _Lock:
+    """An open lock file. Its number may be reused after a fork, so it is known by identity."""
+
+    descriptor: int
+
+
 class DataDirectory:
     """A data directory locked by this process. `create` or `open` makes it; `close` unlocks it."""
 
-    def __init__(self, path: Path, identity: Identity, lock: int) -> None:
+    def __init__(self, path: Path, identity: Identity, lock: _Lock) -> None:
         self.path = path
         self.identity = identity
         self._lock = lock
-        _locked.add(self)
+        self.listener: socket.socket | None = None
+        """The socket, after `share`."""
 
     @classmethod
     def create(
@@ -119,7 +135,7 @@ class DataDirectory:
             durable_remove(path / _CREATING)
             fsync_directory(path.parent)
         except BaseException:
-            os.close(lock)
+            _unlock(lock)
             raise
         return cls(path, identity, lock)
 
@@ -166,34 +182,68 @@ class DataDirectory:
             # No sync is needed: next to an identity, the marker means nothing if it reappears.
             remove(path / _CREATING)
         except BaseException:
-            os.close(lock)
+            _unlock(lock)
             raise
         return cls(path, identity, lock)
 
+    def share(self) -> None:
+        """Listen on the socket until `close`. From now on, other processes wait for this one to answer.
+
+        On a network file system, or one without sockets, this does nothing. Others are refused there.
+        """
+        if is_remote(self.path):
+            return
+        with suppress(OSError):
+            self.listener = unix_socket.listen(self.path / SOCKET)
+            leave_to_parent(self.listener)
+            (self.path / SOCKET).chmod(FILE_MODE)
+            if os.geteuid() == 0:  # the directory's owner must get in, too
+                os.chown(self.path / SOCKET, self.path.stat().st_uid, -1, follow_symlinks=False)
+
     def close(self) -> None:
         """Unlock the directory. Closing twice does nothing."""
-        if self._lock >= 0:
-            # Unlock explicitly, because a forked child may still have the descriptor and with it the lock.
-            fcntl.flock(self._lock, fcntl.LOCK_UN)
-            os.close(self._lock)
-            self._lock = -1
-
-    def _leave_to_parent(self) -> None:
-        if self._lock >= 0:
-            os.close(self._lock)
-            self._lock = -1
+        lock, self._lock = self._lock, _Lock(-1)
+        if lock not in _locks:
+            return
+        if self.listener is not None:
+            self.listener.close()
+        with suppress(OSError):  # the next holder replaces it
+            (self.path / SOCKET).unlink()
+        _unlock(lock)
 
 
-_locked: weakref.WeakSet[DataDirectory] = weakref.WeakSet()
+def holder_of(path: Path) -> str:
+    """Return the id of the process that has last locked the data directory `path`, for messages."""
+    try:
+        return (path / _LOCK).read_text("ascii", "replace").strip() or "unknown"
+    except OSError:
+        return "unknown"
+
+
+_locks: set[_Lock] = set()
+"""The locks that this process holds."""
+_not_forking = threading.RLock()
+"""Held while a lock's descriptor is open but not in `_locks`, where a forked child would miss it."""
+
+
+def _unlock(lock: _Lock) -> None:
+    with _not_forking:
+        # Unlock explicitly: a child that has not reached its exec yet still has the descriptor.
+        fcntl.flock(lock.descriptor, fcntl.LOCK_UN)
+        _locks.discard(lock)
+        os.close(lock.descriptor)
 
 
 def _in_child() -> None:
     """A forked child must not keep the lock when its parent has died."""
-    for directory in list(_locked):
-        directory._leave_to_parent()
+    while _locks:
+        os.close(_locks.pop().descriptor)
+    _not_forking.release()
 
 
-os.register_at_fork(after_in_child=_in_child)
+os.register_at_fork(
+    before=_not_forking.acquire, after_in_parent=_not_forking.release, after_in_child=_in_child
+)
 
 
 def mark_eio(path: Path, reason: str) -> None:
@@ -246,18 +296,21 @@ def _clear(path: Path) -> None:
             remove(entry)
 
 
-def _take_lock(path: Path) -> int:
-    lock = os.open(path / _LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, FILE_MODE)
+def _take_lock(path: Path) -> _Lock:
+    with _not_forking:
+        lock = _Lock(os.open(path / _LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, FILE_MODE))
+        _locks.add(lock)
     try:
-        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        os.ftruncate(lock, 0)
-        os.pwrite(lock, f"{os.getpid()}\n".encode(), 0)
+        fcntl.flock(lock.descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        pid = f"{os.getpid()}\n".encode()
+        os.pwrite(lock.descriptor, pid, 0)
+        os.ftruncate(lock.descriptor, len(pid))
     except OSError as error:
-        holder = os.pread(lock, 32, 0).decode(errors="replace").strip()
-        os.close(lock)
+        _unlock(lock)
+        holder = holder_of(path)
         if error.errno in (errno.EWOULDBLOCK, errno.EACCES):
             raise FailedPreconditionError(
-                f"{path} is in use by process {holder or 'unknown'}; stop it first. For several processes,"
+                f"{path} is in use by process {holder}; stop it first. For several processes,"
                 " have `raftstate serve` serve the data, and connect to it",
                 detail={"pid": holder},
             ) from error

@@ -36,7 +36,7 @@ def copied(running: Path, folder: Path) -> Path:
     """Copy the folder of a running node, and replace an earlier copy."""
     shutil.rmtree(folder, ignore_errors=True)
     # Leave out *.new: a file has this name only until it is complete, and may disappear during the copy.
-    shutil.copytree(running, folder, ignore=shutil.ignore_patterns("*.new"))
+    shutil.copytree(running, folder, ignore=shutil.ignore_patterns("*.new", "socket"))
     return folder
 
 

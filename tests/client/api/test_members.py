@@ -128,7 +128,7 @@ async def test_a_client_continues_after_all_nodes_that_it_was_given_were_replace
 
 async def test_members_that_have_left_are_no_longer_asked(cluster: FakeCluster, store: AsyncClient) -> None:
     await store.put("k", b"1")
-    connections = store._connections
+    connections = store._connected()
     assert connections is not None
     tracker = connections.tracker
     assert tracker.endpoints == store.endpoints

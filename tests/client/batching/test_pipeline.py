@@ -137,7 +137,7 @@ async def test_a_slow_node_that_forwards_is_kept_if_the_other_would_only_forward
     async with raftstate.connect_async(cluster.url) as store:
         await store.put("k", b"1")
         [number] = cluster.batch_nodes
-        connections = store._connections
+        connections = store._connected()
         assert connections is not None
         tracker, ask, locate, looks = (
             connections.tracker,
@@ -214,8 +214,7 @@ async def test_a_silent_leader_is_not_asked_after_a_read_has_shown_a_later_term(
 ) -> None:
     await store.put("k", b"1")
     monkeypatch.setattr(pipeline, "STALL_S", 0.05)
-    assert store._connections is not None
-    tracker = store._connections.tracker
+    tracker = store._connected().tracker
     ask, extension_s = tracker.ask, []
 
     async def noted(address: str, timeout_s: float) -> cluster_pb2.StatusResponse:
@@ -240,7 +239,7 @@ async def test_an_idle_stream_is_ended_and_the_next_write_opens_another_to_the_s
     monkeypatch.setattr(pipeline, "STALL_S", 0.01)
     monkeypatch.setattr(pipeline, "IDLE_S", 0.05)
     await store.put("k", b"1")
-    connections = store._connections
+    connections = store._connected()
     assert connections is not None
     streams: list[object] = []
     stream = connections.transport.stream
@@ -264,7 +263,7 @@ async def test_a_slow_leader_is_kept(
     cluster: FakeCluster, store: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await store.put("k", b"1")
-    connections = store._connections
+    connections = store._connected()
     assert connections is not None
     locate, looked = connections.tracker.locate, asyncio.Semaphore(0)
 
@@ -294,7 +293,7 @@ async def test_a_leader_that_is_too_busy_to_answer_in_time_is_kept(
     cluster: FakeCluster, store: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await store.put("k", b"1")
-    connections = store._connections
+    connections = store._connected()
     assert connections is not None
     tracker, ask, looked = connections.tracker, connections.tracker.ask, asyncio.Event()
 
@@ -321,7 +320,7 @@ async def test_a_busy_leader_is_checked_less_and_less_often(
     cluster: FakeCluster, store: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await store.put("k", b"1")
-    connections = store._connections
+    connections = store._connected()
     assert connections is not None
     loop, locate, looked_at = asyncio.get_running_loop(), connections.tracker.locate, []
     arrived, release = asyncio.Event(), asyncio.Event()
@@ -345,7 +344,7 @@ async def test_missed_answers_of_a_leader_no_longer_count_once_it_has_continued(
     cluster: FakeCluster, store: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await store.put("k", b"1")
-    connections = store._connections
+    connections = store._connected()
     assert connections is not None
     tracker, ask = connections.tracker, connections.tracker.ask
     writes: list[asyncio.Task[raftstate.PutResult]] = []
@@ -374,7 +373,7 @@ async def test_a_leader_that_answers_while_the_other_nodes_are_asked_is_kept(
     cluster: FakeCluster, store: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await store.put("k", b"1")
-    connections = store._connections
+    connections = store._connected()
     assert connections is not None
     tracker, ask, locate = connections.tracker, connections.tracker.ask, connections.tracker.locate
     refused, arrived = asyncio.Event(), asyncio.Event()
@@ -414,7 +413,7 @@ async def test_a_silent_leader_is_left_as_soon_as_another_one_is_elected(
     cluster: FakeCluster, store: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await store.put("k", b"1")
-    connections = store._connections
+    connections = store._connected()
     assert connections is not None
     tracker, ask = connections.tracker, connections.tracker.ask
 
@@ -460,25 +459,6 @@ async def test_a_client_can_write_again_after_its_task_was_cancelled_from_outsid
     task.cancel()
     with pytest.raises(IndefiniteError, match="cancelled from outside"):
         await write
-    assert store._connections is not None
-    store._connections.pipeline._expire()  # the timer does this at the write's deadline
+    store._connected().pipeline._expire()  # the timer does this at the write's deadline
     await store.put("k", b"2")
     assert cluster.executed == [(b"k", b"2")]
-
-
-def test_a_client_can_t_be_used_on_another_loop() -> None:
-    store = raftstate.connect_async("127.0.0.1:1", timeout=0.05)
-
-    async def use() -> None:
-        with pytest.raises(raftstate.NoLeaderError):
-            await store.get("k")
-
-    async def use_elsewhere() -> None:
-        with pytest.raises(raftstate.FailedPreconditionError, match="belongs to another event loop"):
-            await store.get("k")
-
-    first = asyncio.new_event_loop()
-    first.run_until_complete(use())
-    asyncio.run(use_elsewhere())
-    first.run_until_complete(store.close())
-    first.close()

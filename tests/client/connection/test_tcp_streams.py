@@ -14,6 +14,7 @@ import grpc
 import pytest
 import pytest_asyncio
 
+from raftstate._util import inherited
 from raftstate.client.connection import tcp_streams
 from raftstate.client.connection.errors import RpcFailure
 from raftstate.client.connection.methods import STATUS
@@ -184,7 +185,7 @@ async def test_a_forked_child_without_free_descriptors_still_forgets_everything_
     stream = transport.stream(ADDRESS, ECHO)
     await stream.write(kv_pb2.GetRequest(key=b"a"))
     monkeypatch.setattr(os, "open", fail)
-    transport._reset_after_fork()
+    inherited._in_child()
     assert await stream.read() == kv_pb2.GetRequest(key=b"a")
 
 

@@ -235,8 +235,7 @@ async def test_an_async_client_can_be_closed_after_its_loop_has_ended(url: str) 
     def use() -> None:
         client = raftstate.connect_async(url)
         asyncio.run(client_put(client))
-        with pytest.raises(raftstate.FailedPreconditionError, match="another event loop"):
-            asyncio.run(client_put(client))
+        asyncio.run(client_put(client))
         asyncio.run(client.close())
         asyncio.run(client.close())
         with pytest.raises(raftstate.ClosedError):

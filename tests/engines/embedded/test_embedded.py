@@ -138,12 +138,6 @@ def test_clients_of_one_process_share_the_node(url: str) -> None:
             other.get("a")
 
 
-def test_a_second_process_is_refused_with_the_pid_of_the_first(store: raftstate.Client, url: str) -> None:
-    refused = run("import sys, raftstate\nraftstate.connect(sys.argv[1])", url)
-    assert refused.returncode == 1
-    assert f"is in use by process {os.getpid()}; stop it first" in refused.stderr
-
-
 def test_written_data_survive_a_restart(url: str) -> None:
     for number in range(3):
         with raftstate.connect(url) as store:
@@ -254,28 +248,6 @@ def test_processes_that_create_a_store_at_once_agree_on_its_settings(tmp_path: P
     with raftstate.connect(url) as store:
         [node] = store.status()
     assert node.cluster_id == settings.cluster.cluster_id
-
-
-def test_a_forked_child_is_refused(store: raftstate.Client) -> None:
-    store.put("a", b"1")
-    reading, writing = os.pipe()
-    child = os.fork()
-    if child == 0:
-        try:
-            store.get("a")
-            told = "it answered"
-        except FailedPreconditionError as error:
-            told = error.message
-        except BaseException as error:  # noqa: BLE001 - the parent reports it
-            told = repr(error)
-        os.write(writing, told.encode())
-        os._exit(0)
-    os.close(writing)
-    os.waitpid(child, 0)
-    told = os.read(reading, 1_000).decode()
-    os.close(reading)
-    assert "is open in the process that this one was forked from" in told
-    assert store.get("a") is not None
 
 
 def test_many_threads_can_share_the_node(store: raftstate.Client) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 import threading
 import time
 from collections.abc import Sequence
@@ -16,7 +15,7 @@ from raftstate.server.storage.log.log import LogStore
 from raftstate.server.storage.log.transactions import LogWrite
 from raftstate.server.storage.state.checkpoint import CheckpointRecord
 from raftstate.server.storage.state.generation import current_generation
-from tests.admin.offline.folders import stopped
+from tests.admin.offline.folders import copied, stopped
 from tests.server.storage.log_regions import flip, regions
 
 
@@ -30,7 +29,7 @@ def test_damage_of_the_record_that_was_applied_last_is_harmless(tmp_path: Path, 
         time.sleep(1.5)  # a checkpoint is taken once a second
         for key in keys:
             client.put(key, b"after")
-        shutil.copytree(tmp_path / "running", folder)  # as a kill leaves it
+        copied(tmp_path / "running", folder)  # as a kill leaves it
     data = folder / "data"
     generation = current_generation(data)
     assert generation is not None

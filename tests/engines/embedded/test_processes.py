@@ -88,8 +88,6 @@ def test_a_server_can_continue_with_the_directory_and_then_the_program_again(tmp
     try:
         assert server.stdout is not None
         assert json.loads(server.stdout.readline())["endpoint"] == address
-        with pytest.raises(raftstate.FailedPreconditionError, match=f"in use by process {server.pid}"):
-            raftstate.connect(url)
         with raftstate.connect(address) as store:
             found = store.get("a")
             assert found is not None

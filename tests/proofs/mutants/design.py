@@ -162,7 +162,7 @@ MUTANTS: tuple[Mutant, ...] = (
             "    for owner in list(_living):\n        owner._reset_after_fork()\n",
             "    _living.clear()\n",
         ),
-        caught_by="test_a_child_forked_in_a_coroutine_shares_no_links_and_can_t_open_a_channel",
+        caught_by="test_a_child_forked_in_a_coroutine_shares_no_connections_and_does_without_grpcio",
     ),
     Mutant(
         75,

@@ -25,6 +25,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
+from raftstate._util.loop_lock import LoopLock
 from raftstate.errors import ConflictError, DataLossError, InvalidArgumentError, OutOfRangeError
 from raftstate.models.base.arguments import name_component
 from raftstate.models.base.change import Change, claim_ended, commit
@@ -123,7 +124,7 @@ class Log:
         self._unit = unit
         self.head_key = pack((*place, "head"))
         self._seen: Seen | None = None
-        self._lock = asyncio.Lock()
+        self._lock = LoopLock()
         """Held during appends. Otherwise all but one of several concurrent appends would have to retry."""
 
     async def append(
@@ -156,7 +157,7 @@ class Log:
                 return append.change
             return append.change + await beside(append)
 
-        async with self._lock:
+        async with self._lock.here():
             revision = await commit(self._store, prepare, timeout=timeout)
             return self.appended(append, revision)
 

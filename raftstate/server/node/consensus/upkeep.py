@@ -10,7 +10,6 @@ ages at first, and compacts later than it could.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -31,7 +30,7 @@ if TYPE_CHECKING:
 
 GRACE_NS = 2_000_000_000
 """Nothing expires for this long after an election or a stall, because renewals may still be waiting in the
-sockets.
+sockets. The only exception is in `Upkeep._expiry_clock_ms`.
 """
 CHECK_NS = 250_000_000
 """The interval between checks for expired leases. It is short compared to a second, the unit of leases'
@@ -158,7 +157,9 @@ class Upkeep:
             self._end_leases(now_ns)
         lives = self._machine.session_count or self._machine.lease_count
         if now_ns >= self._tick_due_ns and lives and self._tick_index <= applied_index:
-            self._tick_due_ns = now_ns + TICK_NS
+            # A folder's host may live for less than a tick, and the time after its last entry is lost.
+            age_ns = TICK_NS if self._others() else now_ns - self._leads_since_ns
+            self._tick_due_ns = now_ns + min(TICK_NS, age_ns)
             self._propose_tick(now_ns)
 
     def applied(self, now_ns: int, applied_index: int) -> None:
@@ -168,8 +169,8 @@ class Upkeep:
 
     def _end_leases(self, now_ns: int) -> None:
         self._leases_index = 0
-        clock_ms = self._lease_clock.step(now_ns)  # this also notices a stall, for `_may_expire`
-        if not self._may_expire(now_ns):
+        clock_ms = self._expiry_clock_ms(now_ns)
+        if clock_ms is None:
             return
         due = deque(self._machine.expired_leases(clock_ms))
         for _ in range(LEASE_ENTRIES_MAX):
@@ -191,14 +192,20 @@ class Upkeep:
             taken.append(due.popleft())
         return taken
 
-    def _may_expire(self, now_ns: int) -> bool:
-        return now_ns >= max(self._leads_since_ns, self._lease_clock.stalled_ns) + GRACE_NS
+    def _expiry_clock_ms(self, now_ns: int) -> int | None:
+        """Return the time up to which leases and sessions may end now; None: none may."""
+        clock_ms = self._lease_clock.step(now_ns)  # this also notices a stall
+        if now_ns >= max(self._leads_since_ns, self._lease_clock.stalled_ns) + GRACE_NS:
+            return clock_ms
+        if self._others() or self._lease_clock.stalled_ns > self._leads_since_ns:
+            return None
+        # The processes of a folder may take turns faster than the grace. So it counts over all their turns.
+        return max(0, clock_ms - GRACE_NS // 1_000_000)
 
     def _propose_tick(self, now_ns: int) -> None:
         # The last tick must be applied before this. Otherwise the same sessions would expire again.
-        clock_ms = self._lease_clock.step(now_ns)
         items: list[Item] = []
-        if self._may_expire(now_ns):
+        if (clock_ms := self._expiry_clock_ms(now_ns)) is not None:
             due = self._machine.expired_sessions(clock_ms)[:BATCH_COMMANDS_MAX]
             items = [Expire(session, clock_ms) for session in due]
         self._tick_index = self._propose(items) or 0
@@ -226,7 +233,7 @@ class Upkeep:
             birth = GiveBirth(self._draw_number(), was_older=machine.machine_version < BIRTH_SINCE)
             self._move_index = self._propose([birth]) or self._move_index
 
-    def _others(self) -> Iterable[int]:
+    def _others(self) -> set[int]:
         state = self._machine.conf_state()
         members = {*state.voters, *state.learners, *state.voters_outgoing, *state.learners_next}
         return members - {self._raw.raft.id}

@@ -1,0 +1,22 @@
+"""A lock for objects that outlive an event loop."""
+
+from __future__ import annotations
+
+import asyncio
+
+
+class LoopLock:
+    """`async with lock.here()`: an `asyncio.Lock` that begins anew on each event loop.
+
+    A program may keep a conversation in a global, and use it in one `asyncio.run` after the other, or in a
+    forked child. A plain lock would stay bound to the first loop, or stay held by a task that is gone.
+    """
+
+    _current: tuple[asyncio.AbstractEventLoop, asyncio.Lock] | None = None
+
+    def here(self) -> asyncio.Lock:
+        """Return the lock for the running loop."""
+        current, loop = self._current, asyncio.get_running_loop()
+        if current is None or current[0] is not loop:
+            current = self._current = loop, asyncio.Lock()
+        return current[1]

@@ -1,0 +1,99 @@
+"""Reaches a folder's host, whichever process that is at the moment.
+
+Nothing is sent until a host has accepted the call. So a change of the host fails only the calls that were
+under way, and the client repeats those as after a change of leader.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import cast
+
+import grpc
+from google.protobuf.message import Message
+
+from raftstate._util import unix_socket
+from raftstate.client.connection.errors import RpcFailure
+from raftstate.client.connection.tcp_streams import FramedStream, open_stream
+from raftstate.client.connection.transport import LazyStream, Method, Request, Response, Stream
+from raftstate.engines.embedded import local
+from raftstate.engines.embedded.node import EmbeddedNode
+from raftstate.protocol.framing import Frames, Kind, opening, with_timeout
+
+RETRY_S = 0.02
+"""The pause after a host was not there. A process that has asked for the folder gets it within this time."""
+ACCEPT_S = 1.0
+"""After this long without a sign from the host, check that it still holds the folder."""
+
+
+class Guest:
+    """Implements `connection.transport.Transport`. `node`: returns the open folder."""
+
+    def __init__(self, node: Callable[[], Awaitable[EmbeddedNode]]) -> None:
+        self._node = node
+
+    async def unary(
+        self,
+        address: str,
+        method: Method[Request, Response],
+        request: Request,
+        timeout_s: float,
+        silent_s: float | None = None,
+    ) -> Response:
+        """See `connection.transport.Transport.unary`."""
+        node, loop = await self._node(), asyncio.get_running_loop()
+        end = loop.time() + timeout_s
+        try:
+            async with asyncio.timeout_at(end):
+                frames = await self._reach(method.name)
+                if frames is not None:
+                    return await _call(frames, address, method, request, end - loop.time())
+        except TimeoutError:
+            node.try_to_host()
+            raise local.late(address, timeout_s) from None
+        return await local.unary(node, address, method, request, end - loop.time())
+
+    def stream(self, address: str, method: Method[Request, Response]) -> Stream[Request, Response]:
+        """See `connection.transport.Transport.stream`."""
+        return LazyStream(partial(self._stream, address, method))
+
+    async def close(self) -> None:
+        """See `connection.transport.Transport.close`. Each call closes its own connection."""
+
+    async def _stream(self, address: str, method: Method[Request, Response]) -> Stream[Request, Response]:
+        node = await self._node()
+        frames = await self._reach(method.name)
+        if frames is None:
+            return local.LocalStream(node, address, method.name)
+        return FramedStream(frames, address, method)
+
+    async def _reach(self, method: str) -> Frames | None:
+        """Wait until a host has accepted a call of a method. None: this process is the host."""
+        while not (node := await self._node()).methods:
+            try:
+                async with asyncio.timeout(ACCEPT_S):
+                    frames = await open_stream(opening(0, method), sock=unix_socket.connect(node.socket))
+                if frames is not None:
+                    return frames
+            except OSError as error:  # this includes the timeout
+                node.unreachable = error
+            await asyncio.sleep(RETRY_S)
+            node.try_to_host()
+        return None
+
+
+async def _call(
+    frames: Frames, address: str, method: Method[Request, Response], request: Request, timeout_s: float
+) -> Response:
+    stream = FramedStream[Request, Response](frames, address, method)
+    try:
+        body = cast(Message, request).SerializeToString()
+        frames.send(Kind.MESSAGE, with_timeout(timeout_s * local.ANSWER_PART, body))
+        response = await stream.read()
+    finally:
+        stream.cancel()
+    if response is None:
+        raise RpcFailure(address, grpc.StatusCode.UNAVAILABLE, "the host gave no answer", None)
+    return response
