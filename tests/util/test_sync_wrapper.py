@@ -50,7 +50,12 @@ def test_calls_look_like_the_async_ones_but_are_plain_methods(face: type, inner:
 
 def test_a_client_has_all_calls_of_an_async_client() -> None:
     calls = {name for name in dir(raftstate.AsyncClient) if not name.startswith("_")}
-    assert calls - set(dir(raftstate.Client)) == {"encryption", "read_from"}  # for models and backups
+    assert calls - set(dir(raftstate.Client)) == {
+        "encryption",
+        "is_one_commit",
+        "outside",
+        "read_from",
+    }  # for models and backups
 
 
 def test_documentation_and_types_are_those_for_threads() -> None:

@@ -10,10 +10,10 @@ from raftstate.errors import UnimplementedError
 Capability = Literal["nodes", "users", "addresses", "folder"]
 """What an engine may have:
 
-    nodes       raftstate's nodes, which have a status, mirrors, times of revisions, backups and `forget`
-    users       raftstate's users and tokens
-    addresses   addresses in a network, perhaps with TLS
-    folder      a local folder
+- nodes: raftstate's nodes, which have a status, mirrors, times of revisions, backups and `forget`;
+- users: raftstate's users and tokens;
+- addresses: addresses in a network, perhaps with TLS;
+- folder: a local folder.
 """
 
 

@@ -12,6 +12,7 @@ from typing import Any, NoReturn
 
 import pytest
 
+from raftstate._util.mounts import mount_of, parse_mounts
 from raftstate.admin.doctor import access, cluster, disk, host
 from raftstate.admin.doctor.disk import Mount
 from raftstate.admin.doctor.finding import Finding, Verdict
@@ -47,13 +48,13 @@ MOUNTINFO = r"""
 def test_a_path_belongs_to_the_last_mount_at_its_deepest_mount_point(
     path: str, kind: str, point: str
 ) -> None:
-    mount = disk.mount_of(Path(path), disk.parse_mounts(MOUNTINFO))
+    mount = mount_of(Path(path), parse_mounts(MOUNTINFO))
     assert mount is not None
     assert (mount.kind, mount.point) == (kind, Path(point))
 
 
 def test_in_a_chroot_a_path_may_have_no_known_mount() -> None:
-    assert disk.mount_of(Path("/srv/x"), disk.parse_mounts(MOUNTINFO[1:])) is None
+    assert mount_of(Path("/srv/x"), parse_mounts(MOUNTINFO[1:])) is None
 
 
 @pytest.mark.parametrize(

@@ -65,6 +65,7 @@ def parse_by_module(words: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
     assert flag == "-m"
     monkeypatch.setattr(argparse.ArgumentParser, "parse_args", parse_and_end)
     monkeypatch.setattr(sys, "argv", [module, *arguments])
+    monkeypatch.delitem(sys.modules, "tests.mutants", raising=False)  # a module, not a package
     monkeypatch.delitem(sys.modules, f"{module}.__main__", raising=False)
     with pytest.raises(ParsedError):
         runpy.run_module(module, run_name="__main__")

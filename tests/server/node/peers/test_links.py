@@ -285,7 +285,7 @@ async def test_one_warning_is_logged_for_a_peer_that_is_unreachable_for_long(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(links, "MISSES_UNTIL_LOGGED", 3)
-    caplog.set_level("DEBUG", links.__name__)
+    caplog.set_level("DEBUG", "raftstate.node.peers.links")
     one = Links(1, {2: "127.0.0.1:1"})
     await one.links.start("127.0.0.1", 0)
     try:
@@ -304,7 +304,7 @@ async def test_a_refusal_is_logged_as_a_warning_once_on_both_sides_until_the_pee
     one, two, port = pair
     await connected(one, 2)
     monkeypatch.setattr(links, "REFUSED_DELAY_S", 0.01)
-    caplog.set_level("DEBUG", links.__name__)
+    caplog.set_level("DEBUG", "raftstate.node.peers.links")
     two.incarnations[3] = 2  # node 3 was replaced
     three = Links(3, {2: f"127.0.0.1:{port}"})
     await three.links.start("127.0.0.1", 0)
