@@ -15,6 +15,7 @@ import msgspec
 
 from chaos import recorded
 from chaos.arguments import positive_float, why_not_written
+from chaos.folder import command as shared_folder
 from chaos.history import write_history
 from chaos.live.play import play
 from chaos.live.released import released_command
@@ -35,6 +36,8 @@ hour.
 """
 HELP = "run real nodes under faults, and judge what their clients saw; exit 0: valid, 1: not, 2: unknown"
 LIST_HELP = "list the scenarios"
+ABOUT = {name: scenario.help for name, scenario in SCENARIOS.items()} | {"folder": shared_folder.HELP}
+"""All scenarios. `folder` has no cluster, so it has a load and a verdict of its own."""
 
 
 def add_list_arguments(parser: argparse.ArgumentParser) -> None:
@@ -43,15 +46,15 @@ def add_list_arguments(parser: argparse.ArgumentParser) -> None:
 
 def list_scenarios(_options: argparse.Namespace) -> int:
     """Print the names of the scenarios."""
-    width = max(map(len, SCENARIOS))
-    for name, scenario in SCENARIOS.items():
-        print(f"{name:{width}}  {scenario.help}")
+    width = max(map(len, ABOUT))
+    for name, about in ABOUT.items():
+        print(f"{name:{width}}  {about}")
     return 0
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options of `run`."""
-    parser.add_argument("scenario", choices=SCENARIOS, metavar="SCENARIO", help="see `python -m chaos list`")
+    parser.add_argument("scenario", choices=ABOUT, metavar="SCENARIO", help="see `python -m chaos list`")
     parser.add_argument("--seed", type=int, help="seed for the load and the faults (random)")
     parser.add_argument("--seconds", type=positive_float, default=60.0, help="approximate duration (60)")
     parser.add_argument(
@@ -75,9 +78,16 @@ def _why_no_ledger(file: Path | None) -> str:
     return ""
 
 
+def _why_not_on_a_folder(options: argparse.Namespace) -> str:
+    for_clusters = options.ledger or options.cluster != "local" or options.nodes != NODES_DEFAULT
+    if options.scenario == "folder" and for_clusters:
+        return "the scenario folder has no cluster: leave out --cluster, --nodes and --ledger"
+    return ""
+
+
 def run(options: argparse.Namespace) -> int:
     """Run a scenario, judge it, and write the report. Return the exit code."""
-    wrong = why_not_written(options.ledger) or _why_no_ledger(options.ledger)
+    wrong = _why_not_on_a_folder(options) or why_not_written(options.ledger) or _why_no_ledger(options.ledger)
     if options.seconds > SECONDS_MAX:
         wrong = f"--seconds: at most {SECONDS_MAX}, because nodes only keep their history for an hour"
     if wrong:
@@ -87,6 +97,8 @@ def run(options: argparse.Namespace) -> int:
     seed = secrets.randbelow(1_000_000) if options.seed is None else options.seed
     print(f"{options.scenario}, seed {seed}", flush=True)
     options.out.mkdir(parents=True, exist_ok=True)
+    if options.scenario == "folder":
+        return shared_folder.run(options.out, seed=seed, seconds=options.seconds, tell=_tell)
     try:
         with tempfile.TemporaryDirectory(prefix="raftstate-chaos-") as folder:
             cluster = _make_cluster(Path(folder), SCENARIOS[options.scenario], options)
