@@ -11,6 +11,7 @@
     python -m bench pages
     python -m bench memory --memories 100000 --alone
     python -m bench keys
+    python -m bench folder
     python -m bench lag
     python -m bench failover --times 25 --peers etcd
     python -m bench growth
@@ -33,6 +34,7 @@ from bench import (
     agents,
     compare,
     failover,
+    folder,
     follow,
     growth,
     idle,
@@ -58,6 +60,7 @@ ALONE = {
     "pages": pages,
     "memory": memory,
     "keys": keys,
+    "folder": folder,
     "lag": lag,
     "failover": failover,
     "growth": growth,
