@@ -4,7 +4,7 @@
 
 Three nodes, a web server and a worker run on this machine meanwhile. Customers fill their carts and ask
 questions, while the web server, the worker and the leader are killed. No cart, question or answer is lost,
-and none is doubled. To run the parts yourself, on the nodes of `raftstate dev`:
+and none is doubled. To run the parts yourself, on ./state or at RAFTSTATE_URL:
 
     python examples/shop.py web 8000
     python examples/shop.py worker
@@ -28,6 +28,7 @@ from typing import Any
 import raftstate
 from raftstate.supervisor import LocalCluster, free_ports
 
+URL = os.environ.get("RAFTSTATE_URL", "embedded:./state")
 # ---- the application
 
 
@@ -174,10 +175,10 @@ def check(name: str, page: dict[str, list[str]]) -> bool:
 def main() -> None:
     match sys.argv[1:]:
         case ["web", port]:
-            with raftstate.connect() as store:
+            with raftstate.connect(URL) as store:
                 serve(store, int(port))
         case ["worker"]:
-            with raftstate.connect(timeout=30) as store:
+            with raftstate.connect(URL, timeout=30) as store:
                 store.queue("answers").work(lambda job: answer(store, job), threads=4, ttl=3)
         case []:
             with (

@@ -2,10 +2,11 @@
 
     python examples/support_desk.py
 
-Three nodes, a web server and a worker run on this machine meanwhile. The browser reloads in the middle of an
-answer, and the worker is killed in the middle of the next. The page ends up with each word once. To run the
-parts yourself, on the nodes of `raftstate dev`:
+A web server and a worker share a temporary folder meanwhile. The browser reloads in the middle of an answer,
+and the worker is killed in the middle of the next. The page ends up with each word once. To run the parts
+yourself:
 
+    export RAFTSTATE_URL=embedded:./state
     python examples/support_desk.py web 8000     # then: curl -N localhost:8000/case-7
     python examples/support_desk.py worker
     raftstate ui --app examples                  # then ask at localhost:8080/app/chat.html?name=case-7
@@ -30,8 +31,9 @@ from typing import Any
 
 import raftstate
 from raftstate.models import Agent, Message
-from raftstate.supervisor import LocalCluster, free_ports
+from raftstate.supervisor import free_ports
 
+URL = os.environ.get("RAFTSTATE_URL", "embedded:./state")
 # ---- the application
 
 
@@ -114,8 +116,8 @@ def serve(store: raftstate.Client, port: int) -> None:
             self.send_header("Content-Type", "text/event-stream")
             self.end_headers()
             with suppress(ConnectionError):  # the browser has left
-                for update in updates:
-                    self.wfile.write(update.sse().encode())
+                for text in updates.sse():
+                    self.wfile.write(text.encode())
 
         def log_message(self, *_: object) -> None:
             """Print no line for each request."""
@@ -210,27 +212,26 @@ def show(store: raftstate.Client, start: Callable[..., subprocess.Popen[bytes]])
 def main() -> None:
     match sys.argv[1:]:
         case ["web", port]:
-            with raftstate.connect(timeout=30) as store:
+            with raftstate.connect(URL, timeout=30) as store:
                 serve(store, int(port))
         case ["worker"]:
-            with raftstate.connect(timeout=30) as store:
+            with raftstate.connect(URL, timeout=30) as store:
                 while True:
                     work(store)
                     time.sleep(0.1)
         case []:
             with ExitStack() as running:
                 folder = Path(running.enter_context(tempfile.TemporaryDirectory()))
-                cluster = running.enter_context(LocalCluster(folder, nodes=3, port=0))
-                cluster.wait_for_leader()
+                url = f"embedded:{folder / 'state'}"
 
                 def start(*arguments: str) -> subprocess.Popen[bytes]:
                     command = [sys.executable, __file__, *arguments]
-                    process = subprocess.Popen(command, env=os.environ | {"RAFTSTATE_URL": cluster.url})
+                    process = subprocess.Popen(command, env=os.environ | {"RAFTSTATE_URL": url})
                     running.callback(process.wait)
                     running.callback(process.kill)
                     return process
 
-                sys.exit(not show(running.enter_context(raftstate.connect(cluster.url, timeout=30)), start))
+                sys.exit(not show(running.enter_context(raftstate.connect(url, timeout=30)), start))
         case _:
             sys.exit(__doc__)
 

@@ -34,7 +34,7 @@ def file_of(block: Block) -> str | None:
 
 
 def needs_a_framework(program: Block) -> bool:
-    return "raftstate.integrations" in program.text
+    return "raftstate.integrations" in program.text or "from fastapi" in program.text
 
 
 def id_of(program: Block) -> str:
@@ -100,7 +100,7 @@ def test_no_program_is_overlooked() -> None:
 @pytest.mark.parametrize("program", PROGRAMS, ids=id_of)
 def test_a_program_gives_the_values_in_its_comments(
     program: Block,
-    url: str,
+    request: pytest.FixtureRequest,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
@@ -115,6 +115,8 @@ def test_a_program_gives_the_values_in_its_comments(
     monkeypatch.chdir(tmp_path)
     for name in ("connect", "connect_async"):  # a busy machine may need longer than the default timeout
         monkeypatch.setattr(raftstate, name, partial(getattr(raftstate, name), timeout=TIMEOUT_S))
+    # Only a program that is about a cluster gets one.
+    url = URL_DEFAULT if "embedded:" in program.text else request.getfixturevalue("url")
     code, printed, comments = checked(program.text.replace(URL_DEFAULT, url))
     exec(compile(code, program.id, "exec", dont_inherit=True), {"__name__": "__main__"})
     output = capsys.readouterr()
@@ -129,7 +131,6 @@ def test_the_programs_on_conversations_can_share_a_store_and_run_twice(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("RAFTSTATE_URL", f"embedded:{tmp_path / 'store'}")
     programs = [program for program in PROGRAMS if "store.conversation(" in program.text]
     assert len(programs) > 1
     for program in programs * 2:
