@@ -9,6 +9,7 @@ operations, and the only lock that a thread waits for is its own.
 from __future__ import annotations
 
 import asyncio
+import types
 from collections import deque
 from collections.abc import Callable, Coroutine, Generator
 from contextlib import suppress
@@ -111,6 +112,11 @@ class Call(Outcome[T]):
         except asyncio.CancelledError:
             self.cancel()
             raise
+
+    @types.coroutine
+    def shielded(self) -> Generator[Any, None, T]:
+        """Wait on an event loop. Cancelling only ends the wait."""
+        return (yield from super().__await__())
 
     def post(self, loop: asyncio.AbstractEventLoop, begin: Callable[[], object]) -> None:
         """Schedule `begin` on a loop. If the loop is closed, nothing happens."""

@@ -98,9 +98,9 @@ class Client(SyncModelCalls[AsyncClient]):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        was_open = not self._closed
+        may_reopen = self._may_reopen or not self._closed
         self.close()
-        self._may_reopen = was_open
+        self._may_reopen = may_reopen
 
     def close(self) -> None:
         """End the session and the connections.

@@ -21,6 +21,7 @@ from raftstate.client.connection.engine import EMBEDDED
 from raftstate.client.connection.url import endpoints_of, folder_of
 from raftstate.client.runtime import fork
 from raftstate.config.folder import settings_alone
+from raftstate.config.settings import NodeSettings
 from raftstate.engines.embedded.helper_process import HelperProcess
 from raftstate.errors import ClosedError, FailedPreconditionError, RaftstateError, StorageError
 from raftstate.server.app import Node, Restarts, Stores, either
@@ -283,11 +284,7 @@ class EmbeddedNode:
         await self._shared.wait()
         if self._stop.is_set():
             return
-        settings = settings_alone(self.folder, {"listen_client": self.listen})
-        if len(settings.cluster.members) > 1:
-            raise _of_several(self.folder, len(settings.cluster.members))
-        self.socket = settings.data_path / SOCKET
-        restarts = Restarts(settings)
+        restarts = Restarts(self._read_settings())
         try:
             while not self._stop.is_set() and not self.ending:
                 self._host_is_gone.clear()
@@ -298,10 +295,20 @@ class EmbeddedNode:
         finally:
             await self._helper.stop()
 
+    def _read_settings(self) -> NodeSettings:
+        settings = settings_alone(self.folder, {"listen_client": self.listen})
+        if len(settings.cluster.members) > 1:
+            raise _of_several(self.folder, len(settings.cluster.members))
+        self.socket = settings.data_path / SOCKET
+        return settings
+
     async def _take_turn(self, restarts: Restarts) -> None:
         """Host the folder for as long as possible, if no other process does."""
         self._problem = ""
         try:
+            if self.started.is_known:
+                self._check_exists()
+                restarts.settings = self._read_settings()  # it may have been recovered or restored since
             while not await self._host_until_restart(restarts):
                 pass
         except RaftstateError as error:

@@ -7,15 +7,18 @@ from contextlib import suppress
 
 import grpc
 
-from raftstate._util.loop_calls import Call
-from raftstate._util.threads import to_thread
+from raftstate._util.loop_calls import Call, Outcome
+from raftstate._util.threads import Workers
 from raftstate.client.batching.shared_reads import SharedReads
 from raftstate.client.connection.errors import RpcFailure
+from raftstate.client.connection.methods import STATUS
 from raftstate.client.connection.transport import Method, Request, Response, Stream
 from raftstate.engines.embedded import local
-from raftstate.engines.embedded.guest import Guest
+from raftstate.engines.embedded.guest import RETRY_S, Guest
 from raftstate.engines.embedded.node import EmbeddedNode, open_node, share_here
 from raftstate.errors import ClosedError
+
+_CUT_OFF = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED)
 
 
 class EmbeddedTransport:
@@ -27,7 +30,9 @@ class EmbeddedTransport:
     def __init__(self, url: str) -> None:
         self._url = url
         self._node: EmbeddedNode | None = None
-        self._opening: asyncio.Future[EmbeddedNode] | None = None
+        self._opening: Outcome[None] | None = None
+        """It belongs to no event loop, because the loop may end first, and another one closes this."""
+        self._leaving: tuple[EmbeddedNode, Call[bool]] | None = None
         self._closed = False
         self._guest = SharedReads(Guest(self.opened))
 
@@ -40,6 +45,27 @@ class EmbeddedTransport:
         silent_s: float | None = None,
     ) -> Response:
         """See `connection.transport.Transport.unary`."""
+        loop = asyncio.get_running_loop()
+        end = loop.time() + timeout_s
+        while True:
+            try:
+                return await self._unary(address, method, request, timeout_s, silent_s)
+            except RpcFailure as failure:
+                # The client repeats reads and writes, but takes a node without a status for dead.
+                timeout_s = end - loop.time() - RETRY_S
+                is_cut_off = failure.error is None and failure.status in _CUT_OFF
+                if method.name != STATUS.name or not is_cut_off or timeout_s <= 0:
+                    raise
+            await asyncio.sleep(RETRY_S)
+
+    async def _unary(
+        self,
+        address: str,
+        method: Method[Request, Response],
+        request: Request,
+        timeout_s: float,
+        silent_s: float | None,
+    ) -> Response:
         node = await self.opened()
         if node.methods:
             return await local.unary(node, address, method, request, timeout_s)
@@ -59,39 +85,49 @@ class EmbeddedTransport:
 
     async def opened(self) -> EmbeddedNode:
         """Return the node. Raises the errors of `open_node` and `EmbeddedNode.check`."""
-        if self._node is None and not self._closed:
+        if self._opening is None and self._node is None and not self._closed:
             self._node = await share_here(self._url)
         if self._node is None and not self._closed:
-            if self._opening is None:
-                # Don't use a task: if all tasks were cancelled, an open node could be left that nobody knows
-                # of.
-                self._opening = to_thread(open_node, self._url)
-                self._opening.add_done_callback(self._opened)
-            await asyncio.shield(self._opening)
+            await self._begin_to_open()
         if self._closed or self._node is None:
             raise ClosedError("the client was closed")
         self._node.check()
         return self._node
 
-    def _opened(self, opening: asyncio.Future[EmbeddedNode]) -> None:
-        self._opening = None
-        if not opening.cancelled() and opening.exception() is None:
-            self._node = opening.result()
+    def _begin_to_open(self) -> Outcome[None]:
+        opening = self._opening
+        if opening is None:
+            opening = self._opening = Outcome()
+            # Not on the shared threads: the node may need one of those before it is open.
+            thread = Workers("raftstate-open")
+            thread.submit(self._open, opening)
+            thread.shutdown(wait=False)
+        return opening
+
+    def _open(self, opening: Outcome[None]) -> None:
+        try:
+            self._node = open_node(self._url)
+        except BaseException as error:  # noqa: BLE001 - passed on
+            self._opening = None
+            opening.fail(error)
+        else:
+            opening.succeed(None)
 
     async def close(self) -> None:
-        """See `connection.transport.Transport.close`."""
+        """See `connection.transport.Transport.close`. If cancelled, another call does the rest."""
         self._closed = True
         await self._guest.close()
-        if self._opening is not None and self._opening.get_loop() is asyncio.get_running_loop():
-            await asyncio.wait([self._opening])
+        if (opening := self._opening) is not None:
+            with suppress(Exception):  # the calls report it
+                await opening
         node, self._node = self._node, None
-        if node is None:
-            return
-        if asyncio.get_running_loop() is node.loop:
+        if node is not None and asyncio.get_running_loop() is node.loop:
             await node.remove_user()
-            return
-        leaving = Call(node.remove_user())
-        node.begin(leaving)
-        with suppress(ClosedError):  # it has stopped
-            if await leaving:
-                await node.ended  # after `close`, others must be able to open the directory
+        elif node is not None:
+            self._leaving = node, Call(node.remove_user())
+            node.begin(self._leaving[1])
+        if self._leaving is not None:
+            node, leaving = self._leaving
+            with suppress(ClosedError):  # it has stopped
+                if await leaving.shielded():
+                    await node.ended  # after `close`, others must be able to open the directory

@@ -11,6 +11,8 @@ import pytest
 
 import raftstate
 from raftstate._util import web_threads
+from raftstate.engines.embedded import open_node, transport
+from raftstate.server.storage.directory import DataDirectory
 from raftstate.supervisor import LocalCluster
 
 
@@ -121,3 +123,53 @@ def test_server_sent_events_have_keep_alives_between_the_updates(tmp_path):
         follower.close()
         assert list(events) == []
         assert asyncio.run(of_asyncio()) == wanted
+
+
+def test_a_sync_client_can_be_entered_again_after_blocks_that_overlapped(tmp_path):
+    store = raftstate.connect(f"embedded:{tmp_path}", timeout=60)
+    with store, store:
+        pass
+    with store:
+        store.put("k", b"")
+
+
+def test_closing_frees_a_folder_that_was_opened_for_a_loop_that_has_ended(tmp_path, monkeypatch):
+    store = raftstate.connect_async(f"embedded:{tmp_path}", timeout=60)
+    began, may_open, opened = threading.Event(), threading.Event(), threading.Event()
+
+    def open_late(url):
+        began.set()
+        may_open.wait(60)
+        try:
+            return open_node(url)
+        finally:
+            opened.set()
+
+    async def give_up():
+        reading = asyncio.create_task(store.get("k"))
+        await asyncio.to_thread(began.wait, 60)
+        reading.cancel()
+
+    monkeypatch.setattr(transport, "open_node", open_late)
+    asyncio.run(give_up())
+    may_open.set()
+    opened.wait(60)
+    asyncio.run(store.close())
+    DataDirectory.open(tmp_path / "data").close()
+
+
+def test_a_cancelled_close_still_frees_the_folder(tmp_path):
+    store = raftstate.connect_async(f"embedded:{tmp_path}", timeout=60)
+    asyncio.run(store.put("k", b""))
+    node, may_go_on = open_node(f"embedded:{tmp_path}"), threading.Event()
+    node.release()
+    node.loop.call_soon_threadsafe(may_go_on.wait, 60)  # a busy node
+
+    async def close_twice():
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(store.close(), 0.05)
+        may_go_on.set()
+        await store.close()
+
+    asyncio.run(close_twice())
+    DataDirectory.open(tmp_path / "data").close()

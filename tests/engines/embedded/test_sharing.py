@@ -15,6 +15,8 @@ import pytest
 
 import raftstate
 from raftstate._util import unix_socket
+from raftstate.client.api import nodes
+from raftstate.engines.embedded import guest
 from raftstate.server.app import sharing
 from raftstate.server.storage import directory
 from raftstate.server.storage.directory import DataDirectory, holder_of
@@ -231,3 +233,35 @@ def test_a_dead_holder_s_lease_ends_although_no_host_lives_as_long_as_the_grace(
                 break
             time.sleep(0.7)  # the life of this host
     assert 1 < time.monotonic() - began < HANG_S
+
+
+@pytest.mark.gate
+def test_a_process_with_an_old_guest_can_host_a_store_that_was_put_in_its_place(start, folder, url):
+    host = start(url)
+    with raftstate.connect(url, timeout=HANG_S) as old:
+        old.put("k", b"old")
+        host.end("closed")
+        folder.rename(folder.with_name("moved"))
+        host = start(url)
+        host("store.put('k', b'new').revision")
+        host.end("closed")
+        with raftstate.connect(url, timeout=HANG_S) as new:
+            assert new.get("k").value == b"new"
+            with pytest.raises(raftstate.RaftstateError):
+                old.put("k", b"astray", timeout=0.5)
+            assert new.get("k").value == b"new"
+
+
+def test_a_guest_asks_the_next_host_for_its_status(start, url, monkeypatch):
+    host, call = start(url), guest._call
+
+    async def call_a_dying_host(*arguments):
+        host.popen.kill()
+        host.popen.wait()
+        return await call(*arguments)
+
+    monkeypatch.setattr(guest, "_call", call_a_dying_host)
+    monkeypatch.setattr(nodes, "STATUS_S_MAX", HANG_S)
+    with raftstate.connect(url, timeout=HANG_S) as store:
+        assert [node.error for node in store.status()] == [""]
+    host.end("closed")
