@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from contextlib import ExitStack, suppress
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
@@ -29,7 +29,7 @@ from raftstate.server.app.sharing import lock_or_find_host, take_directory
 from raftstate.server.rpc.methods import Method as NodeMethod
 from raftstate.server.rpc.methods import StreamMethod, serve
 from raftstate.server.rpc.stream import Stream
-from raftstate.server.storage.directory import SOCKET, holder_of
+from raftstate.server.storage.directory import SOCKET, DataDirectory, holder_of
 
 log = get_logger("raftstate.embedded.node")
 
@@ -309,8 +309,9 @@ class EmbeddedNode:
             if self.started.is_known:
                 self._check_exists()
                 restarts.settings = self._read_settings()  # it may have been recovered or restored since
-            while not await self._host_until_restart(restarts):
-                pass
+            with closing(restarts):
+                while not await self._host_until_restart(restarts):
+                    pass
         except RaftstateError as error:
             if self.ending or not self.started.is_known:
                 raise
@@ -339,7 +340,9 @@ class EmbeddedNode:
     async def _host(self, restarts: Restarts) -> None:
         settings = restarts.settings
         self._check_exists()
-        if self.listen is None or self.started.is_known:
+        if restarts.locked is not None:
+            directory: DataDirectory | None = restarts.locked
+        elif self.listen is None or self.started.is_known:
             directory = await lock_or_find_host(settings)
         else:
             directory = await take_directory(settings, unless=self._hand_over())
@@ -348,11 +351,10 @@ class EmbeddedNode:
             return
         self.has_files = True
         try:
-            with ExitStack() as opened:
-                opened.callback(directory.close)
+            with restarts.holding(directory):
                 stores = Stores(settings, directory, distrust=restarts.distrust, with_reserve=False)
-                opened.callback(stores.close)
-                await self._run_node(restarts, stores)
+                with closing(stores):
+                    await self._run_node(restarts, stores)
         finally:
             self.has_files = False
         if self._is_wanted.is_set():

@@ -10,20 +10,23 @@ import contextlib
 import gc
 import signal
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 from raftstate._util.address import is_loopback, split_address
 from raftstate._util.logs import get_logger
 from raftstate.config.settings import NodeSettings
-from raftstate.errors import StorageError
+from raftstate.errors import RaftstateError, StorageError
 from raftstate.server.app.node import Node
 from raftstate.server.app.parameters import with_advertised_addresses
 from raftstate.server.app.security import warn_if_open
+from raftstate.server.app.sharing import take_directory
 from raftstate.server.app.startup import open_stores
 from raftstate.server.node.environment import GoneError
 from raftstate.server.node.members.member_cache import noted_members
+from raftstate.server.storage.directory import DataDirectory, mark_eio
 from raftstate.server.storage.files import is_full
 from raftstate.server.storage.log.renewal import must_copy
+from raftstate.server.storage.state.start import distrust_state
 
 log = get_logger("raftstate.server.serving")
 
@@ -64,10 +67,19 @@ async def serve(settings: NodeSettings, *, ready: Callable[[], None] | None = No
         loop.add_signal_handler(number, end, number)
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     settings = reachable(settings)
-    restarts = Restarts(settings)
+    with contextlib.closing(Restarts(settings)) as restarts:
+        await _serve_again_and_again(settings, stop, restarts, ready)
+
+
+async def _serve_again_and_again(
+    settings: NodeSettings, stop: asyncio.Event, restarts: Restarts, ready: Callable[[], None] | None
+) -> None:
     while True:
         try:
-            await _serve_once(settings, stop, restarts, ready)
+            directory = restarts.locked or await take_directory(settings)
+            assert directory is not None
+            with restarts.holding(directory):
+                await _serve_once(directory, stop, restarts, ready)
         except GoneError as error:
             # Don't raise: a supervisor that restarts failed nodes must leave this one alone.
             log.warning(
@@ -116,10 +128,11 @@ def reachable(settings: NodeSettings) -> NodeSettings:
 
 
 async def _serve_once(
-    settings: NodeSettings, stop: asyncio.Event, restarts: Restarts, ready: Callable[[], None] | None
+    directory: DataDirectory, stop: asyncio.Event, restarts: Restarts, ready: Callable[[], None] | None
 ) -> None:
     """Run a node until it is told to stop. Raises the errors of `serve`, and the reason for a halt."""
-    stores = await open_stores(settings, stop, restarts.distrust)
+    settings = restarts.settings
+    stores = await open_stores(settings, directory, stop, restarts.distrust)
     if stores is None:
         return
     halted = asyncio.Event()
@@ -167,7 +180,48 @@ class Restarts:
         """Data that must be copied ("log", "state"), because the disk failed to write it in this process. The
         marker on disk may be missing.
         """
+        self.locked: DataDirectory | None = None
+        """The directory, while this process holds it."""
         self._pause_s = RESTART_S_MIN
+
+    @contextlib.contextmanager
+    def holding(self, directory: DataDirectory) -> Iterator[None]:
+        """Unlock a directory after a run of its node, unless the disk has failed and no marker says so. The
+        next host would trust the files. Then it stays `locked` for the next run, or until `close`.
+        """
+        self.locked, keeps = directory, False
+        try:
+            yield
+        except StorageError as failure:
+            self._note(failure)
+            keeps = not self._mark(directory)
+            raise
+        finally:
+            if not keeps:
+                self.locked = None
+                directory.close()
+
+    def close(self) -> None:
+        """Unlock the directory, because no further run follows."""
+        directory, self.locked = self.locked, None
+        if directory is not None:
+            self._mark(directory)
+            directory.close()
+
+    def _note(self, failure: StorageError) -> None:
+        if "distrust" in failure.detail:
+            self.distrust.add(str(failure.detail["distrust"]))
+
+    def _mark(self, directory: DataDirectory) -> bool:
+        """Try to write the markers for `distrust`. Return whether they exist."""
+        try:
+            if "log" in self.distrust and not must_copy(directory.path):
+                mark_eio(directory.path, "the disk has failed a write of the log")
+            if "state" in self.distrust:
+                distrust_state(directory.path)
+        except RaftstateError:
+            return False
+        return True
 
     def started(self) -> None:
         """Record that the node runs, so earlier problems are solved."""
@@ -182,8 +236,7 @@ class Restarts:
         repairs it or finds it lost. Or the disk has no room for the copy that an earlier disk failure
         requires. The person who starts the node must see every other error.
         """
-        if "distrust" in failure.detail:
-            self.distrust.add(str(failure.detail["distrust"]))
+        self._note(failure)
         is_damage = "distrust" in failure.detail and not failure.detail.get("errno")
         if (
             not self.has_run

@@ -8,7 +8,6 @@ that needs no other node.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import faulthandler
 import secrets
 from collections.abc import Coroutine, Mapping, Sequence, Set
@@ -22,7 +21,6 @@ from raftstate.errors import FailedPreconditionError
 from raftstate.server.app.parameters import peer_addresses
 from raftstate.server.app.ports import waiting_probes
 from raftstate.server.app.security import port_security
-from raftstate.server.app.sharing import take_directory
 from raftstate.server.app.stores import StateLostError, Stores, is_waiting, make_data
 from raftstate.server.machine.types import MACHINE_VERSION, Member
 from raftstate.server.node.members.first_start import Founders, GrownError, ReplacedError, ask_for_place
@@ -42,37 +40,35 @@ from raftstate.server.storage.state.snapshot import SnapshotBuilder
 log = get_logger("raftstate.server.opening")
 
 
-async def open_stores(settings: NodeSettings, stop: asyncio.Event, distrust: Set[str]) -> Stores | None:
+async def open_stores(
+    settings: NodeSettings, directory: DataDirectory, stop: asyncio.Event, distrust: Set[str]
+) -> Stores | None:
     """Open a node's data. If its log is lost, first ask the cluster to replace the node by an empty one.
 
     Args:
         settings: the node's settings.
+        directory: its data directory, which the caller has locked.
         stop: ends the wait for the cluster.
         distrust: see `Stores`.
 
     Returns None if `stop` was set first. Raises the errors of `serve` for a failed start.
     """
-    with contextlib.ExitStack() as opened:
-        directory = await take_directory(settings)
-        assert directory is not None
-        opened.callback(directory.close)
-        if is_waiting(directory) and not await get_place(settings, directory, (), stop):
+    if is_waiting(directory) and not await get_place(settings, directory, (), stop):
+        return None
+    suspect = note_crashes(directory)
+    try:
+        stores = Stores(settings, directory, distrust=distrust, suspect=suspect)
+    except LogLostError as lost:
+        log.error("the log is lost; asking to be replaced", node=settings.name, reason=str(lost))
+        if not await get_place(settings, directory, lost.members, stop):
             return None
-        suspect = note_crashes(directory)
-        try:
-            stores = Stores(settings, directory, distrust=distrust, suspect=suspect)
-        except LogLostError as lost:
-            log.error("the log is lost; asking to be replaced", node=settings.name, reason=str(lost))
-            if not await get_place(settings, directory, lost.members, stop):
-                return None
-            stores = Stores(settings, directory, distrust=distrust)
-        except StateLostError as lost_state:
-            log.error("the state is lost; fetching a copy", node=settings.name, reason=str(lost_state))
-            if not await refetch(settings, directory, lost_state.log_boundary, stop):
-                return None
-            stores = Stores(settings, directory, distrust=distrust)
-        opened.pop_all()
-        return stores
+        stores = Stores(settings, directory, distrust=distrust)
+    except StateLostError as lost_state:
+        log.error("the state is lost; fetching a copy", node=settings.name, reason=str(lost_state))
+        if not await refetch(settings, directory, lost_state.log_boundary, stop):
+            return None
+        stores = Stores(settings, directory, distrust=distrust)
+    return stores
 
 
 def note_crashes(directory: DataDirectory) -> bool:

@@ -45,9 +45,10 @@ LOG_MARGIN_PART = 16
 class Stores:
     """A node's data directory with its contents, opened by this process alone.
 
-    `directory`: an already locked directory; None: open it here. `distrust`: data to copy before opening it,
-    as if the marker of a failed disk existed. `suspect`: the last run crashed, perhaps because of a damaged
-    page. `with_reserve`: keep a reserve of disk space, according to the settings.
+    `directory`: one that the caller has locked, and will unlock; None: lock it until `close`. `distrust`:
+    data to copy before opening it, as if the marker of a failed disk existed. `suspect`: the last run
+    crashed, perhaps because of a damaged page. `with_reserve`: keep a reserve of disk space, according to the
+    settings.
 
     Raises the errors of `serve` for a failed start. `LogLostError` means that other nodes may replace this
     one.
@@ -62,6 +63,7 @@ class Stores:
         suspect: bool = False,
         with_reserve: bool = True,
     ) -> None:
+        self._unlocks = directory is None
         with contextlib.ExitStack() as opened:
             if directory is None:
                 directory = open_directory(settings)
@@ -120,7 +122,8 @@ class Stores:
         finally:
             # Even if something could not be recorded at the end, the next start in this process must find the
             # directory unlocked.
-            self.directory.close()
+            if self._unlocks:
+                self.directory.close()
 
 
 def check_sole_copy(log_store: LogStore, machine: Machine, node_id: int) -> None:

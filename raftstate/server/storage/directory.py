@@ -39,6 +39,7 @@ from raftstate.server.storage.files import (
     durable_remove,
     durable_write,
     fsync_directory,
+    marked_anyway,
     read_if_there,
     remove,
 )
@@ -256,7 +257,8 @@ def mark_eio(path: Path, reason: str) -> None:
     Raises:
         StorageError: the marker could not be written either.
     """
-    durable_write(path / _EIO, reason.encode())
+    with marked_anyway(path / _EIO):
+        durable_write(path / _EIO, reason.encode())
 
 
 def read_eio(path: Path) -> str | None:

@@ -10,13 +10,13 @@ import os
 import shutil
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import lmdb
 
 from raftstate._util.fsync import sync_file, sync_folder
-from raftstate._util.permissions import opener
+from raftstate._util.permissions import FILE_MODE, opener
 from raftstate.errors import DataLossError, StorageError
 
 _COPY_BYTES = 16 << 20
@@ -109,6 +109,20 @@ def durable_write(path: Path, content: bytes) -> None:
             sync_file(file.fileno())
         os.replace(fresh, path)
     fsync_directory(path.parent)
+
+
+@contextmanager
+def marked_anyway(marker: Path) -> Iterator[None]:
+    """Create the marker of a failed sync without a sync, if the block can't write it durably.
+
+    It warns the next process of the page cache, so it need not last longer than that.
+    """
+    try:
+        yield
+    except StorageError:
+        with suppress(OSError):
+            marker.touch(FILE_MODE)
+        raise
 
 
 def read_if_there(path: Path) -> bytes | None:

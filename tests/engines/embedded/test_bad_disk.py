@@ -8,6 +8,7 @@ import errno
 import os
 import subprocess
 import sys
+import threading
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -22,7 +23,7 @@ from raftstate.errors import RaftstateError, StorageError
 from raftstate.server.app import RESTART_S_MAX, Restarts
 from raftstate.server.storage import directory
 from raftstate.server.storage.log.log import LogStore
-from raftstate.server.storage.state import checkpoint
+from raftstate.server.storage.state import checkpoint, start
 
 
 @pytest.fixture
@@ -188,3 +189,63 @@ with raftstate.connect({f"embedded:{folder}"!r}) as client:
     ended = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=False)
     assert (ended.returncode, ended.stdout) == (1, "")
     assert "DataLossError" in ended.stderr
+
+
+def fail_sync_of(part: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Fail the next sync of the log or the state, and all syncs of markers."""
+    write = directory.durable_write
+
+    def no_marker(path: Path, content: bytes) -> None:
+        if path.name == "eio":
+            raise StorageError("can't write it", detail={"errno": errno.EIO})
+        write(path, content)
+
+    owner, name = (LogStore, "_commit") if part == "log" else (checkpoint, "sync_data")
+    working = getattr(owner, name)
+
+    def fail_once(*arguments: Any) -> None:
+        if part == "log":
+            arguments[1].abort()
+        monkeypatch.setattr(owner, name, working)
+        raise eio()
+
+    for module in (directory, checkpoint, start):
+        monkeypatch.setattr(module, "durable_write", no_marker)
+    monkeypatch.setattr(owner, name, fail_once)
+
+
+@pytest.mark.parametrize("part", ["log", pytest.param("state", marks=pytest.mark.gate)])
+@pytest.mark.parametrize("makes_files", [True, False], ids=["no syncs", "no new files"])
+def test_no_other_host_goes_on_with_a_file_whose_sync_has_failed(
+    url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, part: str, makes_files: bool
+) -> None:
+    data, pauses = tmp_path / "store" / "data", threading.Event()
+
+    async def pause(restarts: Restarts, stop: asyncio.Event) -> None:
+        pauses.set()
+        await stop.wait()
+
+    def no_file(*arguments: object) -> None:
+        raise OSError(errno.EIO, "Input/output error")
+
+    def is_marked() -> bool:
+        return (data / ("eio" if part == "log" else "state-1/eio")).exists()
+
+    with raftstate.connect(url, timeout=60) as store:
+        store.put("before", b"1")
+        monkeypatch.setattr(Restarts, "wait", pause)
+        if not makes_files:
+            monkeypatch.setattr(Path, "touch", no_file)
+        fail_sync_of(part, monkeypatch)
+        while not pauses.is_set():
+            with contextlib.suppress(RaftstateError):
+                store.put("during", b"1", timeout=0.1)
+        if makes_files:
+            assert is_marked()  # even if this process is killed now
+        else:
+            with pytest.raises(raftstate.FailedPreconditionError, match="in use"):
+                directory.DataDirectory.open(data).close()
+        monkeypatch.undo()
+    assert is_marked()
+    with raftstate.connect(url, timeout=60) as store:
+        assert store.get("before") is not None

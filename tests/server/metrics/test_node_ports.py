@@ -52,7 +52,8 @@ async def running(settings: NodeSettings, *, default_metrics: bool = True) -> As
     if is_waiting(directory):  # a cluster of several members waits until all are up
         replacement.begin_first(directory)
         replacement.finish(directory, lambda path: make_data(settings, path))
-    stores = Stores(settings, directory)
+    directory.close()
+    stores = Stores(settings)
     try:
         node = Node(
             settings,

@@ -34,6 +34,7 @@ from raftstate.server.storage.files import (
     durable_write,
     fsync_directory,
     is_full,
+    marked_anyway,
     read_if_there,
 )
 from raftstate.server.storage.pages.meta_page import META_BYTES, MetaPage, read_meta_page
@@ -246,7 +247,8 @@ class Checkpoint:
         """
         self._stop(failure)
         try:
-            durable_write(self._generation.eio_marker, b"")
+            with marked_anyway(self._generation.eio_marker):
+                durable_write(self._generation.eio_marker, b"")
         except StorageError as unmarked:
             failure.detail["distrust"] = "state"
             failure.add_note(f"nor could this be noted for the next start: {unmarked}")
