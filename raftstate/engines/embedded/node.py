@@ -338,27 +338,29 @@ class EmbeddedNode:
         return True
 
     async def _host(self, restarts: Restarts) -> None:
-        settings = restarts.settings
         self._check_exists()
-        if restarts.locked is not None:
-            directory: DataDirectory | None = restarts.locked
-        elif self.listen is None or self.started.is_known:
-            directory = await lock_or_find_host(settings)
-        else:
-            directory = await take_directory(settings, unless=self._hand_over())
-        if directory is None:
-            self._problem = ""
-            return
-        self.has_files = True
+        self.has_files = True  # locking a new directory already makes them
         try:
+            directory = restarts.locked or await self._lock(restarts)
+            if directory is None:
+                self._problem = ""
+                return
             with restarts.holding(directory):
-                stores = Stores(settings, directory, distrust=restarts.distrust, with_reserve=False)
+                stores = Stores(restarts.settings, directory, distrust=restarts.distrust, with_reserve=False)
                 with closing(stores):
                     await self._run_node(restarts, stores)
         finally:
             self.has_files = False
         if self._is_wanted.is_set():
             await self._pause(HAND_OVER_S)
+
+    async def _lock(self, restarts: Restarts) -> DataDirectory | None:
+        """Return None if another process is the host. A process with a port asks for the folder when it opens
+        it, and when its disk has stopped it.
+        """
+        if self.listen is not None and (restarts.has_run or not self.started.is_known):
+            return await take_directory(restarts.settings, unless=self._hand_over())
+        return await lock_or_find_host(restarts.settings)
 
     def _check_exists(self) -> None:
         """Keep a guest from beginning an empty store in place of one that was deleted or unmounted."""

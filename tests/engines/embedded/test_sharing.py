@@ -265,3 +265,69 @@ def test_a_guest_asks_the_next_host_for_its_status(start, url, monkeypatch):
     with raftstate.connect(url, timeout=HANG_S) as store:
         assert [node.error for node in store.status()] == [""]
     host.end("closed")
+
+
+FORK_AT_FIRST_START = """
+import os, sys, threading, raftstate
+from raftstate.server.machine.machine import Machine
+bootstrap, is_making, forked, opened = Machine.bootstrap, threading.Event(), threading.Event(), []
+Machine.bootstrap = lambda *arguments: (is_making.set(), forked.wait(), bootstrap(*arguments))
+opening = threading.Thread(target=lambda: opened.append(raftstate.connect(sys.argv[1])))
+opening.start()
+is_making.wait()
+reading, writing = os.pipe()
+if os.fork() == 0:
+    os.read(reading, 1)
+    with raftstate.connect(sys.argv[1], timeout=60) as store:
+        store.put("k", b"")
+    sys.exit()
+forked.set()
+opening.join()
+opened[0].close()
+os.write(writing, b"1")
+sys.exit(os.waitstatus_to_exitcode(os.wait()[1]))
+"""
+
+
+@pytest.mark.gate
+def test_a_child_that_was_forked_while_the_store_was_made_can_take_it_over(url):
+    command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", FORK_AT_FIRST_START, url]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=2 * HANG_S)
+    assert (done.returncode, done.stderr) == (0, "")
+
+
+WANTS_PORT_BACK = """
+import sys, threading, raftstate
+from raftstate.server.app import Node, Restarts
+from raftstate._util.threads import to_thread
+nodes, start = [], Node.start
+async def noted_start(node):
+    await start(node)
+    nodes.append(node)
+    if len(nodes) == 1:
+        node._halt(raftstate.StorageError("the disk has failed"))
+async def pause(restarts, stop):
+    print(flush=True)
+    await to_thread(input)
+Node.start, Restarts.wait = noted_start, pause
+store = raftstate.connect(sys.argv[1])
+threading.Event().wait()
+"""
+
+
+@pytest.mark.gate
+def test_a_host_with_a_port_gets_the_folder_back_after_its_disk_has_stopped_it(folder, url):
+    with deaf_address() as address:
+        pass
+    command = [sys.executable, "-c", WANTS_PORT_BACK, f"{url}?listen={address}"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as program:
+        try:
+            program.stdout.readline()
+            with raftstate.connect(url, timeout=HANG_S) as store:
+                store.put("k", b"1")
+                print(file=program.stdin, flush=True)
+                with raftstate.connect(address, timeout=HANG_S) as far:
+                    assert far.get("k").value == b"1"
+                assert host_of(folder) == program.pid
+        finally:
+            program.kill()
