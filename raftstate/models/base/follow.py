@@ -15,12 +15,14 @@ import math
 import time
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterator, Sequence
+from functools import partial
 from types import TracebackType
 from typing import Any, NamedTuple, Self, cast
 from weakref import WeakValueDictionary
 
 import msgspec
 
+from raftstate._util.loop_calls import Call
 from raftstate._util.sync_wrapper import UntilClosed, blocking
 from raftstate._util.web_threads import until_cancelled
 from raftstate.errors import (
@@ -188,6 +190,19 @@ def _task(work: Any) -> asyncio.Task[Any]:
     return task
 
 
+def _check_keep_alive(seconds: float) -> None:
+    check_seconds(seconds, "keep_alive")
+    if not seconds:  # comments would flood the reader
+        raise InvalidArgumentError("keep_alive must be above 0; math.inf sends none", field="keep_alive")
+
+
+async def _events(next_event: Callable[[], Awaitable[str | None]]) -> AsyncIterator[str]:
+    text: str | None = _COMMENT
+    while text is not None:
+        yield text
+        text = await next_event()
+
+
 class AsyncFollower:
     """The changes of a model: `async for update in ...`. Each `follow` returns one; see `Update`.
 
@@ -262,7 +277,7 @@ class AsyncFollower:
         if self._closing is not None and not self._closing.done():
             self._closing.set_result(None)
 
-    async def sse(self, keep_alive: float = KEEP_ALIVE_S) -> AsyncIterator[str]:
+    def sse(self, keep_alive: float = KEEP_ALIVE_S) -> AsyncIterator[str]:
         """Yield the updates as server-sent events, for the body of a `text/event-stream` response.
 
         It begins with a comment, so that the browser sees the stream open.
@@ -271,11 +286,8 @@ class AsyncFollower:
             keep_alive: send a comment after this many seconds without an update. That keeps proxies from
                 closing the connection, and lets the server notice a reader that has left.
         """
-        check_seconds(keep_alive, "keep_alive")
-        text: str | None = _COMMENT
-        while text is not None:
-            yield text
-            text = await self._next_event(keep_alive)
+        _check_keep_alive(keep_alive)
+        return _events(partial(self._next_event, keep_alive))
 
     async def _next_event(self, timeout_s: float) -> str | None:
         """Return an update as a server-sent event, or a comment if none comes in time; None: it is over."""
@@ -397,7 +409,23 @@ class Follower(UntilClosed[AsyncFollower]):
 
     def sse(self, keep_alive: float = KEEP_ALIVE_S) -> Iterator[str]:
         """Yield the updates as server-sent events; see `AsyncFollower.sse`."""
-        check_seconds(keep_alive, "keep_alive")
+        _check_keep_alive(keep_alive)
+        return _Events(self._events(keep_alive), partial(self._next_event, keep_alive))
+
+    async def _next_event(self, timeout_s: float) -> str | None:
+        """Wait on a web server's event loop for an event from the client's. A thread only hands it over."""
+        call = Call(self._async._next_event(timeout_s))
+
+        async def begin() -> None:
+            call.post(asyncio.get_running_loop(), call.begin)
+
+        try:
+            await asyncio.to_thread(lambda: self._run(begin()))
+            return await call
+        finally:
+            call.cancel()
+
+    def _events(self, keep_alive: float) -> Iterator[str]:
         yield _COMMENT
         while True:
             try:
@@ -408,3 +436,21 @@ class Follower(UntilClosed[AsyncFollower]):
             if update is None:
                 return
             yield update.sse()
+
+
+class _Events(Iterator[str]):
+    """Server-sent events for `for`, or for `async for`, where a waiting reader needs no thread.
+
+    Starlette chooses the latter by itself; otherwise 40 readers would take all its threads. Django under ASGI
+    must be given `aiter` of this, because it reads a plain iterator to its end before it sends anything.
+    """
+
+    def __init__(self, events: Iterator[str], next_event: Callable[[], Awaitable[str | None]]) -> None:
+        self._events = events
+        self._next_event = next_event
+
+    def __next__(self) -> str:
+        return next(self._events)
+
+    def __aiter__(self) -> AsyncIterator[str]:
+        return _events(self._next_event)

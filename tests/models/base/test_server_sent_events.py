@@ -1,0 +1,62 @@
+"""`sse()` of a client for threads, in the hands of asyncio's web servers."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Iterator
+
+import anyio.to_thread
+import pytest
+from starlette.responses import StreamingResponse
+
+import raftstate
+
+
+@pytest.fixture
+def store(tmp_path) -> Iterator[raftstate.Client]:
+    with raftstate.connect(f"embedded:{tmp_path}", timeout=60) as store:
+        yield store
+
+
+async def test_waiting_readers_take_none_of_starlette_s_threads(store):
+    limiter = anyio.to_thread.current_default_thread_limiter()
+    chat = store.conversation("chat")
+    body = aiter(StreamingResponse(chat.follow().sse(3_600)).body_iterator)
+    assert await anext(body) == ": keep-alive\n\n"
+    waiting = asyncio.ensure_future(anext(body))
+    for _ in range(10):
+        await asyncio.sleep(0)
+    borrowed = limiter.borrowed_tokens
+    chat.append("hi")
+    assert (await waiting, borrowed) == (chat.follow().next(60).sse(), 0)
+
+
+async def test_aiter_gives_the_same_events_and_is_no_plain_iterable(store):
+    chat = store.conversation("chat")
+    chat.append("hi")
+    follower = chat.follow()
+    events = aiter(follower.sse(3_600))
+    assert not isinstance(events, Iterable)  # under ASGI, Django would collect all events before it sends one
+    assert [await anext(events), await anext(events)] == [": keep-alive\n\n", chat.follow().next(60).sse()]
+    follower.close()
+    assert [each async for each in events] == []
+
+
+async def test_a_reader_that_has_left_stops_waiting_and_the_others_learn_of_the_close(store):
+    left, stayed = (aiter(store.conversation("chat").follow().sse(3_600)) for _ in range(2))
+    await anext(left), await anext(stayed)
+    leaving, staying = asyncio.ensure_future(anext(left)), asyncio.ensure_future(anext(stayed))
+    await asyncio.sleep(0.02)
+    leaving.cancel()
+    await asyncio.wait([leaving])
+    store.close()
+    with pytest.raises(raftstate.ClosedError):
+        await staying
+
+
+@pytest.mark.parametrize("wrong", [0, -1, None])
+def test_a_wrong_keep_alive_is_refused_before_the_response_begins(store, wrong):
+    follower = store.conversation("chat").follow()
+    for each in (follower, follower._async):
+        with pytest.raises(raftstate.InvalidArgumentError, match="keep_alive"):
+            each.sse(wrong)
