@@ -7,6 +7,7 @@ The keys are the arguments of `raftstate.connect`. Each may be missing, and so m
 
 from __future__ import annotations
 
+import os
 import threading
 from collections.abc import Mapping
 from typing import Any
@@ -20,6 +21,16 @@ from raftstate.errors import ConfigError, InvalidArgumentError
 _KEYS = ("URL", "TIMEOUT", "CLUSTER", "TLS", "TOKEN", "KEYS")
 _clients: dict[tuple[Any, ...], raftstate.Client] = {}
 _connecting = threading.RLock()
+
+
+def _in_child() -> None:
+    """A thread that does not exist in a forked child may hold the lock there for ever."""
+    global _connecting
+    _connecting = threading.RLock()
+
+
+if hasattr(os, "register_at_fork"):  # not on Windows
+    os.register_at_fork(after_in_child=_in_child)
 
 
 def client(url: str | None = None) -> raftstate.Client:

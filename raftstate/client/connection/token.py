@@ -59,7 +59,8 @@ def token_from(given: str | None) -> Token:
     told = os.environ.get(TOKEN_VARIABLE, "").strip()
     if told:
         return Token(_checked(told, TOKEN_VARIABLE))
-    token = Token(file=os.environ.get(FILE_VARIABLE, ""))
+    file = os.environ.get(FILE_VARIABLE, "")
+    token = Token(file=file and str(Path(file).absolute()))  # the program may change its directory
     token.read()
     return token
 

@@ -11,6 +11,8 @@ from __future__ import annotations
 import os
 import sys
 import weakref
+from contextlib import suppress
+from pathlib import Path
 from typing import Protocol
 
 # gRPC's own fork handlers restart its threads in the child. Half of the children then crash (SIGSEGV, grpcio
@@ -32,8 +34,10 @@ class _Process:
     def __init__(self) -> None:
         self.has_channels = False
         """Whether this process has opened a gRPC channel, or was forked from one that had."""
+        self.others_use_grpc = False
+        """Whether another library was using grpcio when this process last forked."""
         self.inherited = False
-        """Whether the parent had opened a gRPC channel before the fork."""
+        """Whether the parent had used grpcio before the fork."""
 
 
 _process = _Process()
@@ -61,11 +65,25 @@ def uses_grpc() -> bool:
     return _process.has_channels and not _process.inherited
 
 
+def _runs_grpc_threads() -> bool:
+    """Return whether grpcio is at work, as for a cloud's SDK. Only Linux tells the names of threads."""
+    with suppress(OSError):
+        for thread in os.listdir("/proc/self/task"):
+            with suppress(OSError):  # it has ended
+                if Path(f"/proc/self/task/{thread}/comm").read_bytes().startswith(b"grpc_global_tim"):
+                    return True
+    return False
+
+
+def _before_fork() -> None:
+    _process.others_use_grpc = not _process.has_channels and _runs_grpc_threads()
+
+
 def _in_child() -> None:
-    _process.inherited = _process.has_channels
+    _process.inherited = _process.has_channels = _process.has_channels or _process.others_use_grpc
     for owner in list(_living):
         owner._reset_after_fork()
 
 
 if sys.platform != "win32":
-    os.register_at_fork(after_in_child=_in_child)
+    os.register_at_fork(before=_before_fork, after_in_child=_in_child)

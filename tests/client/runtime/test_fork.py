@@ -9,6 +9,8 @@ from collections.abc import Iterator
 import pytest
 
 import raftstate
+from raftstate.cli.cluster import certs
+from raftstate.encryption.keyring import new_master_key
 from raftstate.supervisor import LocalCluster
 from tests.support.etcd_server import EtcdServer, needs_etcd
 
@@ -127,3 +129,72 @@ def test_a_child_finds_a_node_that_has_restarted(tmp_path):
             cluster.kill("n1")
             cluster.restart("n1")
             assert program.communicate("\n", timeout=120)[0] == "b'before' b'after'\n"
+
+
+OTHER_LIBRARY = """
+import os, sys, grpc, raftstate
+store = raftstate.connect(sys.argv[1], timeout=30)
+channel = grpc.insecure_channel(store.endpoints[0], [("grpc.enable_http_proxy", 0)])
+grpc.channel_ready_future(channel).result()
+if os.fork():
+    sys.exit(os.wait()[1] != 0)
+print(store.put("k", b"child").revision > 0, flush=True)
+os._exit(0)
+"""
+
+
+@pytest.mark.gate
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells the names of threads")
+def test_a_child_goes_on_when_another_library_has_used_grpc_in_the_parent(tmp_path):
+    with LocalCluster(tmp_path, nodes=1, port=0) as cluster:
+        assert run(OTHER_LIBRARY, cluster.url) == ["True"]
+
+
+CLOSED_DAEMON = """
+import os, sys, raftstate
+os.chdir(sys.argv[1])
+os.environ.update(RAFTSTATE_TOKEN_FILE="token", RAFTSTATE_KEYS_FILE="keys")
+store = raftstate.connect(open("url").read(), tls=os.path.abspath("certs/n1"), timeout=60)
+store.put("k", b"parent")
+if os.fork():
+    sys.exit(os.wait()[1] != 0)
+os.chdir("/")
+with store.watch("k") as watch:
+    store.put("k", store.get("k").value + b", child")
+    print(watch.next(60).value)
+"""
+
+
+@pytest.mark.gate
+def test_a_daemon_keeps_its_certificates_token_and_keys_in_another_directory(tmp_path):
+    certs.init(tmp_path / "certs")
+    certs.issue("n1", ["127.0.0.1"], tmp_path / "certs")
+    (tmp_path / "token").write_text("any")
+    (tmp_path / "keys").write_text(new_master_key("first"))
+    (tmp_path / "keys").chmod(0o600)
+    with LocalCluster(tmp_path / "c", nodes=1, port=0, tls=tmp_path / "certs" / "n1") as cluster:
+        (tmp_path / "url").write_text(cluster.endpoints[0])
+        assert run(CLOSED_DAEMON, str(tmp_path)) == ["b'parent, child'"]
+
+
+DJANGO = """
+import os, signal, sys, threading, raftstate
+from django.conf import settings
+from raftstate.integrations import django_client
+settings.configure(RAFTSTATE={"URL": sys.argv[1]})
+connect, connecting = raftstate.connect, threading.Event()
+raftstate.connect = lambda **options: (connecting.set(), threading.Event().wait())
+threading.Thread(target=django_client.client, daemon=True).start()
+connecting.wait()
+raftstate.connect = connect
+if os.fork():
+    sys.exit(os.wait()[1] != 0)
+signal.alarm(30)
+print(django_client.client().get("k"))
+"""
+
+
+@pytest.mark.gate
+def test_a_child_gets_django_s_client_while_a_thread_of_the_parent_connects(tmp_path):
+    pytest.importorskip("django")
+    assert run(DJANGO, f"embedded:{tmp_path}") == ["None"]
