@@ -37,6 +37,10 @@ def eio() -> lmdb.Error:
     return error
 
 
+def no_file(path: Path, *arguments: object) -> None:
+    raise OSError(errno.EIO, "Input/output error")
+
+
 def retried(call: Callable[[], Any]) -> Any:
     """Repeat a call until the node is back."""
     for _ in range(100):
@@ -77,6 +81,7 @@ def test_after_a_failed_commit_of_the_log_the_node_continues_in_a_copy(
         monkeypatch.setattr(directory, "durable_write", no_marker)
     with raftstate.connect(url, timeout=20) as store:
         store.put("before", b"1")
+        monkeypatch.setattr(Path, "touch", no_file)
         inode = data_file(tmp_path).stat().st_ino
         failing[0] = True
         with contextlib.suppress(RaftstateError):
@@ -112,6 +117,7 @@ def test_after_a_failed_sync_of_the_state_the_node_continues_in_the_next_generat
     monkeypatch.setattr(checkpoint, "durable_write", write_but_no_marker)
     with raftstate.connect(url, timeout=20) as store:
         store.put("before", b"1")
+        monkeypatch.setattr(Path, "touch", no_file)
         failing[0] = True
         number = 0
         while not (tmp_path / "store" / "data" / "state-2").exists():
@@ -224,9 +230,6 @@ def test_no_other_host_goes_on_with_a_file_whose_sync_has_failed(
     async def pause(restarts: Restarts, stop: asyncio.Event) -> None:
         pauses.set()
         await stop.wait()
-
-    def no_file(*arguments: object) -> None:
-        raise OSError(errno.EIO, "Input/output error")
 
     def is_marked() -> bool:
         return (data / ("eio" if part == "log" else "state-1/eio")).exists()
