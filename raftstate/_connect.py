@@ -158,7 +158,7 @@ def _transport(
         return partial(EmbeddedTransport, parsed.endpoints[0])
     if tls is None:
         tls = certificates_for(parsed)
-    certificates = Certificates(Path(tls).expanduser()) if tls else None
+    certificates = Certificates(Path(tls).expanduser().absolute()) if tls else None
     if engine is ETCD:
         from raftstate.engines.etcd import EtcdTransport
 

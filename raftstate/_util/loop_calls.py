@@ -9,7 +9,10 @@ operations, and the only lock that a thread waits for is its own.
 from __future__ import annotations
 
 import asyncio
+import os
+import sys
 import types
+import warnings
 from collections import deque
 from collections.abc import Callable, Coroutine, Generator
 from contextlib import suppress
@@ -17,9 +20,12 @@ from functools import partial
 from threading import Lock
 from typing import Any, Generic, TypeVar
 
-from raftstate.errors import RaftstateError
+from raftstate.errors import FailedPreconditionError, RaftstateError
 
 T = TypeVar("T")
+
+_FOR_UWSGI = "For uWSGI, set `lazy-apps = true` or `py-call-uwsgi-fork-hooks = true`"
+_UNANNOUNCED_FORK = f"this process was forked with the store open, without Python's handlers. {_FOR_UWSGI}"
 
 
 class Outcome(Generic[T]):
@@ -165,6 +171,14 @@ class Call(Outcome[T]):
             self.task.cancel()
 
 
+def _warn_before_uwsgi_forks() -> None:
+    """A worker that is forked while the store's thread has the interpreter hangs before it can say why."""
+    uwsgi = sys.modules.get("uwsgi")
+    with suppress(AttributeError):  # this is no uWSGI
+        if uwsgi and not (uwsgi.worker_id() or uwsgi.mule_id() or "py-call-uwsgi-fork-hooks" in uwsgi.opt):
+            warnings.warn(f"the store was opened before uWSGI forks its workers. {_FOR_UWSGI}", stacklevel=1)
+
+
 class CallQueue:
     """The entrance for other threads to an event loop.
 
@@ -177,11 +191,21 @@ class CallQueue:
         self._loop = loop
         self._why_closed = why_closed
         self._is_closed = False
+        self._pid = os.getpid()
+        _warn_before_uwsgi_forks()
         self._begun: set[Call[Any]] = set()
         """Keeps references, because a loop does not protect its tasks from garbage collection."""
 
+    @property
+    def is_inherited(self) -> bool:
+        """Whether the loop's thread is in a parent process, which has forked without telling Python."""
+        return self._pid != os.getpid()
+
     def begin(self, call: Call[Any]) -> None:
-        """Run a call on the loop. If the entrance is closed, the call fails."""
+        """Run a call on the loop. If the entrance is closed or inherited, the call fails."""
+        if self.is_inherited:
+            call.give_up(FailedPreconditionError(_UNANNOUNCED_FORK))
+            return
         call.post(self._loop, partial(self._begin, call))
         if self._is_closed:
             call.give_up(self._why_closed())

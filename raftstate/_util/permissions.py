@@ -122,7 +122,7 @@ def require_access(folder: Path, *, write: bool = True) -> None:
     found = nearest.stat()
     user, owner = _name(os.getuid()), _name(found.st_uid)
     if user == owner:
-        advice = f"allow it by `chmod u+rwx {nearest}`"
+        advice = f"allow it by `chmod {'-R u+rwX' if nearest == folder else 'u+rwx'} {nearest}`"
     elif nearest == folder and found.st_uid == 0:
         advice = f"make {user} the owner, as root: `chown -R {user} {folder}`"
     elif nearest == folder:  # a node of that user may work there, and would lose its rights

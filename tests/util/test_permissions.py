@@ -104,7 +104,7 @@ def test_the_error_about_missing_rights_names_the_folder_and_the_remedy(
     folder = tmp_path / "n"
     folder.mkdir(mode)
     with pytest.raises(
-        FailedPreconditionError, match=f"{said} {folder} .*: allow it by `chmod u.rwx {folder}`"
+        FailedPreconditionError, match=f"{said} {folder} .*: allow it by `chmod -R u.rwX {folder}`"
     ):
         require_access(folder, write=write)
 

@@ -25,8 +25,8 @@ UrlOption = Annotated[
         envvar="RAFTSTATE_URL",
         help="The cluster: \\[raftstate://]host:port,host:port,... Add ?cluster=ID to ignore nodes of"
         " other clusters (`raftstate status` shows the id), and ?tls=DIR to use TLS with the certificates in"
-        " DIR, which RAFTSTATE_TLS can name, too. embedded:DIR: a store in a directory, with one"
-        " node in this process. etcd://host:port,host:port,...: an etcd.",
+        " DIR, which RAFTSTATE_TLS can name, too. embedded:DIR: a store in a directory, which"
+        " processes can share. etcd://host:port,host:port,...: an etcd.",
         show_default="the three nodes of `raftstate dev`",
     ),
 ]

@@ -151,8 +151,9 @@ def share_thread() -> ClusterThread:
 
 def _end_all() -> None:
     for thread in list(_threads.running):
-        thread.begin(Call(thread.end()))
-        thread.ended.result()
+        if not thread._call_queue.is_inherited:
+            thread.begin(Call(thread.end()))
+            thread.ended.result()
 
 
 at_end(_end_all)

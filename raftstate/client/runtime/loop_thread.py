@@ -14,7 +14,7 @@ from raftstate._util.threads import on_own_thread
 from raftstate.client.async_client import AsyncClient
 from raftstate.client.runtime import fork
 from raftstate.client.runtime.cluster_thread import DRAIN_S, drain
-from raftstate.errors import ClosedError
+from raftstate.errors import ClosedError, FailedPreconditionError
 
 
 class SharedLoop(Protocol):
@@ -57,7 +57,8 @@ class LoopThread:
             return
         leaving = Call(self._leave(client))
         self._begin_to_leave(leaving)
-        with suppress(ClosedError):  # the loop has already ended, because the process is ending
+        # The loop has already ended, because the process is ending; or it is a parent's.
+        with suppress(ClosedError, FailedPreconditionError):
             if leaving.result():
                 self._loop.ended.result()
 

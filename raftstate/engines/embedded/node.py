@@ -440,7 +440,7 @@ def _of_several(folder: Path, voters: int) -> FailedPreconditionError:
 
 def _stop_all() -> None:
     """At the end of the process, take a checkpoint and write the marker of a clean stop."""
-    nodes = list(_nodes.open.values())
+    nodes = [node for node in list(_nodes.open.values()) if not node._call_queue.is_inherited]
     for node in nodes:
         node.end()
     for node in nodes:

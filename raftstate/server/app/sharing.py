@@ -61,6 +61,7 @@ async def take_directory(settings: NodeSettings, unless: str | None = None) -> D
             return None
         if refusal or loop.time() >= end:
             return _lock(settings)  # its error names the host
+        await asyncio.sleep(_POLL_S)
     return directory
 
 

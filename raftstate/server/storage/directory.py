@@ -34,11 +34,13 @@ from raftstate._util.mounts import is_remote
 from raftstate._util.permissions import FILE_MODE, entries, make_folder, require_access, shut_out_others
 from raftstate.errors import DataLossError, FailedPreconditionError, WrongClusterError
 from raftstate.server.storage.files import (
+    check_held,
     disk_errors,
     disk_failure,
     durable_remove,
     durable_write,
     fsync_directory,
+    held,
     marked_anyway,
     read_if_there,
     remove,
@@ -102,6 +104,7 @@ class DataDirectory:
         self._lock = lock
         self.listener: socket.socket | None = None
         """The socket, after `share`."""
+        held[path] = path.stat()
 
     @classmethod
     def create(
@@ -195,8 +198,9 @@ class DataDirectory:
         if is_remote(self.path):
             return
         with suppress(OSError):
-            self.listener = unix_socket.listen(self.path / SOCKET)
-            leave_to_parent(self.listener)
+            with _not_forking:
+                self.listener = unix_socket.listen(self.path / SOCKET)
+                leave_to_parent(self.listener)
             (self.path / SOCKET).chmod(FILE_MODE)
             if os.geteuid() == 0:  # the directory's owner must get in, too
                 os.chown(self.path / SOCKET, self.path.stat().st_uid, -1, follow_symlinks=False)
@@ -209,7 +213,9 @@ class DataDirectory:
         if self.listener is not None:
             self.listener.close()
         with suppress(OSError):  # the next holder replaces it
+            check_held(self.path / SOCKET)
             (self.path / SOCKET).unlink()
+        held.pop(self.path, None)
         _unlock(lock)
 
 
@@ -224,7 +230,7 @@ def holder_of(path: Path) -> str:
 _locks: set[_Lock] = set()
 """The locks that this process holds."""
 _not_forking = threading.RLock()
-"""Held while a lock's descriptor is open but not in `_locks`, where a forked child would miss it."""
+"""Held while the lock or the socket is open but not recorded yet, when a forked child would keep it."""
 
 
 def _unlock(lock: _Lock) -> None:
@@ -239,6 +245,7 @@ def _in_child() -> None:
     """A forked child must not keep the lock when its parent has died."""
     while _locks:
         os.close(_locks.pop().descriptor)
+    held.clear()
     _not_forking.release()
 
 
@@ -304,6 +311,8 @@ def _take_lock(path: Path) -> _Lock:
         _locks.add(lock)
     try:
         fcntl.flock(lock.descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        if unix_socket.is_listening(path / SOCKET):  # somebody has deleted the file that its holder locked
+            raise BlockingIOError(errno.EWOULDBLOCK, "in use")
         pid = f"{os.getpid()}\n".encode()
         os.pwrite(lock.descriptor, pid, 0)
         os.ftruncate(lock.descriptor, len(pid))

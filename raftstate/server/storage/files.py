@@ -84,6 +84,19 @@ def is_full(error: BaseException) -> bool:
     return isinstance(error, StorageError) and error.detail.get("errno") in FULL
 
 
+held: dict[Path, os.stat_result] = {}
+"""The data directories that this process has locked."""
+
+
+def check_held(path: Path) -> None:
+    """Raise `OSError` if the locked directory of a file is no longer at its path. Another store may be there
+    now, which this node's files would destroy.
+    """
+    for folder in path.parents:
+        if (locked := held.get(folder)) is not None and not os.path.samestat(locked, folder.stat()):
+            raise OSError(errno.ESTALE, f"{folder} was deleted or moved while it was open")
+
+
 def fsync_directory(path: Path) -> None:
     """Make the names in a directory durable, after files were created, renamed or removed.
 
@@ -103,6 +116,7 @@ def durable_write(path: Path, content: bytes) -> None:
     """
     fresh = path.with_name(path.name + ".new")
     with disk_errors("writing a file", path):
+        check_held(path)
         with open(fresh, "wb", opener=opener) as file:
             file.write(content)
             file.flush()
@@ -140,6 +154,7 @@ def remove(path: Path) -> None:
     removed.
     """
     with disk_errors("removing a file", path):
+        check_held(path)
         if path.is_dir() and not path.is_symlink():
             shutil.rmtree(path)
         else:
