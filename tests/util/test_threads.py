@@ -94,4 +94,5 @@ def test_the_store_uses_no_thread_pools_that_python_closes_with_the_main_thread(
     others = re.compile(r"ThreadPoolExecutor\(|asyncio\.to_thread\((?!\))|run_in_executor\(None")
     # Adapters may use such pools: there, the threads of the framework's event loop wait for the store.
     paths = [path for path in SOURCE.rglob("*.py") if "integrations" not in path.parts]
-    assert [path.name for path in paths if others.search(path.read_text())] == []
+    # So may a sync follower that a web server's event loop reads.
+    assert [path.name for path in paths if others.search(path.read_text())] == ["follow.py"]
