@@ -107,7 +107,8 @@ def _die_with_parent() -> None:
 
     def wait() -> None:
         os.read(lifeline, 1)
-        os.killpg(0, signal.SIGKILL)
+        if sys.platform != "win32":
+            os.killpg(0, signal.SIGKILL)
 
     threading.Thread(target=wait, name="raftstate-lifeline", daemon=True).start()
 
