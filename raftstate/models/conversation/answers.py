@@ -128,7 +128,8 @@ class AsyncAnswer:
 
         Raises:
             ConflictError: the question no longer waits, or this writer has lost it.
-            InvalidArgumentError: the part is of another kind, or the answer is too long for a message.
+            InvalidArgumentError: the part is of another kind or reports a failure, or the answer is too long
+                for a message.
         """
         self._check_open()
         assert self._flushing is not None
@@ -157,6 +158,7 @@ class AsyncAnswer:
 
         Raises:
             ConflictError: the question no longer waits, or this writer has lost it. Nothing was stored.
+            InvalidArgumentError: without `content`: the stream has failed or ended early. Nothing was stored.
         """
         self._check_open()
         await self._stop()

@@ -2,23 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable, Iterator
+from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 from typing import Any, NamedTuple
-
-import msgspec
 
 from raftstate.models.base.log.log import Log
 from raftstate.models.base.log.rows import LogHead
 from raftstate.models.codec.migrations import Migrations
+from raftstate.models.conversation.items import are_items, as_input, is_from_model, waits_for_program, without_items
 from raftstate.models.conversation.messages import Message, message_of
 from raftstate.models.conversation.notes import Summary
-from raftstate.models.conversation.tool_calls import is_answer, is_instruction, repair
+from raftstate.models.conversation.tool_calls import field_of, is_answer, is_instruction, repair
 
 SUMMARY_BEGINS = "A summary of our conversation so far:\n\n"
-_CHARACTERS_PER_TOKEN = 4
-_IMAGE_TOKENS = 1_600
-"""Roughly the cost of the largest images. It does not depend on the size of their data."""
 
 
 class Context(NamedTuple):
@@ -33,6 +29,7 @@ class Context(NamedTuple):
         count: returns the number of tokens of a content.
         migrations: bring contents up to date.
         timeout: seconds for each request to the store.
+        as_items: return items of the Responses API, whatever form the messages have.
     """
 
     log: Log
@@ -43,6 +40,7 @@ class Context(NamedTuple):
     count: Callable[[Any], int]
     migrations: Migrations | None
     timeout: float | None
+    as_items: bool
 
     async def choose(self, summary: Summary | None) -> list[Any]:
         """Return the contents for a model. Raises ConflictError if the conversation was erased meanwhile."""
@@ -61,24 +59,36 @@ class Context(NamedTuple):
         left_tokens = self.max_tokens - sum(map(count, begin))
         left_out = set() if self.asked is None else self.waiting - self.asked
         chosen: list[Message] = []
+        before: Any = None
+        """The newest message that is cut off."""
         async with aclosing(self._backwards(position)) as messages:
             async for message in messages:
                 if message.id not in left_out:
                     left_tokens -= count(message.content)
                     if left_tokens < 0:
+                        before = message.content
                         break
                     chosen.append(message)
         chosen.reverse()
-        if chosen and is_answer(chosen[-1].content):
+        if chosen and is_answer(chosen[-1].content) and not waits_for_program(chosen[-1].content):
             # A question that arrived while another was being answered comes before that answer.
             chosen.sort(key=lambda message: message.id in self.waiting)
         contents = [message.content for message in chosen]
         is_whole = left_tokens >= 0
+        as_items = self.as_items or are_items([*begin, before, *contents])
+        if not as_items:
+            contents = [*map(without_items, contents)]
+        mend = as_input if as_items else repair
         while is_whole or contents:
-            context = repair(begin + contents) if is_whole else begin + repair(contents)
-            if context == begin + contents or sum(map(count, context)) <= self.max_tokens:
-                return context
-            is_whole, contents = False, contents[1:]
+            # The Responses API refuses an item without the reasoning that came before it.
+            if not (as_items and field_of(before, "type") and is_from_model(before) and _has_id(contents[0])):
+                rest = mend(contents)
+                if not rest and not is_whole:
+                    break
+                context = mend(begin + contents) if is_whole else mend(begin) + rest
+                if context == begin + contents or sum(map(count, context)) <= self.max_tokens:
+                    return context
+            is_whole, before, contents = False, contents[0] if contents else None, contents[1:]
         return []
 
     async def _backwards(self, position: int) -> AsyncGenerator[Message]:
@@ -109,26 +119,5 @@ class Context(NamedTuple):
         return found
 
 
-def estimate_tokens(content: object) -> int:
-    """Estimate the tokens of a message: one for every four characters of its JSON, and 1,600 for each image
-    in OpenAI's or Anthropic's format.
-    """
-    images = list(_images(content))
-    characters = _characters(content) - sum(map(_characters, images))
-    return characters // _CHARACTERS_PER_TOKEN + 1 + _IMAGE_TOKENS * len(images)
-
-
-def _characters(content: object) -> int:
-    return len(msgspec.json.encode(content, enc_hook=str))
-
-
-def _images(content: object) -> Iterator[object]:
-    """Yield the images in a message, including those in tool results."""
-    if isinstance(content, list):
-        for block in content:
-            yield from _images(block)
-    elif isinstance(content, dict):
-        if content.get("type") in ("image_url", "image"):
-            yield content
-        else:
-            yield from _images(content.get("content"))
+def _has_id(item: Any) -> bool:
+    return is_from_model(item) and bool(field_of(item, "id"))

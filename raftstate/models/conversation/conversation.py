@@ -11,6 +11,7 @@ conversation. `questions` and `notes` have the other rows.
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable
 from typing import Any
 
@@ -31,12 +32,13 @@ from raftstate.models.codec import codec
 from raftstate.models.codec.codec import decode_row
 from raftstate.models.codec.datetimes import real_datetime
 from raftstate.models.conversation.answers import CLAIM_S, AsyncAnswer
-from raftstate.models.conversation.context import Context, estimate_tokens
+from raftstate.models.conversation.context import Context
 from raftstate.models.conversation.follow import follow
 from raftstate.models.conversation.index import ConversationIndex, Label, component
 from raftstate.models.conversation.messages import Message, Version, check_schema, message_of, versions_of
 from raftstate.models.conversation.notes import Summary
 from raftstate.models.conversation.questions import ConversationQuestions
+from raftstate.models.conversation.tokens import estimate_tokens
 from raftstate.protocol.operations import Put
 
 PAGE = 100
@@ -44,6 +46,8 @@ _EDITS_WITH_HEAD_MAX = 3
 """How often an edit tries to write the head and the index row, too. Each message moves them, so the edit of a
 busy conversation would be refused for ever.
 """
+
+log = logging.getLogger("raftstate.models.conversation")
 
 
 class AsyncConversation(ConversationQuestions):
@@ -315,6 +319,8 @@ class AsyncConversation(ConversationQuestions):
         *,
         answers: str | list[str] | None = None,
         count: Callable[[Any], int] = estimate_tokens,
+        strict: bool = False,
+        as_items: bool = False,
         timeout: float | None = None,
     ) -> list[Any]:
         """Return the contents of the last messages that fit into a model's context, in order. System messages
@@ -330,11 +336,17 @@ class AsyncConversation(ConversationQuestions):
             answers: the pending messages that the model is to answer, as for `append`. Other pending messages
                 are left out, so that each gets one answer. None: all are in.
             count: returns the number of tokens in a message's content. The default is a quarter of its
-                characters, plus 1,600 for each image.
+                characters, plus 1,600 for an image, 2,000 for a sound or video, and 3,000 for a PDF's page.
+            strict: raise an error in place of the warning that no message fits.
+            as_items: return items of OpenAI's Responses API. That also happens if the messages show that they
+                are meant for it.
             timeout: seconds for each request to the store.
 
         Returns:
-            The contents. The list is empty if not even the last message fits.
+            The contents. If not even the last message fits, the list is empty, and a warning is logged.
+
+        Raises:
+            OutOfRangeError: with `strict`, not even the last message fits.
         """
         check_whole(max_tokens, "max_tokens", 0)
         asked = None if answers is None else {answers} if isinstance(answers, str) else {*answers}
@@ -351,11 +363,21 @@ class AsyncConversation(ConversationQuestions):
                     self._waiting(revision, timeout), self._notes(head).summary(head.length, timeout)
                 )
                 context = Context(
-                    self._log, head, waiting, asked, max_tokens, count, self._migrations, timeout
+                    self._log, head, waiting, asked, max_tokens, count, self._migrations, timeout, as_items
                 )
-                return await context.choose(summary)
+                chosen = await context.choose(summary)
+                break
             except (ConflictError, OutOfRangeError):
                 continue  # erased meanwhile
+        if not chosen:
+            problem = (
+                f"the context of {self._what} is empty: its last message does not fit into {max_tokens:,}"
+                " tokens with the system messages and its tool call, or says nothing. Allow more tokens"
+            )
+            if strict:
+                raise OutOfRangeError(problem, field="max_tokens")
+            log.warning("%s", problem)
+        return chosen
 
     async def fork(
         self,

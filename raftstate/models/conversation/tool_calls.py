@@ -6,16 +6,19 @@ is too old for the context. Many also refuse an empty answer, which remains if a
 Two formats are known; other messages stay unchanged:
 
     OpenAI's      "tool_calls" of the assistant's message, each answered by a message of the role "tool"
-                  (chat completions; items of the Responses API stay as they are)
+                  (chat completions; `items` repairs those of the Responses API)
     Anthropic's   blocks "tool_use" of the assistant, answered by blocks "tool_result" of the user
 """
 
 from __future__ import annotations
 
+import json
 from typing import Any, NamedTuple
 
 NO_RESULT = "There is no result: the call was interrupted."
 LEFT_OUT = "Earlier messages, if there were any, are left out."
+_THOUGHTS = ("reasoning", "reasoning_content", "reasoning_details", "thinking", "redacted_thinking")
+"""Fields and blocks that are no answer by themselves."""
 
 
 class _Calls:
@@ -24,10 +27,10 @@ class _Calls:
     """
 
     def __init__(self, message: Any) -> None:
-        calls = _get(message, "tool_calls")
+        calls = field_of(message, "tool_calls")
         self.are_blocks = not isinstance(calls, list) or not calls
-        calls = _blocks(message, "tool_use") if self.are_blocks else calls
-        self.open = [id for call in calls if isinstance(id := _get(call, "id"), str)]
+        calls = blocks_in(message, "tool_use") if self.are_blocks else calls
+        self.open = [id for call in calls if isinstance(id := field_of(call, "id"), str)]
         self.results: list[Any] = []
 
     def close(self) -> list[Any]:
@@ -49,12 +52,12 @@ class _Parts(NamedTuple):
 
 def repair(messages: list[Any]) -> list[Any]:
     """Return the messages with exactly one result right after each tool call, and no other results. Empty
-    assistant messages are left out.
+    messages and blocks are left out.
 
     If the assistant would speak first, a short user message is added at the beginning, because some providers
     require that.
     """
-    parts = [_take_apart(message) for message in messages]
+    parts = [_take_apart(_with_valid_calls(kept)) for each in messages for kept in without_empty(each)]
     kept: list[tuple[Any, _Calls]] = []
     waiting: dict[str, _Calls] = {}
     for rest, results in parts:
@@ -62,43 +65,104 @@ def repair(messages: list[Any]) -> list[Any]:
             if isinstance(id, str) and (calls := waiting.get(id)) and id in calls.open:
                 calls.open.remove(id)
                 calls.results.append(result)
-        for message in filter(_says_something, rest):
+        for message in rest:
             calls = _Calls(message)
             waiting |= dict.fromkeys(calls.open, calls)
             kept.append((message, calls))
     repaired = _put_together(kept)
-    if repaired and _get(repaired[0], "role") == "assistant":
+    if repaired and field_of(repaired[0], "role") == "assistant":
         repaired.insert(0, {"role": "user", "content": LEFT_OUT})
     return repaired
 
 
 def is_instruction(message: Any) -> bool:
     """Return whether a message tells the model how to behave: a system message, or a developer's."""
-    return _get(message, "role") in ("system", "developer")
+    return field_of(message, "role") in ("system", "developer")
 
 
 def is_answer(message: Any) -> bool:
     """Return whether a message is a final answer of the assistant, without tool calls."""
-    return _get(message, "role") == "assistant" and not _Calls(message).open
+    return field_of(message, "role") == "assistant" and not _Calls(message).open
 
 
-def _says_something(message: Any) -> bool:
-    if _get(message, "role") != "assistant":
-        return True
-    return any(value for field, value in message.items() if field not in ("role", "content")) or any(
-        _get(block, "type") != "text" or _get(block, "text") for block in _as_blocks(message.get("content"))
+def without_empty(message: Any) -> list[Any]:
+    """Return a list with the message without its empty blocks; an empty list if it then says nothing."""
+    role = field_of(message, "role")
+    if role is None:
+        return [message]
+    message = _without_empty_blocks(message)
+    content = message.get("content")
+    if role == "tool":
+        return [message if content or "content" not in message else {**message, "content": ""}]
+    is_blank = content == [] or (isinstance(content, str) and not content.strip())
+    if role != "assistant":
+        return [] if is_blank and message.keys() <= {"role", "content", "type", "name"} else [message]
+    has_more = any(
+        value
+        for field, value in message.items()
+        if field not in ("role", "content", "type", "id", "status", "name", "phase", *_THOUGHTS)
     )
+    if not is_blank and any(field_of(block, "type") not in _THOUGHTS for block in _as_blocks(content)):
+        return [message]
+    return [{**message, "content": None} if content == [] else message] if has_more else []
+
+
+def _without_empty_blocks(holder: dict[str, Any]) -> dict[str, Any]:
+    content = holder.get("content")
+    if not isinstance(content, list):
+        return holder
+    kept = [
+        _without_empty_blocks(block) if field_of(block, "type") == "tool_result" else block
+        for block in content
+        if field_of(block, "type") not in ("text", "input_text", "output_text")
+        or str(block.get("text") or "").strip()
+        or block.get("extras")  # LangChain has Gemini's signature there
+    ]
+    return {**holder, "content": kept}
+
+
+def valid_arguments(arguments: Any) -> Any:
+    """Return the arguments of a call, or "{}" if they are no JSON. Strict providers would refuse each later
+    request.
+    """
+    if isinstance(arguments, str):
+        try:
+            json.loads(arguments)
+        except (ValueError, RecursionError):
+            return "{}"
+    return arguments
+
+
+def _with_valid_calls(message: Any) -> Any:
+    if field_of(message, "role") != "assistant":
+        return message
+    message = dict(message)
+    calls = message.get("tool_calls", ())
+    if calls is None or calls == []:
+        del message["tool_calls"]
+    elif isinstance(calls, list):
+        message["tool_calls"] = [*map(_valid_call, calls)]
+    if (sound := field_of(message.get("audio"), "id")) is not None:  # the provider has kept the sound
+        message["audio"] = {"id": sound}
+    return message
+
+
+def _valid_call(call: Any) -> Any:
+    function = field_of(call, "function")
+    if field_of(function, "arguments") is None:
+        return call
+    return {**call, "function": {**function, "arguments": valid_arguments(function["arguments"])}}
 
 
 def _take_apart(message: Any) -> _Parts:
-    if _get(message, "role") == "tool":
-        return _Parts([], [(_get(message, "tool_call_id"), message)])
-    results = _blocks(message, "tool_result")
+    if field_of(message, "role") == "tool":
+        return _Parts([], [(field_of(message, "tool_call_id"), message)])
+    results = blocks_in(message, "tool_result")
     if not results:
         return _Parts([message], [])
     others = [block for block in message["content"] if block not in results]
     rest = [{**message, "content": others}] if others else []
-    return _Parts(rest, [(_get(block, "tool_use_id"), block) for block in results])
+    return _Parts(rest, [(field_of(block, "tool_use_id"), block) for block in results])
 
 
 def _put_together(kept: list[tuple[Any, _Calls]]) -> list[Any]:
@@ -106,7 +170,7 @@ def _put_together(kept: list[tuple[Any, _Calls]]) -> list[Any]:
     blocks: list[Any] = []
     """Results for the last message's calls. The next user message begins with them."""
     for message, calls in kept:
-        if blocks and _get(message, "role") == "user":
+        if blocks and field_of(message, "role") == "user":
             messages[-1] = {**message, "content": blocks + _as_blocks(message.get("content"))}
         else:
             messages.append(message)
@@ -116,13 +180,15 @@ def _put_together(kept: list[tuple[Any, _Calls]]) -> list[Any]:
     return messages
 
 
-def _get(message: Any, field: str) -> Any:
+def field_of(message: Any, field: str) -> Any:
+    """Return a field of a message or a block, which may be any plain data; None: it has none."""
     return message.get(field) if isinstance(message, dict) else None
 
 
-def _blocks(message: Any, kind: str) -> list[Any]:
-    content = _get(message, "content")
-    return [block for block in content if _get(block, "type") == kind] if isinstance(content, list) else []
+def blocks_in(message: Any, kind: str) -> list[Any]:
+    """Return a message's blocks of one type."""
+    content = field_of(message, "content")
+    return [block for block in content if field_of(block, "type") == kind] if isinstance(content, list) else []
 
 
 def _as_blocks(content: Any) -> list[Any]:

@@ -23,7 +23,7 @@ from raftstate.models.base.filters import Period, wanted_metadata
 from raftstate.models.base.records import id_component
 from raftstate.models.base.store import Store
 from raftstate.models.base.ttl import Keep, keep_ms_of
-from raftstate.models.conversation.context import estimate_tokens
+from raftstate.models.conversation.tokens import estimate_tokens
 from raftstate.models.memory import index
 from raftstate.models.memory.calls import CHARACTERS_MAX, EMBED_BATCH_SIZE, Caller, Embed
 from raftstate.models.memory.index import Query

@@ -17,7 +17,7 @@ import pytest
 import raftstate
 from raftstate.models import AsyncConversation, Edit, Message
 from raftstate.models.base import scan
-from raftstate.models.conversation.context import estimate_tokens
+from raftstate.models.conversation.tokens import estimate_tokens
 from raftstate.models.conversation.tool_calls import LEFT_OUT, NO_RESULT
 from raftstate.server.machine.commands import budget
 from tests.models.memory_store import MemoryStore, StoppedError

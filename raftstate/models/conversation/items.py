@@ -1,0 +1,183 @@
+"""Makes the input of OpenAI's Responses API, which is a list of items.
+
+A conversation may hold both items and messages of chat completions, because a streamed answer is stored as
+such a message. The API refuses a call without an output, an output without a call, and reasoning without the
+item that it led to.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from raftstate.models.conversation.tool_calls import (
+    LEFT_OUT,
+    NO_RESULT,
+    blocks_in,
+    field_of,
+    valid_arguments,
+    without_empty,
+)
+
+ITEMS = "response_items"
+"""The field of a streamed answer that has the items of its response."""
+
+_PARTS = ("input_text", "input_image", "input_file", "output_text")
+_OTHERS_PARTS = ("image_url", "file", "image", "document", "tool_use", "tool_result", "thinking")
+_NEVER_NULL = ("id", "status", "content", "encrypted_content")
+"""The SDK's objects have None for these, and the API refuses that."""
+_INTERRUPTED: dict[str, dict[str, Any] | None] = {
+    "function_call": {"output": NO_RESULT},
+    "custom_tool_call": {"output": NO_RESULT},
+    "apply_patch_call": {"status": "failed", "output": NO_RESULT},
+    "shell_call": {"output": [{"stdout": "", "stderr": NO_RESULT, "outcome": {"type": "timeout"}}]},
+    "computer_call": None,
+    "local_shell_call": None,
+    "tool_search_call": None,
+}
+"""The calls that a program must answer, and the output for one that it has not; None: the call is left out."""
+
+
+def are_items(messages: list[Any]) -> bool:
+    """Return whether these messages are meant for the Responses API. What the program has written decides."""
+    if any(_is_item(each) or any(blocks_in(each, kind) for kind in _PARTS) for each in messages):
+        return True
+    return any(field_of(each, ITEMS) for each in messages) and not any(
+        field_of(each, "role") == "tool" or any(blocks_in(each, kind) for kind in _OTHERS_PARTS)
+        for each in messages
+    )
+
+
+def without_items(message: Any) -> Any:
+    """Return a message for another API."""
+    if not field_of(message, ITEMS):
+        return message
+    return {field: value for field, value in message.items() if field != ITEMS}
+
+
+def is_from_model(item: Any) -> bool:
+    """Return whether a model has written an item or a message."""
+    return field_of(item, "role") == "assistant" or (
+        _is_item(item) and "role" not in item and _answered_by(item) is None
+    )
+
+
+def waits_for_program(message: Any) -> bool:
+    """Return whether a streamed answer ends with a call, or with a request for an approval."""
+    items = field_of(message, ITEMS)
+    return isinstance(items, list) and field_of(items[-1] if items else None, "type") in (
+        *_INTERRUPTED,
+        "mcp_approval_request",
+    )
+
+
+def as_input(messages: list[Any]) -> list[Any]:
+    """Return messages as items, with exactly one output for each call, and no other outputs."""
+    turns: list[tuple[list[Any], list[Any]]] = []
+    """Items that belong together, and the outputs that must follow them."""
+    open_calls: dict[str, tuple[Any, int]] = {}
+    unanswered: list[tuple[Any, int]] = []
+    is_same_turn = False
+    for message in messages:
+        items = _items_of(message)
+        for item in items:
+            if (id := _answered_by(item)) is not None:
+                if (call := open_calls.pop(id, None)) is not None:
+                    is_own = bool(field_of(message, ITEMS))  # the provider has run the tool
+                    (turns[-1][0] if is_own and turns else turns[call[1]][1]).append(item)
+                    is_same_turn = is_same_turn and is_own
+                continue
+            if not (is_same_turn and is_from_model(item)):
+                turns.append(([], []))
+            turns[-1][0].append(item)
+            is_same_turn = is_from_model(item)
+            if (id := _call_id(item)) is not None and not _has_run(item, items):
+                unanswered += [open_calls[id]] if id in open_calls else []
+                open_calls[id] = item, len(turns) - 1
+    for item, turn in [*unanswered, *open_calls.values()]:
+        if (output := _INTERRUPTED.get(kind := item["type"])) is not None:
+            turns[turn][1].append({"type": f"{kind}_output", "call_id": item["call_id"], **output})
+        elif kind in _INTERRUPTED:
+            turns[turn][0].remove(item)
+    for written, _ in turns:
+        while written and field_of(written[-1], "type") == "reasoning":
+            written.pop()
+    items = [item for written, outputs in turns for item in written + outputs]
+    return [{"role": "user", "content": LEFT_OUT}, *items] if items and is_from_model(items[0]) else items
+
+
+def _is_item(message: Any) -> bool:
+    kind = field_of(message, "type")
+    if not isinstance(kind, str):
+        return False
+    if "role" in message:
+        return kind == "message" and str(message.get("id", "")).startswith("msg") and "status" in message
+    is_reasoning = kind == "reasoning" and "summary" in message
+    return is_reasoning or "call_id" in message or kind.endswith(("_call", "_call_output")) or kind[:4] == "mcp_"
+
+
+def _call_id(item: Any) -> str | None:
+    id = field_of(item, "id" if field_of(item, "type") == "mcp_approval_request" else "call_id")
+    return id if isinstance(id, str) and "type" in item else None
+
+
+def _answered_by(item: Any) -> str | None:
+    """Return the id of the call whose output an item is; None: it is no output."""
+    kind, id = field_of(item, "type"), None
+    if kind == "mcp_approval_response":
+        id = item.get("approval_request_id")
+    elif isinstance(kind, str) and kind.endswith("_output"):
+        id = item.get("call_id") or (item.get("id") if kind == "local_shell_call_output" else None)
+    return id if isinstance(id, str) else None
+
+
+def _has_run(call: dict[str, Any], response: list[Any]) -> bool:
+    """Return whether the provider has run a call without showing its output, as xAI does for searches."""
+    return call["type"] == "custom_tool_call" and field_of(response[-1], "type") == "message"
+
+
+def _items_of(message: Any) -> list[Any]:
+    if not isinstance(message, dict):
+        return [message]
+    if message.get(ITEMS):
+        items = message[ITEMS]
+    elif message.get("role") == "tool":
+        output = _content(message.get("content") or "")
+        items = [{"type": "function_call_output", "call_id": message.get("tool_call_id"), "output": output}]
+    elif "role" in message and "type" not in message:
+        calls = message.get("tool_calls")
+        said = {"role": message["role"], "content": _content(message.get("content") or "")}
+        if message["role"] == "assistant" and isinstance(said["content"], list):
+            said["content"] = "".join(field_of(part, "text") or "" for part in said["content"])
+        said |= {"phase": message["phase"]} if "phase" in message else {}
+        items = [said, *map(_call, calls if isinstance(calls, list) else ())]
+    else:
+        items = [message]
+    return [_accepted(kept) for item in items for kept in without_empty(item)]
+
+
+def _accepted(item: dict[str, Any]) -> dict[str, Any]:
+    item = {field: value for field, value in item.items() if value is not None or field not in _NEVER_NULL}
+    if item.get("type") == "function_call":
+        item["arguments"] = valid_arguments(item.get("arguments"))
+    return item
+
+
+def _call(call: Any) -> dict[str, Any]:
+    if custom := field_of(call, "custom"):
+        return {"type": "custom_tool_call", "call_id": call.get("id"), **custom}
+    return {"type": "function_call", "call_id": field_of(call, "id"), **(field_of(call, "function") or {})}
+
+
+def _content(content: Any) -> Any:
+    return [*map(_part, content)] if isinstance(content, list) else content
+
+
+def _part(part: Any) -> Any:
+    match part:
+        case {"type": "text", "text": text}:
+            return {"type": "input_text", "text": text}
+        case {"type": "image_url", "image_url": {"url": url} as image}:
+            return {"type": "input_image", "image_url": url, "detail": image.get("detail", "auto")}
+        case {"type": "file", "file": dict(file)}:
+            return {"type": "input_file", **file}
+    return part

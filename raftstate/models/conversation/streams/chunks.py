@@ -1,0 +1,126 @@
+"""What all providers' streams need: reading chunks, and merging their fields."""
+
+from __future__ import annotations
+
+import json
+from base64 import b64decode, b64encode
+from typing import Any
+
+from raftstate.errors import InvalidArgumentError
+
+_LABELS = frozenset({"id", "call_id", "type", "name", "format", "status", "phase", "mime_type", "model"})
+"""Each chunk may repeat these fields, while other texts come in parts."""
+_GROWING = frozenset({"text", "thinking", "reasoning", "summary", "signature"})
+"""An entry of a list that has one of these fields may continue the entry before it."""
+
+
+class Assembler:
+    """Collects the chunks of one provider."""
+
+    is_open = False
+    """Whether a stream has begun, and has not ended yet."""
+
+    def add(self, kind: str, chunk: Any) -> str:
+        """Take a chunk whose type is `kind`, and return the text that it adds."""
+        raise NotImplementedError
+
+    def fields(self, text: str, before: str, after: str) -> dict[str, Any]:
+        """Return what the message has beyond its plain `text`. Raises InvalidArgumentError.
+
+        `before` and `after` are the parts of the text that came from no chunk.
+        """
+        raise NotImplementedError
+
+
+def get(chunk: Any, *path: str) -> Any:
+    """Return a field of a dict or an object; None: it has none."""
+    for field in path:
+        chunk = chunk.get(field) if isinstance(chunk, dict) else getattr(chunk, field, None)
+    return chunk
+
+
+def plain(value: Any) -> Any:
+    """Return a copy of a part of a chunk, as the provider has sent it."""
+    if isinstance(value, dict):
+        return {field: plain(each) for field, each in value.items()}
+    if isinstance(value, list | tuple):
+        return [*map(plain, value)]
+    if hasattr(value, "model_dump"):
+        # The SDKs put unknown blocks into the classes of known ones, and Pydantic would warn of that.
+        return value.model_dump(mode="json", by_alias=True, exclude_unset=True, warnings=False)
+    return plain(vars(value)) if hasattr(value, "__dict__") and not isinstance(value, str) else value
+
+
+def merge(whole: dict[str, Any], delta: dict[str, Any]) -> None:
+    """Add the fields of a delta to what came before it."""
+    for field, more in delta.items():
+        old = whole.get(field)
+        if more is None or (old and more == ""):
+            continue
+        if isinstance(old, dict) and isinstance(more, dict):
+            merge(old, more)
+        elif isinstance(old, list) and isinstance(more, list):
+            extend(old, more)
+        elif isinstance(old, str) and isinstance(more, str) and field not in _LABELS:
+            whole[field] = _joined(field, old, more)
+        else:
+            whole[field] = more
+
+
+def _joined(field: str, old: str, more: str) -> str:
+    if "signature" in field and old == more:
+        return old
+    if field == "data" and old.endswith("="):  # each part of a sound is base64 with its own padding
+        return old[:-4] + b64encode(b64decode(old[-4:]) + b64decode(more)).decode()
+    return old + more
+
+
+def extend(entries: list[Any], more: list[Any]) -> None:
+    """Add the entries of a delta to a list."""
+    for entry in more:
+        if entries and _continues(entries[-1], entry):
+            merge(entries[-1], entry)
+        else:
+            entries.append(entry)
+
+
+def _continues(last: Any, entry: Any) -> bool:
+    if not isinstance(last, dict) or not isinstance(entry, dict) or _GROWING.isdisjoint(entry):
+        return False
+    if last.get("signature") and (entry.get("text") or entry.get("thinking")):
+        return False  # a signature ends its block
+    is_same = all(last.get(field) == entry.get(field) for field in ("type", "index"))
+    return is_same and "type" in entry and len({last.get("id"), entry.get("id")} - {None, ""}) < 2
+
+
+def text_block(text: str) -> list[dict[str, Any]]:
+    """Return a list with the block for a text; without one if the text is empty."""
+    return [{"type": "text", "text": text}] if text else []
+
+
+def content_of(blocks: list[dict[str, Any]], before: str, after: str) -> dict[str, Any]:
+    """Return the field "content" as a list of blocks; nothing if the plain text says it all."""
+    filled = [{field for field, value in each.items() if value} for each in blocks]
+    if all(
+        each.get("type") == "text" and fields <= {"type", "text"}
+        for each, fields in zip(blocks, filled, strict=True)
+    ):
+        return {}
+    kept = [each for each, fields in zip(blocks, filled, strict=True) if each.get("type") != "text" or len(fields) > 1]
+    return {"content": text_block(before) + kept + text_block(after)}
+
+
+def parsed_input(text: str) -> Any:
+    """Return the input of a tool call. Raises InvalidArgumentError."""
+    try:
+        return json.loads(text)
+    except ValueError:
+        raise half_call() from None
+
+
+def half_call() -> InvalidArgumentError:
+    """Return the error for a tool call that is not complete."""
+    return InvalidArgumentError(
+        "the stream has ended within the input of a tool call, so the answer is cut off. Ask again, and allow"
+        " more tokens if the model has reached its limit"
+    )
