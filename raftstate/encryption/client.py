@@ -17,6 +17,7 @@ from raftstate.client.connection.transport import Transport
 from raftstate.client.txn import TxnCommand
 from raftstate.client.watch.watch import AsyncWatch
 from raftstate.encryption import comparing, forgetting, reading, writing
+from raftstate.encryption.answers import check_rows
 from raftstate.encryption.keyring import Keyring
 from raftstate.encryption.keys import Keys
 from raftstate.encryption.watching import OpeningWatch
@@ -47,6 +48,17 @@ class _Raw(KvCalls):
 
     def _read(self, *arguments: Any, **named: Any) -> Any:
         return self._client._read(*arguments, **named)
+
+    async def _opened(self, key: bytes, pair: KeyValue | None, timeout: float | None) -> KeyValue | None:
+        check_rows((pair,), key)
+        return pair
+
+    async def _page(
+        self, request: kv_pb2.RangeRequest, timeout: float | None, if_stale: IfStale = "forward"
+    ) -> tuple[RangeResult, common_pb2.ResponseHeader]:
+        page, header = await super()._page(request, timeout, if_stale)
+        check_rows(page.kvs, request.key, request.range_end)
+        return page, header
 
 
 class EncryptingClient(AsyncClient):
@@ -97,7 +109,8 @@ class EncryptingClient(AsyncClient):
 
     # ---- on the way in
 
-    async def _opened(self, pair: KeyValue | None, timeout: float | None) -> KeyValue | None:
+    async def _opened(self, key: bytes, pair: KeyValue | None, timeout: float | None) -> KeyValue | None:
+        check_rows((pair,), key)
         cache = await self.encryption.for_rows(() if pair is None else (pair,), timeout)
         return None if pair is None else cache.open(pair)
 

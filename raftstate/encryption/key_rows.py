@@ -15,7 +15,7 @@ it back as old as the data, while the keys are today's.
 from __future__ import annotations
 
 from os import urandom
-from typing import Literal, TypeVar
+from typing import Literal, TypeVar, get_args
 
 import msgspec
 from cryptography.exceptions import InvalidTag
@@ -44,12 +44,20 @@ clear are refused.
 
 
 class Root(msgspec.Struct, frozen=True):
-    """The row `root`. `forgets` counts the calls that have destroyed a key."""
+    """The row `root`. `forgets` counts the calls that have destroyed a key. `reopened_ms`: when an encrypted
+    store last began to move again; this tells such a row from an old one that was put back.
+    """
 
     hash_secret: bytes
     store_key_id: bytes
     phase: Phase
     forgets: int = 0
+    reopened_ms: int = 0
+
+    @property
+    def progress(self) -> tuple[int, int]:
+        """It grows with each change of the phase."""
+        return self.reopened_ms, get_args(Phase).index(self.phase)
 
 
 class StoredKey(msgspec.Struct, frozen=True):

@@ -6,9 +6,12 @@ mistake can be told from a wrong one. No message repeats any part of the text.
 
 from __future__ import annotations
 
+import logging
 import os
 import re
 import secrets
+import shlex
+import stat
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Callable
 from pathlib import Path
@@ -90,6 +93,8 @@ class Keyring:
             return _parsed(text, source)
 
         first = read()
+        if found := exposure(whole):
+            logging.getLogger("raftstate.encryption").warning("%s; %s", *found)
         return cls(lambda name: first.get(name) or read().get(name), next(iter(first)), source=source)
 
     @staticmethod
@@ -127,6 +132,21 @@ class Keyring:
             )
         self._fetched[name] = key
         return key
+
+
+def exposure(path: Path) -> tuple[str, str] | None:
+    """Return what others can do to a file of master keys, and what to do about it; None: nothing.
+
+    Raises OSError.
+    """
+    mode = path.stat().st_mode
+    rights = [right for right, bits in (("read", 0o044), ("write", 0o022)) if mode & bits]
+    if not rights or not stat.S_ISREG(mode) or os.name == "nt":  # modes mean nothing on Windows
+        return None
+    found = (
+        f"other users can {' and '.join(rights)} the master keys in {path} (mode {stat.S_IMODE(mode):04o})"
+    )
+    return found, f"run `chmod 600 {shlex.quote(str(path))}`"
 
 
 def new_master_key(name: str) -> str:

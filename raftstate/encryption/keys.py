@@ -142,6 +142,8 @@ class Keys:
         self.cache: KeyCache | None = None
         """It may be outdated; see `trusted` and `fresh`."""
         self._renew_ns = self._trusted_ns = 0
+        self._progress = 0, 0
+        """The highest `Root.progress` that this client has seen."""
         self._turns: WeakValueDictionary[Hashable, _Turns] = WeakValueDictionary()
 
     @asynccontextmanager
@@ -207,12 +209,25 @@ class Keys:
 
     async def _read_root(self, row: KeyValue, timeout: float | None) -> KeyCache:
         root, master = await key_rows.unwrap(self.keyring, row, Root)
-        if root.phase == "announced" and self.cache is not None and self.cache.root.phase != "announced":
-            raise DataLossError("an old root row of the keys was put back, which asks for values in clear")
+        self._check_not_older(root, row.mod_revision)
         own = await self.raw.get(KEYS + root.store_key_id, timeout=timeout)
         if own is None:
             raise _missing(root.store_key_id, "the store's own key")
         return KeyCache(root, master, row.mod_revision, await self._unwrapped(own))
+
+    def _check_not_older(self, root: Root, revision: int) -> None:
+        """Raise `DataLossError` if a root row would make this client take or write values in clear again."""
+        known = self.cache
+        if known is not None and known.root.phase != "announced" and root.phase != "encrypted":
+            if revision <= known.revision:
+                return  # another task has read a newer row meanwhile, and this one won't be used
+            is_other = root.store_key_id != known.root.store_key_id
+            if is_other or root.phase == "announced" or root.progress < self._progress:
+                raise DataLossError(
+                    "an old root row of the keys was put back, which allows values in clear. Put the newer"
+                    " one back, from the history or from a backup"
+                )
+        self._progress = max(self._progress, root.progress)
 
     async def _begin_empty_store(self, timeout: float | None) -> None:
         is_empty = False
@@ -290,6 +305,8 @@ class Keys:
     async def _find(self, cache: KeyCache, owner: str, timeout: float | None) -> OwnerKey | None:
         for row in await self.raw.range(prefix=KEYS + self.id_start(owner), timeout=timeout):
             key = await self._unwrapped(row)
+            if key.owner != owner:
+                raise DataLossError(f"the row of keys for owner {owner!r:.80} holds the key of somebody else")
             cache.by_name[owner] = cache.by_id[key.owner.key_id] = key
             return key
         return None

@@ -7,12 +7,14 @@
 4. An erase removes the old values from the history and the nodes' files. Only then is the store "encrypted".
 
 If this is interrupted, the store goes on serving, and the next call continues.
+
+`rewrite` makes the same passes after a rotation, for the values that are still under an old secret.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from itertools import groupby
 from typing import NamedTuple
 
@@ -22,9 +24,16 @@ from raftstate.encryption.client import EncryptingClient
 from raftstate.encryption.forgetting import pages
 from raftstate.encryption.key_rows import Phase
 from raftstate.encryption.keys import Keys, is_unsealed
-from raftstate.encryption.sealing import is_sealed
-from raftstate.errors import InvalidArgumentError, LeaseNotFoundError
+from raftstate.encryption.sealing import generation_of, is_sealed
+from raftstate.errors import (
+    FailedPreconditionError,
+    InvalidArgumentError,
+    LeaseNotFoundError,
+    NeededKeyMissingError,
+)
+from raftstate.models.base.change import Change
 from raftstate.models.base.middleware import send
+from raftstate.models.base.records import now_ms
 from raftstate.models.maintenance.encrypt_rows import Mover
 from raftstate.protocol.operations import Put
 from raftstate.protocol.types import KeyValue
@@ -35,6 +44,9 @@ _MODELS = b"\x07"
 """The keys of all models begin with this."""
 _AT_ONCE = 100
 _PAUSE_S = 0.5
+
+_Prepare = Callable[[Mover, KeyValue, KeyValue], Awaitable[Change | None]]
+"""Takes a row as it is stored, and the same opened. See `Mover.prepare` for the result."""
 
 
 class Progress(NamedTuple):
@@ -56,36 +68,74 @@ async def move(client: EncryptingClient, tell: Callable[[Progress], None]) -> tu
         await keys.outlast_trust()  # for the writes in clear that are still on their way
         await keys.raw._execute(Put(REQUIRED, b""), None)
         await client.upkeep()  # what has expired would otherwise look as if it was just written
-        done = Progress(0, 0, 0, 0)
-        while True:
-            before = done.written
-            done = await _one_pass(client, Mover(client, lock.held()), done, tell)
-            if done.written == before and not done.waiting:
-                break
-            if done.written == before:
-                await asyncio.sleep(_PAUSE_S)
+        written = await _passes(
+            client,
+            lambda mover, stored, row: mover.prepare(row, not is_sealed(stored.value)),
+            lock.held(),
+            tell,
+        )
         erased = await keys.raw.erase(CLEAR_TEXT)  # this erases the history of all keys
         await _enter(keys, "encrypted")
-    return done.written, erased.index
+    return written, erased.index
+
+
+async def rewrite(client: EncryptingClient, tell: Callable[[Progress], None]) -> tuple[int, int]:
+    """Seal all values under the newest secrets, and erase the history. The result is as for `move`."""
+    keys = client.encryption
+
+    async def prepare(mover: Mover, stored: KeyValue, row: KeyValue) -> Change | None:
+        key = await keys.key_of(await keys.fresh(None), row.owner, None)
+        is_old = generation_of(stored.value) < len(key.secrets) - 1
+        return await mover.prepare_again(row) if is_old else Change()
+
+    if await keys.phase(None) != "encrypted":
+        raise FailedPreconditionError(
+            "this store still has values in clear; run `raftstate keys init --move`"
+        )
+    async with client.lock(_LOCK) as lock:
+        await client.upkeep()  # what has expired would otherwise look as if it was just written
+        written = await _passes(client, prepare, lock.held(), tell)
+        return written, (await keys.raw.erase(CLEAR_TEXT)).index
+
+
+async def _passes(
+    client: EncryptingClient, prepare: _Prepare, alone: object, tell: Callable[[Progress], None]
+) -> int:
+    """Go over all rows until nothing is left to do. Return the number of writes."""
+    done = Progress(0, 0, 0, 0)
+    while True:
+        before = done.written
+        done = await _one_pass(client, prepare, Mover(client, alone), done, tell)
+        if done.written == before and not done.waiting:
+            return done.written
+        if done.written == before:
+            await asyncio.sleep(_PAUSE_S)
 
 
 async def _enter(keys: Keys, phase: Phase) -> None:
     while (cache := await keys.refresh(None)).root.phase != phase:
-        await keys.replace_root(cache, replace(cache.root, phase=phase))
+        root = replace(cache.root, phase=phase)
+        if cache.root.phase == "encrypted":
+            root = replace(root, reopened_ms=max(root.reopened_ms + 1, now_ms()))
+        await keys.replace_root(cache, root)
 
 
 async def _one_pass(
-    client: EncryptingClient, mover: Mover, before: Progress, tell: Callable[[Progress], None]
+    client: EncryptingClient,
+    prepare: _Prepare,
+    mover: Mover,
+    before: Progress,
+    tell: Callable[[Progress], None],
 ) -> Progress:
     async def write(stored: KeyValue) -> bool | None:
         """Return whether a row was written; None: it must wait for the next pass."""
         for row in await client.encryption.opened((stored,), None):
-            change = await mover.prepare(row, not is_sealed(stored.value))
+            change = await prepare(mover, stored, row)
             if change is None or not change.operations:
                 return None if change is None else False
             try:
                 return (await send(client, change, None)).succeeded or None
-            except LeaseNotFoundError:
+            except (LeaseNotFoundError, NeededKeyMissingError):
                 return None
             except InvalidArgumentError as error:
                 raise InvalidArgumentError(f"can't encrypt {row.key!r:.200}: {error.message}") from error

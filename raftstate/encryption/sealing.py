@@ -40,6 +40,11 @@ def is_sealed(value: bytes) -> bool:
     return len(value) >= OVERHEAD_BYTES and value.startswith(MARK)
 
 
+def generation_of(value: bytes) -> int:
+    """Return which secret of its key has sealed a value; 0: the first."""
+    return int.from_bytes(value[_GENERATION])
+
+
 class OwnerKey:
     """The key of an owner, or of the store.
 
@@ -70,5 +75,5 @@ class OwnerKey:
 
     def cipher(self, header: bytes) -> AESGCM | None:
         """Return what opens the values with this header; None: this key has no such generation."""
-        generation = int.from_bytes(header[_GENERATION])
+        generation = generation_of(header)
         return AESGCM(derived(self.secrets[generation], header)) if generation < len(self.secrets) else None

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from raftstate.client.watch.inbox import WatchEvent
 from raftstate.client.watch.stream import Watcher
 from raftstate.client.watch.watch import AsyncWatch
+from raftstate.encryption.answers import check_rows
 from raftstate.encryption.key_rows import END, START
 from raftstate.encryption.keys import KeyCache, Keys
 from raftstate.errors import DataLossError, DeadlineError, NoLeaderError
@@ -26,6 +27,7 @@ class OpeningWatch(AsyncWatch):
     ) -> None:
         super().__init__(connect, request, timeout_s, is_raw=True)
         self._keys = keys
+        self._interval = request.key, request.range_end
         self._prepared: KeyCache | None = None
         """For the next `take`. So a watch goes on even if reading keys takes longer than they are trusted."""
 
@@ -47,6 +49,8 @@ class OpeningWatch(AsyncWatch):
             if cache is None or not all(map(cache.can_open, rows)):
                 return None
             super().take()
+            check_rows((event.kv,), *self._interval)
+            check_rows((event.prev_kv,), event.kv.key)
             if (opened := _opened(cache, event)) is not None:
                 return opened
 

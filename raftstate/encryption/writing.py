@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from raftstate.client.txn import TxnCommand, TxnOperation
 from raftstate.encryption import reading
+from raftstate.encryption.answers import check_rows
 from raftstate.encryption.forgetting import delete_forgotten
 from raftstate.encryption.key_rows import END, START
 from raftstate.encryption.keys import KeyCache, Keys, check_phase
@@ -18,7 +19,7 @@ from raftstate.errors import IndefiniteError, InvalidArgumentError, NeededKeyMis
 from raftstate.pb.v1 import kv_pb2
 from raftstate.protocol import backup_note, limits
 from raftstate.protocol.compare import Compare
-from raftstate.protocol.operations import Delete, Put, Range
+from raftstate.protocol.operations import Delete, Get, Put, Range
 from raftstate.protocol.types import DeleteResult, KeyValue, PutResult, RangeResult, Response, TxnResult
 
 VALUE_BYTES_MAX = limits.VALUE_BYTES_MAX - OVERHEAD_BYTES
@@ -77,7 +78,7 @@ async def write(keys: Keys, operation: Put | Delete, timeout: float | None) -> R
     done = await keys.raw._execute(parts[0], timeout)
     assert isinstance(done, PutResult | DeleteResult)
     with _after_write(done.revision):
-        return await _opened(keys, done, timeout)
+        return await _opened(keys, operation, done, timeout)
 
 
 async def commit(
@@ -111,7 +112,7 @@ async def commit(
                 responses.append(await _range(keys, operation, parts[0], found[0], writes, timeout))
             else:
                 whole = _joined(found, done.revision) if isinstance(operation, Delete) else found[0]
-                responses.append(await _opened(keys, whole, timeout))
+                responses.append(await _opened(keys, operation, whole, timeout))
     return replace(done, responses=tuple(responses))
 
 
@@ -148,12 +149,17 @@ def _joined(results: Sequence[Response], revision: int) -> DeleteResult:
     return DeleteResult(revision, sum(each.deleted for each in parts), previous)
 
 
-async def _opened(keys: Keys, response: Response, timeout: float | None) -> Response:
+async def _opened(
+    keys: Keys, asked: Put | Delete | Get, response: Response, timeout: float | None
+) -> Response:
     if isinstance(response, KeyValue):
+        check_rows((response,), asked.key)
         return (await keys.for_rows((response,), timeout)).open(response)
     if isinstance(response, PutResult) and response.prev_kv is not None:
+        check_rows((response.prev_kv,), asked.key)
         return PutResult(response.revision, *await keys.opened((response.prev_kv,), timeout))
     if isinstance(response, DeleteResult) and response.prev_kvs:
+        check_rows(response.prev_kvs, asked.key, asked.range_end if isinstance(asked, Delete) else b"")
         return replace(response, prev_kvs=tuple(await keys.opened(response.prev_kvs, timeout)))
     return response
 
@@ -164,13 +170,14 @@ async def _range(
     assert isinstance(sent, Range)
     assert isinstance(found, RangeResult)
     keys_only = wanted.query.keys_only
+    asked = kv_pb2.RangeRequest()
+    sent.query._replace(revision=sent.query.revision or found.revision).fill(asked)
+    check_rows(found.kvs, asked.key, asked.range_end)
     if writes:  # no later read sees what this one saw, so the page can't be filled up
         rows = await reading.shown(
             keys, found.kvs, keys_only=keys_only, has_values=not sent.query.keys_only, timeout=timeout
         )
         return replace(found, kvs=tuple(rows), count=found.count - len(found.kvs) + len(rows))
-    asked = kv_pb2.RangeRequest()
-    sent.query._replace(revision=sent.query.revision or found.revision).fill(asked)
     return await reading.filled(keys, asked, found, keys_only, timeout)
 
 

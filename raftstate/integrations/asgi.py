@@ -10,8 +10,11 @@ from typing import Any, Literal
 
 import raftstate
 from raftstate.errors import InvalidArgumentError
+from raftstate.models.base import records
 from raftstate.models.base.arguments import check_whole
 from raftstate.models.codec.migrations import Migrations
+from raftstate.models.web_session.rows import HANDLE_LENGTH, SECRET_LENGTH, is_token
+from raftstate.models.web_session.web_session import AsyncWebSession
 
 Message = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[Message]]
@@ -19,6 +22,9 @@ Send = Callable[[Message], Awaitable[None]]
 
 _STARTS = frozenset({"http.response.start", "websocket.accept", "websocket.http.response.start"})
 """The messages that carry the headers of a response."""
+_COOKIES_MAX = 8
+"""Each cookie that is tried costs a read."""
+_RENEWAL_MS_MAX = 3_600_000
 
 
 class SessionMiddleware:
@@ -29,14 +35,17 @@ class SessionMiddleware:
     Nothing is saved if the application raises, or answers with a status from 500 up. If the save fails, its
     error takes the place of the response.
 
+    `request.session.clear()` changes the id, so a cookie from before a logout never opens the next login.
+
     Args:
         app: the application.
         store: a client for asyncio.
         keep: how long a session lives without being used; a number is in seconds.
         migrations: see `AsyncClient.session`.
         cookie: the cookie's name. Scripts can't read it.
-        max_age: how many seconds the browser keeps the cookie after its id was made; None: until the browser
-            is closed. The default is the most that browsers allow, so that `keep` decides.
+        max_age: how long a cookie opens its session after it was sent; a number is in seconds. None: until
+            the browser is closed. The default is the most that browsers allow, so that `keep` decides.
+        renew: send the cookie again as it is used, so that `max_age` counts from the last request.
         secure: send the cookie only over HTTPS.
         same_site: whether requests that other sites cause have the cookie.
         path: the paths that get the cookie.
@@ -54,7 +63,8 @@ class SessionMiddleware:
         keep: float | timedelta = timedelta(days=14),
         migrations: Migrations | None = None,
         cookie: str = "session",
-        max_age: int | None = 400 * 86_400,
+        max_age: int | timedelta | None = 400 * 86_400,
+        renew: bool = False,
         secure: bool = True,
         same_site: Literal["lax", "strict", "none"] = "lax",
         path: str = "/",
@@ -71,11 +81,14 @@ class SessionMiddleware:
         _check(same_site, "same_site", "lax|strict" + "|none" * secure, "lax, strict or, with secure, none")
         if domain is not None:
             _check(domain, "domain", r"[\w.-]+", "the name of a domain")
+        max_age = int(max_age.total_seconds()) if isinstance(max_age, timedelta) else max_age
         if max_age is not None:
             check_whole(max_age, "max_age", 1)
         self._app = app
         self._open = partial(store.session, keep=keep, migrations=migrations)
         self._cookie = cookie
+        self._max_age_ms = None if max_age is None else max_age * 1_000
+        self._renews = renew
         self._lifetime = "" if max_age is None else f"; Max-Age={max_age}"
         self._flags = f"; Path={path}; HttpOnly; SameSite={same_site.title()}"
         self._flags += ("; Secure" if secure else "") + (f"; Domain={domain}" if domain else "")
@@ -85,16 +98,16 @@ class SessionMiddleware:
         if scope["type"] not in ("http", "websocket"):
             await self._app(scope, receive, send)
             return
-        session = scope["session"] = await self._open(self._id_in(scope["headers"])).__aenter__()
-        came_with = session.id if session.stored else None
+        session = scope["session"] = await self._session(scope["headers"])
+        came_with, had_values = session.id if session.stored else None, bool(session)
 
         async def save_and_send(message: Message) -> None:
             if message["type"] in _STARTS:
                 headers = [*message.get("headers", ()), (b"vary", b"Cookie")]
                 # A dead id is left in the browser: by now, the answer to a login may have replaced it.
-                if message.get("status", 0) < 500 and await session.save():
+                if message.get("status", 0) < 500 and await self._save(session, had_values):
                     id = session.id if session.stored else None
-                    if id != came_with:
+                    if id != came_with or session._request.is_reissued:
                         value = "; Max-Age=0" if id is None else id + self._lifetime
                         headers.append((b"set-cookie", f"{self._cookie}={value}{self._flags}".encode()))
                 message = {**message, "headers": headers}
@@ -102,10 +115,32 @@ class SessionMiddleware:
 
         await self._app(scope, receive, save_and_send)
 
-    def _id_in(self, headers: Iterable[tuple[bytes, bytes]]) -> str | None:
+    async def _session(self, headers: Iterable[tuple[bytes, bytes]]) -> AsyncWebSession:
+        """Return the first session that a cookie opens. A browser may also have one of a parent domain."""
         cookies = b";".join(value for name, value in headers if name == b"cookie").decode("latin-1")
-        pairs = (cookie.strip().partition("=") for cookie in cookies.split(";"))
-        return next((value for name, _, value in pairs if name == self._cookie), None)
+        pairs = (cookie.partition("=") for cookie in cookies.split(";"))
+        values = dict.fromkeys(value.strip(' "') for name, _, value in pairs if name.strip() == self._cookie)
+        for id in [each for each in values if is_token(each, HANDLE_LENGTH + SECRET_LENGTH)][:_COOKIES_MAX]:
+            session = await self._open(id).__aenter__()
+            if session.stored and (self._max_age_ms is None or _age_ms(session) < self._max_age_ms):
+                return session
+        return await self._open().__aenter__()
+
+    async def _save(self, session: AsyncWebSession, had_values: bool) -> bool:
+        # A site that does not use `log_in` may also log out by deleting its only key.
+        is_emptied = had_values and not session and session.owner is None
+        if session.stored and (session._was_cleared or is_emptied):
+            session._request.change_id()
+        elif session.stored and self._renews and self._max_age_ms is not None:
+            # Most requests need not write.
+            session._request.is_reissued = _age_ms(session) >= min(self._max_age_ms // 100, _RENEWAL_MS_MAX)
+        return await session.save()
+
+
+def _age_ms(session: AsyncWebSession) -> int:
+    record = session._request.record
+    assert record is not None
+    return records.now_ms() - (record.issued_ms or record.created_ms)
 
 
 def _check(text: str, field: str, pattern: str, wanted: str) -> None:

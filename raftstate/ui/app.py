@@ -32,7 +32,7 @@ from raftstate.ui import openapi, pages
 from raftstate.ui.arguments import checked, from_json, in_form, in_json, in_query
 from raftstate.ui.events import EventStream, Sent, as_json, only_failure
 from raftstate.ui.failures import Failure, failure_of
-from raftstate.ui.formats import link
+from raftstate.ui.formats import base_path, link
 from raftstate.ui.guard import APP_PATH, TOKEN_HEADER, Guard
 from raftstate.ui.logins import Visitor
 from raftstate.ui.routes import FOLLOWS, STEPS, VIEWS, WRITES, Function, arguments_of
@@ -156,7 +156,7 @@ class Site:
 
     async def _log_in(self, request: Request) -> Response:
         typed, response = await in_form(request), RedirectResponse(_onward(request), 303)
-        self._guard.check_change(request, typed.get("page_token", ""))
+        self._guard.check_login(request, typed.get("page_token", ""))
         try:
             await self._guard.log_in(request, typed.get("token", "").strip(), response)
         except (UnauthenticatedError, InvalidArgumentError) as error:
@@ -165,7 +165,7 @@ class Site:
 
     async def _log_out(self, request: Request) -> Response:
         self._guard.check_change(request, (await in_form(request)).get("page_token", ""))
-        response = RedirectResponse("/", 303)
+        response = RedirectResponse(link("home"), 303)
         self._guard.log_out(request, response)
         return response
 
@@ -182,7 +182,8 @@ class Site:
     # ---- JSON
 
     async def _openapi(self, _request: Request) -> Response:
-        return _json(openapi.document())
+        servers = {"servers": [{"url": base_path.get()}]} if base_path.get() else {}
+        return _json(openapi.document() | servers)
 
     async def _me(self, request: Request) -> Response:
         visitor = await self._guard.visitor(request)
@@ -267,9 +268,9 @@ def _json(value: object, status: int = 200) -> Response:
 
 
 def _here(request: Request) -> str:
-    return f"{request.url.path}?{request.url.query}".removesuffix("?")
+    return f"{base_path.get()}{request.url.path}?{request.url.query}".removesuffix("?")
 
 
 def _onward(request: Request) -> str:
     wanted = request.query_params.get("next", "")
-    return wanted if _OWN_PATH.fullmatch(wanted) else "/"
+    return wanted if _OWN_PATH.fullmatch(wanted) else link("home")

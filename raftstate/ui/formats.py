@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import re
 from collections.abc import Iterator, Sequence
+from contextvars import ContextVar
 from datetime import UTC, datetime
 from difflib import SequenceMatcher
 from itertools import zip_longest
@@ -24,10 +25,16 @@ _DUMP_BYTES_MAX = 4_096
 _COMMAND = re.compile(r"\((raftstate [^()]+)\)")
 
 
+base_path: ContextVar[str] = ContextVar("base_path", default="")
+"""The path under which a proxy shows the pages to the present request; empty: at the root."""
+
+
 def link(view: str, /, **arguments: object) -> str:
     """Return the address of a view. Arguments that are empty or None are left out."""
     given = {name: _argument(value) for name, value in arguments.items() if value not in (None, "")}
-    return f"/{'' if view == 'home' else view}?{urlencode(given, safe='/:')}".removesuffix("?")
+    return f"{base_path.get()}/{'' if view == 'home' else view}?{urlencode(given, safe='/:')}".removesuffix(
+        "?"
+    )
 
 
 def _argument(value: object) -> str:

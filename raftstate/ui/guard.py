@@ -8,6 +8,7 @@ change needs a token that only our own pages can read.
 from __future__ import annotations
 
 import hmac
+import re
 import secrets
 from urllib.parse import urlsplit
 
@@ -18,10 +19,12 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from raftstate._util.address import is_loopback
 from raftstate.errors import PermissionDeniedError, UnauthenticatedError
+from raftstate.ui.formats import base_path
 from raftstate.ui.logins import LOGIN_S, Visitor, Visitors
 
 TOKEN_HEADER = "X-Page-Token"
 APP_PATH = "/app"
+_BASE_PATH = re.compile(r"(?:/[\w~-][\w.~-]*)+", re.ASCII)
 _POLICY = (
     "default-src 'none'; script-src 'self'{0}; style-src 'self'{0}; img-src 'self'; connect-src 'self';"
     " font-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'"
@@ -35,7 +38,11 @@ _HEADERS = {
 
 
 class Fence:
-    """Middleware that sets the headers of all answers. `local_only`: refuse other names in Host."""
+    """Middleware that sets the headers of all answers. `local_only`: refuse other names in Host.
+
+    A proxy that shows the pages under a path names it in X-Forwarded-Prefix. A caller that lies there only
+    breaks its own links.
+    """
 
     def __init__(self, app: ASGIApp, *, local_only: bool) -> None:
         self._app = app
@@ -52,8 +59,13 @@ class Fence:
                 inline = " 'unsafe-inline'" if is_app else ""
                 headers["Content-Security-Policy"] = _POLICY.format(inline)
                 headers.setdefault("Cache-Control", "no-cache" if "etag" in headers else "no-store")
+                # Starlette adds a missing slash by a whole URL, with the scheme and the host behind the proxy.
+                if (place := urlsplit(headers.get("location", ""))).netloc:
+                    headers["Location"] = f"{base_path.get()}{place.path}?{place.query}".removesuffix("?")
             await send(message)
 
+        prefix = Headers(scope=scope).get("x-forwarded-prefix", "").rstrip("/")
+        base_path.set(prefix if _BASE_PATH.fullmatch(prefix) else "")
         app, is_app = self._app, scope["path"].startswith(f"{APP_PATH}/")
         if self._local_only and not _is_local(Headers(scope=scope).get("host", "")):
             app = PlainTextResponse(
@@ -92,7 +104,9 @@ class Guard:
 
     def page_token(self, request: Request) -> str:
         """Return the token that this browser must send with a change."""
-        login = request.cookies.get(self._cookie, "") if self.is_logged_in(request) else ""
+        return self._token_for(request.cookies.get(self._cookie, "") if self.is_logged_in(request) else "")
+
+    def _token_for(self, login: str) -> str:
         return hmac.new(self._secret, login.encode(), "sha256").hexdigest()
 
     def check_change(self, request: Request, page_token: str) -> None:
@@ -107,6 +121,13 @@ class Guard:
                 f" page again. A program sends `page_token` of /api/me in the header {TOKEN_HEADER}",
                 field="page_token",
             )
+
+    def check_login(self, request: Request, page_token: str) -> None:
+        """As `check_change`, for the login form. After a link from another site, the browser asks for the
+        form without its cookie, and sends the form with it.
+        """
+        is_anonymous = hmac.compare_digest(page_token.encode(), self._token_for("").encode())
+        self.check_change(request, self.page_token(request) if is_anonymous else page_token)
 
     async def log_in(self, request: Request, token: str, response: Response) -> None:
         """Give a browser the cookie of a new login. Raises as `Visitors.with_token`."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import json
 import os
+import re
 import select
 import shlex
 import shutil
@@ -32,6 +33,8 @@ JsonOption = Annotated[bool, typer.Option("--json", help="Print only JSON to std
 
 
 _TABLE_WIDTH_MAX = 1_000
+_CONTROLS = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069]")
+"""What a terminal obeys, apart from tabs and line feeds, and what turns the direction of text."""
 
 
 def group(name: str, help: str) -> typer.Typer:
@@ -107,9 +110,14 @@ def reader_has_gone() -> bool:
     return any(events & select.POLLERR for _, events in poll.poll(0))
 
 
+def without_controls(text: str) -> str:
+    """Return a text with its control characters escaped. JSON stays valid, and means the same."""
+    return _CONTROLS.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
+
+
 def print_text(line: str) -> None:
-    """Print a line to stdout, at once."""
-    write_out(f"{line}\n".encode(errors="backslashreplace"))
+    """Print a line to stdout, at once. It may hold what users have written, so controls are escaped."""
+    write_out(f"{without_controls(line)}\n".encode(errors="backslashreplace"))
 
 
 def print_json(value: object) -> None:

@@ -11,7 +11,7 @@ import typer
 from rich.markup import escape
 from rich.table import Table
 
-from raftstate.admin.doctor import cluster, disk, host
+from raftstate.admin.doctor import cluster, disk, host, master_keys
 from raftstate.admin.doctor.finding import Finding, Verdict, all_of, failed
 from raftstate.admin.offline.find import NO_LISTENER, find
 from raftstate.cli._shared.common import JsonOption, console, print_json
@@ -68,6 +68,7 @@ def _diagnose(data: Path | None, config: Path | None, url: str | None, timeout_s
     except FailedPreconditionError as error:
         yield failed("data directory", error.message, "run this as the user who runs the node")
     yield from all_of("this machine", host.diagnose(settings))
+    yield from all_of("master keys", master_keys.diagnose())
     if folder is not None:
         yield from all_of("disk", disk.diagnose(folder))
     members = "" if settings is None else ",".join(each.client_address for each in settings.cluster.members)

@@ -158,6 +158,29 @@ def rotate(
     )
 
 
+@app.command()
+def rewrite(options: ClusterOptions, wait: bool = False) -> None:
+    """After a rotation, write all values again under the new secrets, and erase the store's history.
+
+    The old secrets then open nothing in the store. They are kept, because earlier backups need them. The store
+    keeps serving. If this is interrupted, repeat it.
+
+    Args:
+        wait: Wait until every member has removed the old values from its files.
+    """
+    with _with_keys(options) as (client, inner):
+        print_progress = _ProgressPrinter()
+        written, index = client._run(
+            migration.rewrite(inner, lambda done: print_progress(f"{done.written:,} rows written"))
+        )
+        fields: dict[str, object] = {"written": written, "index": index}
+        text = f"wrote {written:,} rows. Earlier backups still hold values under the old secrets"
+        if not engine_of(client.endpoints).has("nodes"):
+            options.report(fields, f"{text}, and so does the etcd until you compact and defragment it")
+        else:
+            _print_with_members(options, client, fields, text, index, wait)
+
+
 @app.command("list")
 def list_keys(
     options: ClusterOptions, owner: Annotated[str | None, typer.Option(show_default=False)] = None

@@ -108,6 +108,11 @@ def restore(
                 _restore_into(
                     into, timeout, catalog, selection, raw_argument(prefix), overwrite=overwrite, json=json
                 )
+            typer.echo(
+                "raftstate: if this has brought back web sessions, logouts since the backup are undone. To log"
+                f" everybody out:  {program()} session end --all",
+                err=True,
+            )
         except DataLossError as error:
             raise DataLossError(
                 f"{error.message}. To see which revisions can be restored:  {program()} backup verify"

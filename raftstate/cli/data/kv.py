@@ -85,8 +85,10 @@ def get(
         )
     if options.json:
         print_json(None if pair is None else {**pair_fields(pair), "staleness_ms": pair.staleness_ms})
+    elif pair is not None and sys.stdout.isatty():
+        print_text(pair.value.decode(errors="backslashreplace"))
     elif pair is not None:
-        write_out(pair.value + (b"\n" if sys.stdout.isatty() else b""))
+        write_out(pair.value)
     if pair is None:
         typer.echo(f"raftstate: there is no key {printable(raw_argument(key))}", err=True)
         raise typer.Exit(1)

@@ -50,15 +50,19 @@ def end(
     options: ClusterOptions,
     handle: Annotated[str | None, typer.Argument(show_default=False)] = None,
     owner: OwnerOption = None,
+    every: Annotated[bool, typer.Option("--all")] = False,
 ) -> None:
-    """End a web session, or all of an owner. No request that is under way can bring them back.
+    """End a web session, those of an owner, or all. No request that is under way can bring them back.
 
     Args:
         handle: The session, as `raftstate session list` shows it.
         owner: Log this owner out everywhere.
+        every: Log everybody out, as after a restore.
     """
-    if (handle is None) == (owner is None):
-        raise InvalidArgumentError("give either the handle of a session, or --owner", field="handle")
+    if (handle is not None) + (owner is not None) + every != 1:
+        raise InvalidArgumentError(
+            "give either the handle of a session, or --owner, or --all", field="handle"
+        )
     if handle is not None and not is_token(handle, HANDLE_LENGTH):
         raise InvalidArgumentError(
             f"a handle has {HANDLE_LENGTH} letters and digits: the first of the session's cookie, and what"

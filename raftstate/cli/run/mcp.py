@@ -6,7 +6,9 @@ import asyncio
 import os
 import signal
 import socket
-from contextlib import suppress
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
 from importlib.util import find_spec
 from typing import Annotated
@@ -65,9 +67,13 @@ def mcp(
 
     async def serve() -> None:
         async with connect() as client:
-            service = Service(client, connect, owner, embed_function(embed), keep)
+            with _stdout_to_stderr():
+                service = Service(client, connect, owner, embed_function(embed), keep)
             if not http:
-                return await service.serve_stdio()
+                try:
+                    return await service.serve_stdio()  # it diverts stdout itself
+                finally:
+                    os.dup2(2, 1)  # for buffers and exit handlers
             name, wants_tokens = host or _HOST, await service.wants_tokens()
             _check_reach(name, wants_tokens)
             with _listener(name, _PORT if port is None else port) as listener:
@@ -83,6 +89,19 @@ def mcp(
         # A tidy end would wait for the thread that reads stdin. All that was answered is on disk anyway.
         signal.signal(signal.SIGINT, signal.SIG_DFL)
         asyncio.run(serve())
+
+
+@contextmanager
+def _stdout_to_stderr() -> Iterator[None]:
+    """Libraries print as they load, also from compiled code, and clients hang up on a line that is no JSON."""
+    stdout = os.dup(1)
+    os.dup2(2, 1)
+    try:
+        yield
+    finally:
+        sys.stdout.flush()
+        os.dup2(stdout, 1)
+        os.close(stdout)
 
 
 def _check_reach(host: str, wants_tokens: bool) -> None:

@@ -311,7 +311,7 @@ class KvCalls(ValueCalls):
         request = kv_pb2.GetRequest(key=limits.encode_key(key), revision=number)
         requests.set_freshness(request, consistency, max_lag_ms, if_stale)
         reply = await self._read(GET, self._in_session(request, consistency), timeout, if_stale)
-        return await self._opened(pair_read(reply), timeout)
+        return await self._opened(request.key, pair_read(reply), timeout)
 
     async def range(
         self,

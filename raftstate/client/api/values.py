@@ -52,8 +52,8 @@ class ValueCalls(BaseClient):
                 raise IndefiniteError(f"the call was run, but {error.message}") from error
         return result
 
-    async def _opened(self, pair: KeyValue | None, timeout: float | None) -> KeyValue | None:
-        """Return the pair of a get as its caller gets it."""
+    async def _opened(self, key: bytes, pair: KeyValue | None, timeout: float | None) -> KeyValue | None:
+        """Return the pair of a get of `key` as its caller gets it."""
         if not self._is_raw:
             refuse_sealed((pair,))
         return pair

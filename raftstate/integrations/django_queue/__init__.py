@@ -24,6 +24,7 @@ from django.utils.module_loading import import_string
 
 import raftstate
 from raftstate.integrations.django_client import client
+from raftstate.models.codec.subclasses import without_subclasses
 
 if django.VERSION >= (6, 0):
     from django.tasks import base, exceptions, signals
@@ -62,7 +63,7 @@ class RaftBackend(BaseTaskBackend):
     def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
         """See Django's `BaseTaskBackend`."""
         self.validate_task(task)
-        data = {"task": task.module_path, "args": normalize_json(args), "kwargs": normalize_json(kwargs)}
+        data = {"task": task.module_path, "args": _plain(args), "kwargs": _plain(kwargs)}
         job = self.queue(task.queue_name).add(
             data | {"run_after": task.run_after},
             id=f"{task.queue_name}:{token_hex(12)}",
@@ -97,7 +98,7 @@ class RaftBackend(BaseTaskBackend):
         signals.task_started.send(type(self), task_result=result)
         context = [base.TaskContext(task_result=result)] if result.task.takes_context else []
         try:
-            value = normalize_json(result.task.call(*context, *result.args, **result.kwargs))
+            value = _plain(result.task.call(*context, *result.args, **result.kwargs))
         except BaseException as error:
             if job.tries > self.options.get("RETRIES", 0):
                 path = f"{type(error).__module__}.{type(error).__qualname__}"
@@ -141,6 +142,11 @@ class RaftBackend(BaseTaskBackend):
             worker_ids=[f"try {number + 1}" for number in range(job.tries)],  # Django counts them
         )
         return _with_value(result, job.result(timeout=0) if job.status == "done" else None)
+
+
+def _plain(value: object) -> Any:
+    """Return a value as Django's own back ends store it. `normalize_json` leaves subclasses of str and int."""
+    return without_subclasses(normalize_json(without_subclasses(value)))
 
 
 def _with_value(result: Any, value: object) -> Any:

@@ -76,8 +76,8 @@ class Service:
         await self._server.run_stdio_async(show_banner=False, log_level="WARNING")
 
     async def serve_http(self, listener: socket.socket, wants_tokens: bool, *, is_local: bool) -> None:
-        """Serve until a signal comes. `is_local`: refuse requests for other hosts and from other sites. A web
-        page could otherwise reach a server on loopback through its visitor's browser.
+        """Serve until a signal comes. Requests from other sites are refused, and with `is_local` also those
+        for other hosts. A web page could otherwise reach the server through its visitor's browser.
         """
         self._wants_tokens = wants_tokens
         host, port = listener.getsockname()[:2]
@@ -90,7 +90,8 @@ class Service:
             sockets=[listener],
             stateless_http=True,  # so no session can pass from one token to another
             host_origin_protection=is_local,
-            middleware=[Middleware(_Gate, self._connect)] if wants_tokens else [],
+            middleware=[Middleware(_SameOrigin)] * (not is_local)
+            + [Middleware(_Gate, self._connect)] * wants_tokens,
         )
 
     @asynccontextmanager
@@ -105,6 +106,23 @@ class Service:
                 yield self._client.memory(self._owner, **self._how)
         except RaftstateError as error:
             raise ToolError(error.message) from None
+
+
+class _SameOrigin:
+    """ASGI middleware that refuses requests from the pages of other sites. FastMCP's own guard would need to
+    know the server's names.
+    """
+
+    def __init__(self, app: Any) -> None:
+        self._app = app
+
+    async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
+        app = self._app
+        if scope["type"] != "lifespan" and (origin := (headers := Headers(scope=scope)).get("origin")):
+            hosts = (headers.get(name, "").lower() for name in ("host", "x-forwarded-host"))
+            if origin.lower().partition("://")[2] not in filter(None, hosts):
+                app = PlainTextResponse("a page of another site has sent this request", 403)
+        await app(scope, receive, send)
 
 
 class _Gate:

@@ -8,6 +8,9 @@ from datetime import UTC, datetime
 from typing import Annotated, Any
 
 import msgspec
+from fastmcp.server.middleware import Middleware
+from fastmcp.tools import Tool
+from mcp.types import ToolAnnotations
 from pydantic import Field
 
 from raftstate.models import AsyncMemory, AsyncRemembered
@@ -32,6 +35,7 @@ class Tools:
 
     def add_to(self, server: Any) -> None:
         """Offer the tools on a `FastMCP`. Hosts ask their user before they call a destructive one."""
+        optional: dict[str, set[str]] = {}
         for tool in (
             self.remember,
             self.recall,
@@ -47,7 +51,12 @@ class Tools:
                 "destructiveHint": tool == self.forget,
                 "openWorldHint": False,
             }
-            server.tool(tool, annotations=hints)
+            offered = Tool.from_function(tool, annotations=ToolAnnotations.model_validate(hints))
+            arguments = offered.parameters["properties"]
+            arguments |= {name: _with_one_type(schema) for name, schema in arguments.items()}
+            optional[offered.name] = arguments.keys() - offered.parameters.get("required", ())
+            server.add_tool(offered)
+        server.add_middleware(_EmptyIsMissing(optional))
 
     async def remember(self, text: str, kind: str = "note", replaces: str | None = None) -> Entry:
         """Store a note in the journal, or a fact for later sessions. The same text twice is one entry, and
@@ -135,6 +144,29 @@ class Tools:
             if not await memory.forget(id):
                 raise unknown(memory.owner, id)
             return {"forgotten": id}
+
+
+class _EmptyIsMissing(Middleware):
+    """Many models send "" or null where they should leave an argument out. `optional`: those of each tool."""
+
+    def __init__(self, optional: dict[str, set[str]]) -> None:
+        self._optional = optional
+
+    async def on_call_tool(self, context: Any, call_next: Any) -> Any:
+        arguments = context.message.arguments or {}
+        for name in arguments.keys() & self._optional.get(context.message.name, ()):
+            value = arguments[name]
+            if value is None or (isinstance(value, str) and value.strip() in ("", "null")):
+                del arguments[name]
+        return await call_next(context)
+
+
+def _with_one_type(schema: dict[str, Any]) -> dict[str, Any]:
+    """Return the schema of an argument without its `| None`. Strict clients refuse `anyOf` without a type."""
+    if "anyOf" not in schema:
+        return schema
+    [kind] = (each for each in schema["anyOf"] if each != {"type": "null"})
+    return kind | {field: value for field, value in schema.items() if field not in ("anyOf", "default")}
 
 
 async def _one(memory: AsyncMemory, id: str) -> AsyncRemembered:

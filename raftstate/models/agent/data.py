@@ -7,6 +7,7 @@ and knows the fields and their types, but not the class's own validators.
 from __future__ import annotations
 
 import json
+import re
 import typing
 from collections.abc import Mapping
 from functools import lru_cache, partial
@@ -15,11 +16,12 @@ from typing import Any
 import msgspec
 
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError
+from raftstate.models.agent.patterns import matcher, with_patterns
 from raftstate.models.codec import codec
 from raftstate.models.codec.fields import fields, is_record
 from raftstate.models.codec.plain import DIRECT
 from raftstate.models.codec.pydantic_models import by_names, is_model, is_model_class
-from raftstate.models.codec.schemas import FORMATS, from_json, schema_of_class
+from raftstate.models.codec.schemas import FORMATS, from_json, from_text, schema_of_class
 from raftstate.models.codec.typed import as_type
 
 DATA_BYTES_MAX = 256_000
@@ -129,6 +131,10 @@ def _check_by_schema(data: object, schema: bytes) -> None:
         raise FailedPreconditionError(
             f"the agent's schema refers to {unknown.ref!r:.200}, which is not in it; put that under $defs"
         ) from None
+    except re.error as unknown:
+        raise FailedPreconditionError(
+            f"the agent's schema has the pattern {unknown.pattern!r:.200}, which can't be used here: {unknown}"
+        ) from None
     except RecursionError:
         raise FailedPreconditionError(
             "the agent's schema refers to itself without end, or the data is nested too deeply for it"
@@ -155,19 +161,22 @@ def _validator(schema: bytes) -> Any:
     kind = jsonschema.Draft202012Validator
     if isinstance(parsed.get("$schema"), str):
         kind = jsonschema.validators.validator_for(parsed, kind)
+    patterns = jsonschema.FormatChecker(formats=())
+    patterns.checks("regex", raises=re.error)(lambda text: not isinstance(text, str) or bool(matcher(text)))
     try:
-        kind.check_schema(parsed)
+        kind.check_schema(parsed, format_checker=patterns)
     except jsonschema.SchemaError as error:
         raise InvalidArgumentError(f"type is no valid JSON Schema: {error.message}", field="type") from None
     formats = jsonschema.FormatChecker(formats=())
     for name, held in FORMATS.items():
         formats.checks(name, raises=msgspec.ValidationError)(partial(_has_format, held))
+    parsed.pop("$schema", None)  # a reference to the root would bring jsonschema's own class back
     # With a registry of its own, it never fetches what a schema refers to.
-    return kind(parsed, registry=referencing.Registry(), format_checker=formats)
+    return with_patterns(kind)(parsed, registry=referencing.Registry(), format_checker=formats)
 
 
 def _has_format(kind: Any, value: object) -> bool:
-    return not isinstance(value, str) or msgspec.convert(value, kind) is not None
+    return not isinstance(value, str) or from_text(value, kind) is not None
 
 
 def schema_of(kind: Any) -> bytes | None:

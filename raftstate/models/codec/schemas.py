@@ -32,6 +32,7 @@ FORMATS: dict[str, Any] = {
     "base64": bytes,
 }
 """The types that JSON holds as text, by the `format` of their schema."""
+_ALSO_BY_PYDANTIC = {timedelta: "[+-]?P", time: r"\d\d:\d\d", datetime: r"\d{4}-\d\d-\d\d[Tt ]"}
 _NEVER_TEXT = (datetime, UUID, bytes)
 """The codec has these as they are, so `as_type` takes no text for them."""
 
@@ -108,6 +109,9 @@ def from_json(data: Any, hint: Any) -> Any:
         return _from_json_to_one_of(data, hint)
     if isinstance(data, str) and hint in _NEVER_TEXT:
         return _converted(data, hint)
+    if isinstance(data, str) and hint in (time, timedelta):
+        with suppress(msgspec.ValidationError):
+            return msgspec.to_builtins(from_text(data, hint))
     if isinstance(data, list) and args:
         is_fixed = origin is tuple and args[-1] is not ... and len(args) == len(data)
         return [from_json(each, args[place if is_fixed else 0]) for place, each in enumerate(data)]
@@ -137,8 +141,25 @@ def _from_json_to_one_of(data: Any, union: Any) -> Any:
     return data
 
 
-def _converted(text: str, kind: Any) -> Any:
+def from_text(text: str, kind: Any) -> Any:
+    """Return the value for a text in one of the `FORMATS`. Raises `msgspec.ValidationError`.
+
+    RFC 3339 and Pydantic allow more than msgspec: durations in weeks, months and years. Pydantic also takes
+    times without seconds, which a browser's form sends.
+    """
     try:
         return msgspec.convert(text, kind, strict=kind is not int)
+    except msgspec.ValidationError:
+        if kind in _ALSO_BY_PYDANTIC and re.match(_ALSO_BY_PYDANTIC[kind], text):
+            from pydantic import TypeAdapter
+
+            with suppress(ValueError):
+                return TypeAdapter(kind).validate_python(text)
+        raise
+
+
+def _converted(text: str, kind: Any) -> Any:
+    try:
+        return from_text(text, kind)
     except msgspec.ValidationError:  # `as_type` refuses the text, and says where it is
         return text

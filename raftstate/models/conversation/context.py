@@ -9,7 +9,13 @@ from typing import Any, NamedTuple
 from raftstate.models.base.log.log import Log
 from raftstate.models.base.log.rows import LogHead
 from raftstate.models.codec.migrations import Migrations
-from raftstate.models.conversation.items import are_items, as_input, is_from_model, waits_for_program, without_items
+from raftstate.models.conversation.items import (
+    are_items,
+    as_input,
+    is_from_model,
+    waits_for_program,
+    without_items,
+)
 from raftstate.models.conversation.messages import Message, message_of
 from raftstate.models.conversation.notes import Summary
 from raftstate.models.conversation.tool_calls import field_of, is_answer, is_instruction, repair

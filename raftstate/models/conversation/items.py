@@ -112,7 +112,9 @@ def _is_item(message: Any) -> bool:
     if "role" in message:
         return kind == "message" and str(message.get("id", "")).startswith("msg") and "status" in message
     is_reasoning = kind == "reasoning" and "summary" in message
-    return is_reasoning or "call_id" in message or kind.endswith(("_call", "_call_output")) or kind[:4] == "mcp_"
+    return (
+        is_reasoning or "call_id" in message or kind.endswith(("_call", "_call_output")) or kind[:4] == "mcp_"
+    )
 
 
 def _call_id(item: Any) -> str | None:

@@ -188,7 +188,9 @@ def field_of(message: Any, field: str) -> Any:
 def blocks_in(message: Any, kind: str) -> list[Any]:
     """Return a message's blocks of one type."""
     content = field_of(message, "content")
-    return [block for block in content if field_of(block, "type") == kind] if isinstance(content, list) else []
+    return (
+        [block for block in content if field_of(block, "type") == kind] if isinstance(content, list) else []
+    )
 
 
 def _as_blocks(content: Any) -> list[Any]:

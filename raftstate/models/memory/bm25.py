@@ -1,7 +1,8 @@
 """Splits texts of any language into words, and ranks texts by the words of a query (Okapi BM25).
 
 Case and accents don't count. Chinese, Japanese, Thai and their like have no spaces between words, and Korean
-attaches its particles. There, each pair of neighbouring letters counts as a word.
+attaches its particles. There, each pair of neighbouring letters counts as a word. Arabic and Hebrew attach
+articles and prepositions to the front of a word. With and without these, it counts as two forms of one word.
 """
 
 from __future__ import annotations
@@ -28,6 +29,8 @@ _ACCENTS = re.compile("[\u00ad\u0300-\u036f\u0591-\u05bd\u05c1\u05c2\u0640\u064b
 _MANY_MARKS = re.compile(r"(?:[^\w\x00-\x7f]|[\uff9e\uff9f]){64}")
 _PLAIN_LETTERS = str.maketrans({"ø": "o", "ł": "l", "đ": "d", "\u0131": "i", "æ": "ae", "œ": "oe"})
 _ENDING = re.compile("(?<=...)(?:ing|ed|es|e|(?<!s)s)$")
+_ATTACHED = re.compile("[وف]?(?:[بكل]?(?:ال)?|لل)|ו?(?:כ?ש)?[בכלמ]?ה?")  # noqa: RUF001 - these are no Latin letters
+_ATTACHED_MAX = 4
 _STEM_LETTERS = 5
 _SIMILAR_WEIGHT = 0.5
 _SATURATION, _LENGTH_WEIGHT = 1.2, 0.75
@@ -62,6 +65,17 @@ def stem_of(word: str) -> str:
     return _ENDING.sub("", word)[:_STEM_LETTERS] if word.isalpha() else word
 
 
+def stems_of(word: str) -> set[str]:
+    """Return the stems that a word may have. Only a dictionary could tell whether its first letters are
+    attached, so both count.
+    """
+    if not "\u05d0" <= word[0] <= "\u064a":
+        return {stem_of(word)}
+    # After the Arabic article, two letters can be a word.
+    cuts = (at for at in range(_ATTACHED_MAX + 1) if len(word) - at >= (2 if word[:at].endswith("ال") else 3))
+    return {stem_of(word), *(stem_of(word[at:]) for at in cuts if _ATTACHED.fullmatch(word[:at]))}
+
+
 class WordIndex:
     """Knows which texts have a word. `texts`: pairs of an id and a text."""
 
@@ -89,7 +103,8 @@ class WordIndex:
             counts = self._counts.get(word)
             if counts is None:
                 self._counts[word] = {id: 1}
-                self._forms.setdefault(stem_of(word), set()).add(word)
+                for stem in stems_of(word):
+                    self._forms.setdefault(stem, set()).add(word)
             else:
                 counts[id] = counts.get(id, 0) + 1
 
@@ -100,10 +115,10 @@ class WordIndex:
             del self._counts[word][id]
             if not self._counts[word]:
                 del self._counts[word]
-                stem = stem_of(word)
-                self._forms[stem].remove(word)
-                if not self._forms[stem]:
-                    del self._forms[stem]
+                for stem in stems_of(word):
+                    self._forms[stem].remove(word)
+                    if not self._forms[stem]:
+                        del self._forms[stem]
 
     def scores(self, query: str, limit: int, admits: Callable[[str], bool] | None = None) -> dict[str, float]:
         """Return scores above 0 for texts that have words of a query. Rare words count most. Another form of
@@ -131,7 +146,7 @@ class WordIndex:
         return scores
 
     def _counts_of_forms(self, word: str) -> Mapping[str, float]:
-        others = self._forms.get(stem_of(word), set()) - {word}
+        others = {form for stem in stems_of(word) for form in self._forms.get(stem, ())} - {word}
         if not others:
             return self._counts.get(word, {})
         counts: dict[str, float] = dict(self._counts.get(word, {}))

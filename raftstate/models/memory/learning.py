@@ -17,8 +17,10 @@ from msgspec.structs import replace
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.base.records import ListRow, id_component
 from raftstate.models.codec.codec import decode_row
+from raftstate.models.conversation.items import without_items
 from raftstate.models.conversation.messages import Message
 from raftstate.models.conversation.tool_calls import is_instruction
+from raftstate.models.memory.extraction import EXAMPLE, ExtractedFact, facts_in
 from raftstate.models.memory.item import FACT, Opened, record_of
 from raftstate.models.memory.rows import MemoryRecord, MemoryRows
 from raftstate.models.memory.writes import Draft, Fact, write
@@ -43,7 +45,7 @@ New messages:
 Answer with a JSON list and nothing else, [] if there is nothing to remember. Write each fact as a short \
 sentence that stands alone, in the language of the messages. If a fact makes a known one out of date, give \
 the number of that one. For example:
-[{{"text": "has a dog"}}, {{"text": "prefers calls", "kind": "preference", "replaces": 2}}]
+{example}
 """
 
 
@@ -55,13 +57,6 @@ class Chat(Protocol):
     @property
     def messages(self) -> Callable[..., Any]:
         """See `AsyncConversation.messages`."""
-
-
-class _ExtractedFact(msgspec.Struct):
-    text: str
-    kind: str | None = None
-    because: str | None = None
-    replaces: int | None = None
 
 
 class _Note(msgspec.Struct, array_like=True, frozen=True, tag=1):
@@ -104,7 +99,7 @@ async def learn(
         if shown:
             known = await related(shown[-_QUERY_CHARACTERS_MAX:])
             answer = await caller.call("model", model, _prompt(rows.owner, known, shown))
-            lessons = await _lessons(opened, _facts_in(answer), known, keep_ms)
+            lessons = await _lessons(opened, facts_in(answer), known, keep_ms)
         note = msgspec.msgpack.encode(_note_of(last))
         learned |= {each.id: each for each in await caller.step(_store(rows, lessons, place, noted, note))}
 
@@ -137,7 +132,9 @@ def _shown(messages: list[Message]) -> tuple[Message | None, str]:
 
 
 def _line(content: object) -> str:
-    match content:
+    match content := without_items(content):
+        case {"type": "reasoning" | "image_generation_call"}:
+            return ""
         case str():
             return content
         case {"role": str(role), "content": str(text)}:
@@ -150,28 +147,13 @@ def _line(content: object) -> str:
 
 def _prompt(owner: str, known: list[MemoryRecord], shown: str) -> str:
     lines = [f"{number}. {' '.join(each.text.split())[:500]}" for number, each in enumerate(known, 1)]
-    return _PROMPT.format(owner=owner, known="\n".join(lines) or "(nothing)", messages=shown)
-
-
-def _facts_in(answer: object) -> list[_ExtractedFact]:
-    """Return the facts in a model's answer. Models often put words or a code fence around the list."""
-    try:
-        listed = answer
-        if isinstance(answer, str):
-            listed, _ = json.JSONDecoder().raw_decode(answer, answer.index("["))
-        facts = msgspec.convert(listed, list[str | _ExtractedFact], strict=False)
-    except (ValueError, RecursionError, msgspec.ValidationError) as error:
-        raise InvalidArgumentError(
-            f"the model must answer with a JSON list of facts, and it answered {answer!r:.200} ({error}); the"
-            " next call shows it these messages again",
-            field="model",
-        ) from error
-    said = [_ExtractedFact(each) if isinstance(each, str) else each for each in facts]
-    return [each for each in said if each.text.strip()]
+    return _PROMPT.format(
+        owner=owner, known="\n".join(lines) or "(nothing)", messages=shown, example=json.dumps(EXAMPLE)
+    )
 
 
 async def _lessons(
-    opened: Opened, facts: list[_ExtractedFact], known: list[MemoryRecord], keep_ms: int | None
+    opened: Opened, facts: list[ExtractedFact], known: list[MemoryRecord], keep_ms: int | None
 ) -> list[_Lesson]:
     given = [record_of(each.text, each.kind or FACT, each.because or None, None) for each in facts]
     vectors = await opened.vectors([each.text for each in given])

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple, Self
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError
 from raftstate.models.codec import codec
 from raftstate.models.codec.diff import additions, is_number, same
+from raftstate.models.codec.subclasses import key_as_text, without_subclasses
 from raftstate.models.codec.tracked_numbers import Tracked, tracked, untracked
 
 KEY_BYTES_MAX = 200
@@ -70,14 +71,17 @@ def _merged(start: Any, ours: Any, theirs: Any) -> Any:
 
 
 class Contents(dict[str, Any]):
-    """A dict that knows what was done to it since `_fill` or `_note_saved`."""
+    """A dict that knows what was done to it since `_fill` or `_note_saved`.
 
-    _convert: Callable[[Any], Any] | None = None
-    """Turns each value into the one to store."""
+    As with JSON, a key that is a number is stored as text, and the next request finds it as that.
+    """
 
     def __init__(self) -> None:
         super().__init__()
+        self._convert: Callable[[Any], Any] = without_subclasses
+        """Turns each value into the one to store."""
         self._is_open = False
+        self._was_cleared = False
         self._saved: dict[str, bytes] = {}
         self._starts: dict[str, _Start] = {}
 
@@ -91,7 +95,7 @@ class Contents(dict[str, Any]):
 
     def __setitem__(self, key: str, value: Any) -> None:
         self._check_open()
-        _check_key(key)
+        _check_key(key_as_text(key))
         start = self._starts.get(key)
         if start is None or not _comes_from(value, start):
             self._starts.pop(key, None)
@@ -119,6 +123,11 @@ class Contents(dict[str, Any]):
         for key, value in dict(*others, **values).items():
             self[key] = value
 
+    def clear(self) -> None:
+        """See `dict.clear`."""
+        super().clear()
+        self._was_cleared = True
+
     def __ior__(self, other: Any) -> Self:  # type: ignore[override,misc]
         self.update(other)
         return self
@@ -132,13 +141,13 @@ class Contents(dict[str, Any]):
 
     def _begin_with(self, key: str, default: Any) -> _Start | None:
         """Make a default the start of a key, unless the request has deleted or replaced a stored value."""
-        if key in self._saved:
+        if key in self._saved or not isinstance(key, str):
             return None
         start = self._starts[key] = _Start(self._encode(key, default), default, was_read=True)
         return start
 
     def _encode(self, key: str, value: Any) -> bytes:
-        return codec.encode(value if self._convert is None else self._convert(value), f"session[{key!r}]")
+        return codec.encode(self._convert(value), f"session[{key!r}]")
 
     def _fill(self, rows: dict[str, bytes]) -> None:
         """Replace everything by stored values."""
@@ -146,7 +155,7 @@ class Contents(dict[str, Any]):
         super().clear()
         super().update(values)
         self._starts = {key: _Start(raw, values[key]) for key, raw in rows.items()}
-        self._saved, self._is_open = rows, True
+        self._saved, self._is_open, self._was_cleared = rows, True, False
 
     def _forget_saved(self) -> None:
         """Count all values as new."""
@@ -154,9 +163,12 @@ class Contents(dict[str, Any]):
 
     def _writes(self) -> dict[str, Write]:
         """Return what has changed. Raises InvalidArgumentError if a value can't be stored."""
-        writes = {key: Write(None) for key in self._saved if key not in self}
-        for key, value in self.items():
+        values = {key_as_text(key): value for key, value in self.items()}
+        writes = {key: Write(None) for key in self._saved if key not in values}
+        for key, value in values.items():
             raw, start = self._encode(key, value), self._starts.get(key)
+            if super().get(key, _MISSING) is not value:  # a number has replaced the key that is its text
+                start = None
             if raw != self._saved.get(key):
                 writes[key] = Write(raw, start.raw if start else None, key not in self._saved)
         return writes
@@ -200,6 +212,6 @@ def _check_key(key: object) -> None:
         fits = False
     if not fits:
         raise InvalidArgumentError(
-            f"a key of a session must be a str of up to {KEY_BYTES_MAX} bytes in UTF-8, got {key!r:.80}",
+            f"a key of a session must be a number, or a str of up to {KEY_BYTES_MAX} bytes in UTF-8, got {key!r:.80}",
             field="key",
         )

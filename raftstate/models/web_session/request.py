@@ -56,6 +56,8 @@ class SessionRequest:
         self._seen: dict[str, Row] = {}
         """The rows of the values, as far as they are known. A save that finds others tries again."""
         self._has_new_secret = False
+        self.is_reissued = False
+        """Whether the visitor gets the cookie again, which the next save notes."""
         self._abandoned = ""
         """The handle of another owner's session, which the next save ends."""
 
@@ -91,7 +93,12 @@ class SessionRequest:
         if self.owner not in (None, owner):
             self._abandoned = self.handle if self.record else self._abandoned
             self.begin(contents)
-        self.owner, self.secret, self._has_new_secret = owner, random_token(SECRET_LENGTH), True
+        self.owner = owner
+        self.change_id()
+
+    def change_id(self) -> None:
+        """Change the id, as of the next save."""
+        self.secret, self._has_new_secret = random_token(SECRET_LENGTH), True
 
     async def end(self, contents: Contents) -> bool:
         """Delete the session, and begin a new one. Return whether it was still stored."""
@@ -206,6 +213,8 @@ class SessionRequest:
         new = old or SessionRecord(self.handle, created_ms=now, schema=len(self.migrations or ()))
         if old is None or self._has_new_secret:
             new = replace(new, secret_hash=hashed(self.secret))
+        if old is not None and (self._has_new_secret or self.is_reissued):
+            new = replace(new, issued_ms=now)
         if changes_owner:
             new = replace(new, owner=self.owner)
         keep_ms = self.keep_ms

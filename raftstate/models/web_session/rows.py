@@ -48,6 +48,8 @@ class SessionRecord(Record, frozen=True, omit_defaults=True):
     keep_ms: int = 0
     schema: int = 0
     """How many migrations the values have been through."""
+    issued_ms: int = 0
+    """When the visitor last got a cookie with the id; 0: at `created_ms`."""
 
 
 class StoredSession(NamedTuple):

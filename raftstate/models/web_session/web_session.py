@@ -92,7 +92,8 @@ class AsyncWebSession(_Session):
     """A visitor's session: a dict that `async with` reads at its start, and saves at its end unless the block
     raises. `AsyncClient.session` makes it. Each request needs one of its own.
 
-    Keys are of type str, and values are whatever a checkpoint can hold.
+    Keys are stored as text. Values are whatever a checkpoint can hold; an enum, or a subclass of str, int,
+    dict or list, is stored as its plain value.
     """
 
     async def __aenter__(self) -> Self:

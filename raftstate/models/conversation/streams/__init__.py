@@ -49,7 +49,9 @@ class Streamed:
             if form not in self._assemblers:
                 self._assemblers[form] = form()
             return self._assemblers[form].add(kind, chunk)
-        if kind in _HEARTBEATS or (self._assemblers and (kind or get(chunk, "usage") or get(chunk, "object"))):
+        if kind in _HEARTBEATS or (
+            self._assemblers and (kind or get(chunk, "usage") or get(chunk, "object"))
+        ):
             return ""
         raise InvalidArgumentError(
             "a part must be a str, or a chunk of a stream of OpenAI, Anthropic, LangChain or LangGraph"

@@ -106,7 +106,11 @@ def content_of(blocks: list[dict[str, Any]], before: str, after: str) -> dict[st
         for each, fields in zip(blocks, filled, strict=True)
     ):
         return {}
-    kept = [each for each, fields in zip(blocks, filled, strict=True) if each.get("type") != "text" or len(fields) > 1]
+    kept = [
+        each
+        for each, fields in zip(blocks, filled, strict=True)
+        if each.get("type") != "text" or len(fields) > 1
+    ]
     return {"content": text_block(before) + kept + text_block(after)}
 
 

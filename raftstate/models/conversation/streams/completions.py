@@ -103,7 +103,9 @@ class Completion(Assembler):
             self._calls.add(call)
         content, refusal = delta.pop("content", None), delta.pop("refusal", None)
         parts = content if isinstance(content, list) else [content or refusal or ""]
-        blocks = [block for part in parts for block in (text_block(part) if isinstance(part, str) else [part])]
+        blocks = [
+            block for part in parts for block in (text_block(part) if isinstance(part, str) else [part])
+        ]
         text = "".join(each.get("text") or "" for each in blocks if each.get("type") == "text")
         extend(self._blocks, blocks)
         merge(self._others, {field: value for field, value in delta.items() if field not in _OF_THE_CHUNK})

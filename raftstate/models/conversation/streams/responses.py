@@ -61,7 +61,9 @@ class Response(Assembler):
     def fields(self, text: str, before: str, after: str) -> dict[str, Any]:
         """See `Assembler.fields`."""
         items = self._items
-        if self._unfinished or any(each.get("call_id") and each.get("status") == "incomplete" for each in items):
+        if self._unfinished or any(
+            each.get("call_id") and each.get("status") == "incomplete" for each in items
+        ):
             raise half_call()
         calls = Calls()
         for index, item in enumerate(items):

@@ -1,0 +1,113 @@
+"""Finds the list of facts in a language model's answer.
+
+Models think aloud, quote the prompt, write drafts, and put words or a code fence around the list. So the
+first list is often not the answer. If two lists could be the answer, neither is taken.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator
+from typing import Any
+
+import msgspec
+
+from raftstate.errors import InvalidArgumentError
+
+EXAMPLE = [{"text": "has a dog"}, {"text": "prefers calls", "kind": "preference", "replaces": 2}]
+"""What the prompt shows."""
+
+_TAGS = "think|thinking|thought|thoughts|reasoning|reflection|analysis|scratchpad"
+_THOUGHT_BEGINS = re.compile(rf"<(?:\w+:)?(?:{_TAGS})>|\[THINK\]|◁think▷|<\|channel\|>analysis", re.I)
+_THOUGHT_ENDS = re.compile(rf"</(?:\w+:)?(?:{_TAGS})>|\[/THINK\]|◁/think▷|<\|channel\|>final", re.I)
+_OPENS = re.compile(r"""\[\s*[{"'\]]|\[\s*\Z|\{\s*["']""")
+_BLOCKS = ("text", "output_text", "thinking", "redacted_thinking", "reasoning")
+
+
+class ExtractedFact(msgspec.Struct):
+    """A fact as the model has said it. `replaces`: the number of a known fact."""
+
+    text: str
+    kind: str | None = None
+    because: str | None = None
+    replaces: int | None = None
+
+
+def facts_in(answer: Any) -> list[ExtractedFact]:
+    """Return the facts in a model's answer. Raises InvalidArgumentError."""
+    try:
+        text = _text_of(answer)
+        facts = _facts(answer) if text is None else _chosen(text)
+    except (ValueError, RecursionError) as error:
+        raise InvalidArgumentError(
+            f"the model must answer with a JSON list of facts, and it answered {answer!r:.200} ({error}); the"
+            " next call shows it these messages again",
+            field="model",
+        ) from error
+    return [each for each in facts if each.text.strip()]
+
+
+def _text_of(answer: Any) -> str | None:
+    """Return the text of an answer, which may be a list of content blocks; None: it is data."""
+    if isinstance(answer, str):
+        return answer
+    blocks = answer if isinstance(answer, list) else []
+    if blocks and all(isinstance(each, dict) and each.get("type") in _BLOCKS for each in blocks):
+        return "".join(str(each.get("text", "")) for each in blocks if each["type"].endswith("text"))
+    return None
+
+
+def _facts(data: Any) -> list[ExtractedFact]:
+    if isinstance(data, dict) and "text" not in data:  # a model in JSON mode must answer with an object
+        lists = [value for value in data.values() if isinstance(value, list)]
+        data = lists[0] if len(lists) == 1 and "error" not in data else data
+    try:
+        facts = msgspec.convert(data, list[str | ExtractedFact], strict=False)
+    except msgspec.ValidationError as error:
+        raise ValueError(str(error)) from None
+    return [ExtractedFact(each) if isinstance(each, str) else each for each in facts]
+
+
+def _chosen(answer: str) -> list[ExtractedFact]:
+    try:
+        whole = json.loads(answer)  # then a fact may speak of <think>
+    except ValueError:
+        answer = _THOUGHT_ENDS.split(answer)[-1]
+    else:
+        return _facts(whole)
+    if _THOUGHT_BEGINS.search(answer):
+        raise ValueError("it ends within its thoughts")
+    found = list(_candidates(answer))
+    if not found:
+        raise ValueError("it has no list")
+    best = max(rank for rank, _ in found)
+    *others, last = (data for rank, data in found if rank == best)
+    if isinstance(last, ValueError):
+        raise last
+    if any(each != last for each in others):
+        raise ValueError("it has several lists")
+    return _facts(last)
+
+
+def _candidates(answer: str) -> Iterator[tuple[int, Any]]:
+    """Yield each JSON value that may be the answer, or its error, with a rank: the higher, the likelier."""
+    at = 0
+    while (found := _OPENS.search(answer, at)) is not None:
+        start = found.start()
+        try:
+            data, at = json.JSONDecoder().raw_decode(answer, start)
+        except json.JSONDecodeError as error:
+            data, at = error, max(error.pos, start + 1)
+        before, after = answer[:start].rstrip(" \t"), answer[at:].strip("`.* \t\r\n")
+        begins_line = not before or before.endswith(("\n", "```", "```json", ">"))
+        ends_line = not answer[at:].partition("\n")[0].strip("`. \t\r")
+        is_quoted = isinstance(data, list) and all(each in EXAMPLE for each in data)  # or it is empty
+        if data == EXAMPLE:
+            continue
+        if isinstance(data, ValueError):
+            yield (3 if begins_line or not after else 2), data
+        elif (begins_line and ends_line) or not after:
+            yield (3 if begins_line or not is_quoted else 2), data
+        elif not is_quoted or (begins_line and not data):
+            yield 1, data
