@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Awaitable, Callable
+from datetime import timedelta
 from itertools import count
 from typing import TYPE_CHECKING, TypeVar
 
@@ -18,7 +19,7 @@ from raftstate.client.connection.methods import LEASES
 from raftstate.client.coordination.election import AsyncElection
 from raftstate.client.coordination.lease import AsyncLease
 from raftstate.client.coordination.lock import AsyncLock
-from raftstate.client.coordination.lock_queue import TTL_S_DEFAULT
+from raftstate.client.coordination.lock_queue import TTL_S_DEFAULT, wait_s
 from raftstate.client.together import AsyncTogether
 from raftstate.client.watch.inbox import EventKind
 from raftstate.client.watch.mirror import AsyncMirror
@@ -67,7 +68,7 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
 
     # ---- leases
 
-    def lease(self, ttl: float | None = None, *, id: int | None = None) -> AsyncLease:
+    def lease(self, ttl: float | timedelta | None = None, *, id: int | None = None) -> AsyncLease:
         """Return a lease. The keys attached to it are deleted when it ends, which it does if nobody renews it
         in time.
 
@@ -175,7 +176,9 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
         require_nodes(self.endpoints, "tell a mirror how old it is; watch it")
         return AsyncMirror(self, prefix, max_lag_ms)
 
-    def lock(self, name: Key, *, ttl: float = TTL_S_DEFAULT, timeout: float | None = None) -> AsyncLock:
+    def lock(
+        self, name: Key, *, ttl: float | timedelta = TTL_S_DEFAULT, timeout: float | timedelta | None = None
+    ) -> AsyncLock:
         """Return a lock, which has one holder at a time. Nothing is sent until you acquire or enter it.
 
         Args:
@@ -191,9 +194,9 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
         Raises:
             InvalidArgumentError: an argument is out of its limits.
         """
-        return AsyncLock(self, name, ttl, timeout)
+        return AsyncLock(self, name, limits.as_seconds(ttl), wait_s(timeout))
 
-    def election(self, name: Key, *, ttl: float = TTL_S_DEFAULT) -> AsyncElection:
+    def election(self, name: Key, *, ttl: float | timedelta = TTL_S_DEFAULT) -> AsyncElection:
         """Return an election, which has one leader at a time.
 
         Args:
@@ -207,7 +210,7 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
         Raises:
             InvalidArgumentError: an argument is out of its limits.
         """
-        return AsyncElection(self, name, ttl)
+        return AsyncElection(self, name, limits.as_seconds(ttl))
 
     # ---- across the models
 
@@ -260,7 +263,9 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
             finally:
                 attempt.end()
 
-    async def forget(self, owner: str, *, sweep: bool = True, timeout: float | None = None) -> ForgetResult:
+    async def forget(
+        self, owner: str, *, sweep: bool = True, plain: bool = False, timeout: float | None = None
+    ) -> ForgetResult:
         """Destroy an owner's key, and with it all that was encrypted under it. This needs a client with keys.
 
         When this returns, after a second at least, no client reads anything of the owner, and nodes refuse
@@ -273,14 +278,25 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
             owner: as it was given to `put` and to the models.
             sweep: also delete the owner's rows, which nobody can open any more. This reads the whole store.
                 False: leave that to the next `upkeep`. Until then, the store's clients are slower.
+            plain: on a store without encryption, delete the owner's things instead. `rows` of the result is
+                their number. History and backups still have them, which a logged warning says.
             timeout: in seconds, for each request; None: the client's.
 
         Raises:
             FailedPreconditionError: the client has no keys, or the store still has values in clear.
-            UnimplementedError: the store is an etcd.
+            ConfigError: with `plain`, the store is encrypted, and the client has no keys.
+            UnimplementedError: the store is an encrypted etcd.
             RaftstateError: otherwise as `put`.
         """
-        raise FailedPreconditionError(f"only a client with keys can forget an owner; {NO_KEYS}")
+        from raftstate.models.maintenance.forget_plain import forget_plain
+
+        limits.check_flag(plain, "plain")
+        if not plain:
+            raise FailedPreconditionError(
+                f"only a client with keys can forget an owner; {NO_KEYS}. If the store is not encrypted,"
+                " plain=True deletes the owner's things"
+            )
+        return ForgetResult(False, 0, await forget_plain(self, owner, timeout))
 
     async def upkeep(self, *, timeout: float | None = None) -> dict[str, int]:
         """Delete everything that has outlived its `keep`, in all models.

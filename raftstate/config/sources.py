@@ -89,6 +89,8 @@ def environment() -> dict[str, Any]:
         if key:
             field = ClusterConfig.model_fields.get(key) if name == "cluster" else None
         value = _from_json(variable, text) if field and _holds_several(field) else text
+        if field and field.annotation in (Path, Path | None):
+            value = text = os.path.expanduser(text)  # no shell does that for a service or a .env file
         if field and field.annotation == (Path | None):
             # As for commands that read the same variable. `data_dir`, which is never None, is relative to the
             # TOML file even here: the first release had it so, and upgraded nodes must find their data.

@@ -124,8 +124,12 @@ class EncryptingClient(AsyncClient):
 
     # ---- forgetting
 
-    async def forget(self, owner: str, *, sweep: bool = True, timeout: float | None = None) -> ForgetResult:
+    async def forget(
+        self, owner: str, *, sweep: bool = True, plain: bool = False, timeout: float | None = None
+    ) -> ForgetResult:
         """See `AsyncClient.forget`."""
+        if plain and await self.encryption.phase(timeout) == "announced":
+            return await super().forget(owner, plain=plain, timeout=timeout)
         require_nodes(
             self.endpoints,
             "can forget: an etcd would keep the owner's key in its history, its free pages and its snapshots",

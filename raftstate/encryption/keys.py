@@ -198,6 +198,7 @@ class Keys:
             swept = await self.raw.get(SWEPT, timeout=timeout)
             cache.is_swept = swept is not None and key_rows.decode(swept, int) >= cache.root.forgets
         if self.cache is None or cache.revision >= self.cache.revision:
+            self._check_not_older(cache.root)
             self.cache = cache
         if (until_ns := asked_ns + int(TRUST_S * 1e9)) > self._trusted_ns:
             self._trusted_ns, self._renew_ns = until_ns, asked_ns + int(TRUST_S * _RENEWED_AFTER * 1e9)
@@ -209,18 +210,15 @@ class Keys:
 
     async def _read_root(self, row: KeyValue, timeout: float | None) -> KeyCache:
         root, master = await key_rows.unwrap(self.keyring, row, Root)
-        self._check_not_older(root, row.mod_revision)
         own = await self.raw.get(KEYS + root.store_key_id, timeout=timeout)
         if own is None:
             raise _missing(root.store_key_id, "the store's own key")
         return KeyCache(root, master, row.mod_revision, await self._unwrapped(own))
 
-    def _check_not_older(self, root: Root, revision: int) -> None:
+    def _check_not_older(self, root: Root) -> None:
         """Raise `DataLossError` if a root row would make this client take or write values in clear again."""
         known = self.cache
         if known is not None and known.root.phase != "announced" and root.phase != "encrypted":
-            if revision <= known.revision:
-                return  # another task has read a newer row meanwhile, and this one won't be used
             is_other = root.store_key_id != known.root.store_key_id
             if is_other or root.phase == "announced" or root.progress < self._progress:
                 raise DataLossError(

@@ -7,6 +7,7 @@ line that has it, and keeps it out of batches.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from datetime import timedelta
 from typing import Protocol
 
 from raftstate.errors import InvalidArgumentError
@@ -153,8 +154,14 @@ def prefix_interval(prefix: Key) -> tuple[bytes, bytes]:
     return start, stem[:-1] + bytes([stem[-1] + 1]) if stem else ALL_KEYS
 
 
-def check_timeout(timeout_s: float) -> float:
+def as_seconds(duration: float | timedelta) -> float:
+    """Return a timedelta in seconds, and anything else as it is, for the caller to check."""
+    return duration.total_seconds() if isinstance(duration, timedelta) else duration
+
+
+def check_timeout(timeout_s: float | timedelta) -> float:
     """Return a timeout in seconds. Raises `InvalidArgumentError` unless it is above 0 and at most a day."""
+    timeout_s = as_seconds(timeout_s)
     if not isinstance(timeout_s, int | float) or not 0 < timeout_s <= TIMEOUT_S_MAX:
         raise InvalidArgumentError(
             f"timeout must be a number of seconds above 0 and at most {TIMEOUT_S_MAX:.0f} (a day),"
@@ -206,11 +213,12 @@ def lease_id(lease: int | HasId) -> int:
     )
 
 
-def ttl_ms(ttl_s: float) -> int:
+def ttl_ms(ttl_s: float | timedelta) -> int:
     """Convert a lease's time to live from seconds to milliseconds.
 
     Raises `InvalidArgumentError` unless it is a number from 1 s to a day.
     """
+    ttl_s = as_seconds(ttl_s)
     least, most = LEASE_TTL_MS_MIN / 1_000, LEASE_TTL_MS_MAX / 1_000
     if isinstance(ttl_s, int | float) and not isinstance(ttl_s, bool) and least <= ttl_s <= most:
         return round(ttl_s * 1_000)

@@ -59,7 +59,7 @@ class Fence:
                 inline = " 'unsafe-inline'" if is_app else ""
                 headers["Content-Security-Policy"] = _POLICY.format(inline)
                 headers.setdefault("Cache-Control", "no-cache" if "etag" in headers else "no-store")
-                # Starlette adds a missing slash by a whole URL, with the scheme and the host behind the proxy.
+                # Starlette adds a missing slash by a whole URL, with the scheme and host behind the proxy.
                 if (place := urlsplit(headers.get("location", ""))).netloc:
                     headers["Location"] = f"{base_path.get()}{place.path}?{place.query}".removesuffix("?")
             await send(message)

@@ -162,8 +162,8 @@ def rotate(
 def rewrite(options: ClusterOptions, wait: bool = False) -> None:
     """After a rotation, write all values again under the new secrets, and erase the store's history.
 
-    The old secrets then open nothing in the store. They are kept, because earlier backups need them. The store
-    keeps serving. If this is interrupted, repeat it.
+    The old secrets then open nothing in the store. They are kept, because earlier backups need them. The
+    store keeps serving. If this is interrupted, repeat it.
 
     Args:
         wait: Wait until every member has removed the old values from its files.
@@ -213,6 +213,7 @@ def forget(
     owner: Annotated[str, typer.Argument(show_default=False)],
     no_sweep: bool = False,
     wait: bool = False,
+    plain: bool = False,
 ) -> None:
     """Destroy the key of OWNER, and with it all that was encrypted under it. This can't be undone.
 
@@ -222,10 +223,16 @@ def forget(
     Args:
         no_sweep: Leave the owner's rows to the next upkeep. Deleting them reads the whole store.
         wait: Wait until every member has removed the key from its files, also those that are down.
+        plain: On a store without encryption, delete the owner's things. History and backups keep them.
     """
-    with _with_keys(options) as (client, _):
-        done = client.forget(owner, sweep=not no_sweep)
-        fields = msgspec.to_builtins(done)
+    if not plain:
+        Keyring.from_env()  # raises if there are none
+    with options.client() as client:
+        done = client.forget(owner, sweep=not no_sweep, plain=plain)
+        fields, keys = msgspec.to_builtins(done), client._async.encryption
+        if keys is None or client._run(keys.phase(None)) == "announced":
+            options.report(fields, f"deleted {done.rows:,} things; the history and backups still have them")
+            return
         if not done.index:
             options.report(fields, f"{owner!r} never had a key; `raftstate keys list` shows all owners")
             raise typer.Exit(1)

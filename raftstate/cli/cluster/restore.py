@@ -109,8 +109,8 @@ def restore(
                     into, timeout, catalog, selection, raw_argument(prefix), overwrite=overwrite, json=json
                 )
             typer.echo(
-                "raftstate: if this has brought back web sessions, logouts since the backup are undone. To log"
-                f" everybody out:  {program()} session end --all",
+                "raftstate: if this has brought back web sessions, logouts since the backup are undone. To"
+                f" log everybody out:  {program()} session end --all",
                 err=True,
             )
         except DataLossError as error:

@@ -93,7 +93,7 @@ def mcp(
 
 @contextmanager
 def _stdout_to_stderr() -> Iterator[None]:
-    """Libraries print as they load, also from compiled code, and clients hang up on a line that is no JSON."""
+    """Libraries print as they load, also from compiled code, and clients hang up on such a line."""
     stdout = os.dup(1)
     os.dup2(2, 1)
     try:

@@ -30,7 +30,7 @@ class Token:
         if not self._file:
             return self._token
         try:
-            text = decoded(Path(self._file).read_bytes())
+            text = decoded(Path(os.path.expanduser(self._file)).read_bytes())
         except (OSError, ValueError) as error:
             raise ConfigError(f"can't read the token in {self._file}: {error}", field="token") from error
         return _checked(text.strip(), f"the file {self._file}")

@@ -17,6 +17,7 @@ import asyncio
 import contextlib
 import re
 from collections.abc import Callable, Coroutine
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Self
 
 from raftstate.client.coordination.lease import AsyncLease
@@ -372,8 +373,9 @@ async def _sees_deletion(client: AsyncClient, key: bytes, revision: int) -> bool
     return True
 
 
-def wait_s(timeout: float | None) -> float | None:
+def wait_s(timeout: float | timedelta | None) -> float | None:
     """Return how long to wait for a turn, in seconds; None: for ever. Raises `InvalidArgumentError`."""
+    timeout = None if timeout is None else limits.as_seconds(timeout)
     if timeout is None or (timeout == 0 and not isinstance(timeout, bool)):
         return timeout
     return limits.check_timeout(timeout)

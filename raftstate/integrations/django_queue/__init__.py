@@ -145,7 +145,7 @@ class RaftBackend(BaseTaskBackend):
 
 
 def _plain(value: object) -> Any:
-    """Return a value as Django's own back ends store it. `normalize_json` leaves subclasses of str and int."""
+    """Return a value as Django's own back ends store it. `normalize_json` leaves subclasses."""
     return without_subclasses(normalize_json(without_subclasses(value)))
 
 

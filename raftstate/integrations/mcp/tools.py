@@ -166,7 +166,7 @@ def _with_one_type(schema: dict[str, Any]) -> dict[str, Any]:
     if "anyOf" not in schema:
         return schema
     [kind] = (each for each in schema["anyOf"] if each != {"type": "null"})
-    return kind | {field: value for field, value in schema.items() if field not in ("anyOf", "default")}
+    return dict(kind) | {field: value for field, value in schema.items() if field not in ("anyOf", "default")}
 
 
 async def _one(memory: AsyncMemory, id: str) -> AsyncRemembered:

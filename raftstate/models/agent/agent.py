@@ -43,8 +43,9 @@ from raftstate.models.agent.rules import (
 from raftstate.models.agent.stats import AgentStats, stats_of
 from raftstate.models.agent.undo import earlier, state_in
 from raftstate.models.base import records
-from raftstate.models.base.arguments import check_seconds, check_whole
+from raftstate.models.base.arguments import check_whole, duration_s
 from raftstate.models.base.change import Change, commit
+from raftstate.models.base.filters import ALL, Selection, time_of
 from raftstate.models.base.follow import AsyncFollower
 from raftstate.models.base.log.follow import follow_log
 from raftstate.models.base.log.log import Append, Seen
@@ -463,14 +464,17 @@ class AsyncAgent:
 
 
 def agents(
-    store: Store, state: str | None, idle: float | timedelta | None, owner: str | None, timeout: float | None
+    store: Store,
+    state: str | None,
+    idle: float | timedelta | None,
+    owner: str | None,
+    timeout: float | None,
+    selection: Selection = ALL,
 ) -> AsyncIterator[AsyncAgent]:
     """Return agents; see `AsyncClient.agents`. Raises InvalidArgumentError."""
-    seconds = idle.total_seconds() if isinstance(idle, timedelta) else idle
-    if seconds is not None:
-        check_seconds(seconds, "idle")
-    idle_ms = None if seconds is None else round(min(seconds, _IDLE_S_MAX) * 1000)
-    return _opened(store, AgentRows(store).living(owner, state, idle_ms, timeout))
+    idle_ms = None if idle is None else round(min(duration_s(idle, "idle"), _IDLE_S_MAX) * 1000)
+    found = AgentRows(store).living(owner, state, idle_ms, timeout)
+    return _opened(store, selection.among((each, time_of(each.changed_ms)) async for each in found))
 
 
 async def _opened(store: Store, found: AsyncIterator[AgentRecord]) -> AsyncIterator[AsyncAgent]:

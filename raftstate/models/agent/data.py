@@ -133,7 +133,7 @@ def _check_by_schema(data: object, schema: bytes) -> None:
         ) from None
     except re.error as unknown:
         raise FailedPreconditionError(
-            f"the agent's schema has the pattern {unknown.pattern!r:.200}, which can't be used here: {unknown}"
+            f"the agent's schema has the pattern {unknown.pattern!r:.200}, which is not valid here: {unknown}"
         ) from None
     except RecursionError:
         raise FailedPreconditionError(

@@ -1,7 +1,7 @@
 """The patterns of JSON Schema, as Pydantic reads them.
 
-Python's `re` lacks classes such as \\p{L}, and its `$` also matches before a final line feed. Pydantic's engine
-lacks look-arounds and back-references, so `re` gets the patterns that have these.
+Python's `re` lacks classes such as \\p{L}, and its `$` also matches before a final line feed. Pydantic's
+engine lacks look-arounds and back-references, so `re` gets the patterns that have these.
 """
 
 from __future__ import annotations

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import hashlib
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import NamedTuple, TypeVar, cast
 
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.base.store import Store
 from raftstate.models.base.tuples import Element, pack
 from raftstate.models.codec.datetimes import is_datetime
+from raftstate.protocol.limits import as_seconds
 from raftstate.protocol.sealed import Owner
 
 T = TypeVar("T")
@@ -71,6 +72,12 @@ def check_seconds(seconds: float, field: str) -> None:
         raise InvalidArgumentError(
             f"{field} must be a number of seconds from 0 up, got {seconds!r:.80}", field=field
         )
+
+
+def duration_s(duration: float | timedelta, field: str) -> float:
+    """Return a number of seconds or a timedelta, from 0 up, in seconds. Raises InvalidArgumentError."""
+    check_seconds(seconds := as_seconds(duration), field)
+    return seconds
 
 
 class Choice(NamedTuple):

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Mapping
 from datetime import UTC, datetime, timedelta
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.codec import codec
 from raftstate.models.codec.datetimes import is_datetime
+
+T = TypeVar("T")
 
 MICROSECOND = timedelta(microseconds=1)
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
@@ -41,6 +43,38 @@ class Period(NamedTuple):
     def has(self, moment: datetime) -> bool:
         """Return whether a moment is in the period."""
         return (self.since is None or self.since <= moment) and (self.until is None or moment < self.until)
+
+
+class Selection(NamedTuple):
+    """The arguments `since`, `until` and `newest_first` of a list."""
+
+    period: Period = Period()
+    newest_first: bool = False
+
+    @classmethod
+    def of(cls, since: datetime | None, until: datetime | None, newest_first: bool) -> Selection:
+        """Return these arguments. Raises InvalidArgumentError."""
+        return cls(Period(since, until).checked(), newest_first)
+
+    @property
+    def needs_times(self) -> bool:
+        """Whether it looks at the times of things."""
+        return self.newest_first or not self.period.is_open
+
+    async def among(self, things: AsyncIterator[tuple[T, datetime | None]]) -> AsyncIterator[T]:
+        """Yield the selected things. Each comes with its time; None: it has none. Sorting reads them all."""
+        found: list[tuple[T, datetime]] = []
+        async for thing, at in things:
+            if self.period.is_open or (at is not None and self.period.has(at)):
+                if self.newest_first:
+                    found.append((thing, at or _EPOCH))
+                else:
+                    yield thing
+        for thing, _ in sorted(found, key=lambda each: each[1], reverse=True):
+            yield thing
+
+
+ALL = Selection()
 
 
 def seconds_of(text: str) -> float | None:

@@ -15,6 +15,7 @@ import math
 import time
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterator, Sequence
+from datetime import timedelta
 from functools import partial
 from types import TracebackType
 from typing import Any, NamedTuple, Self, cast
@@ -36,7 +37,7 @@ from raftstate.errors import (
     RaftstateError,
     ResourceExhaustedError,
 )
-from raftstate.models.base.arguments import check_seconds
+from raftstate.models.base.arguments import duration_s
 from raftstate.models.base.store import Store, Watch
 
 PASSING = (NoLeaderError, DeadlineError, ResourceExhaustedError)
@@ -190,10 +191,11 @@ def _task(work: Any) -> asyncio.Task[Any]:
     return task
 
 
-def _check_keep_alive(seconds: float) -> None:
-    check_seconds(seconds, "keep_alive")
+def _keep_alive_s(keep_alive: float | timedelta) -> float:
+    seconds = duration_s(keep_alive, "keep_alive")
     if not seconds:  # comments would flood the reader
         raise InvalidArgumentError("keep_alive must be above 0; math.inf sends none", field="keep_alive")
+    return seconds
 
 
 async def _events(next_event: Callable[[], Awaitable[str | None]]) -> AsyncIterator[str]:
@@ -265,7 +267,7 @@ class AsyncFollower:
             ClosedError: there will be no more, or this or its client was closed.
         """
         if timeout is not None:
-            check_seconds(timeout, "timeout")
+            timeout = duration_s(timeout, "timeout")
         update = await self._next(None if timeout is None else time.monotonic() + timeout)
         if update is None:
             raise ClosedError("there will be no more updates")
@@ -277,7 +279,7 @@ class AsyncFollower:
         if self._closing is not None and not self._closing.done():
             self._closing.set_result(None)
 
-    def sse(self, keep_alive: float = KEEP_ALIVE_S) -> AsyncIterator[str]:
+    def sse(self, keep_alive: float | timedelta = KEEP_ALIVE_S) -> AsyncIterator[str]:
         """Yield the updates as server-sent events, for the body of a `text/event-stream` response.
 
         It begins with a comment, so that the browser sees the stream open.
@@ -286,7 +288,7 @@ class AsyncFollower:
             keep_alive: send a comment after this many seconds without an update. That keeps proxies from
                 closing the connection, and lets the server notice a reader that has left.
         """
-        _check_keep_alive(keep_alive)
+        keep_alive = _keep_alive_s(keep_alive)
         return _events(partial(self._next_event, keep_alive))
 
     async def _next_event(self, timeout_s: float) -> str | None:
@@ -407,9 +409,9 @@ class Follower(UntilClosed[AsyncFollower]):
             raise StopIteration
         return update
 
-    def sse(self, keep_alive: float = KEEP_ALIVE_S) -> Iterator[str]:
+    def sse(self, keep_alive: float | timedelta = KEEP_ALIVE_S) -> Iterator[str]:
         """Yield the updates as server-sent events; see `AsyncFollower.sse`."""
-        _check_keep_alive(keep_alive)
+        keep_alive = _keep_alive_s(keep_alive)
         return _Events(self._events(keep_alive), partial(self._next_event, keep_alive))
 
     async def _next_event(self, timeout_s: float) -> str | None:

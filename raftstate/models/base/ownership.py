@@ -42,6 +42,7 @@ def owned(
     named: Named | None = None,
     has_expired: Callable[[Row], bool] | None = None,
     follows: bool = False,
+    keeps_owner: bool = False,
 ) -> Store:
     """Return the store through which a thing is written.
 
@@ -53,6 +54,8 @@ def owned(
         named: for a model that has owners also without keys, and stores their names.
         has_expired: for a model whose writes replace the row of an expired thing. That row names no owner.
         follows: don't keep to an owner. This is for those who only clean up.
+        keeps_owner: with `named`: a thing that is made again gets the owner that it had. Without `named`, it
+            always does.
     """
     encryption = store.encryption
     if encryption is None:
@@ -61,17 +64,23 @@ def owned(
         return store
     span = (span, b"") if isinstance(span, bytes) else span
     given = None if owner is None else checked_owner(owner)
-    return OwnedStore(unowned(store), encryption, span, given, what, named, has_expired, follows)
+    return OwnedStore(unowned(store), encryption, span, given, what, named, has_expired, follows, keeps_owner)
+
+
+def check_owner(what: str, owner: str | None, given: str | None) -> None:
+    """Raise InvalidArgumentError if a program has named an owner, and a thing has another, or none."""
+    if given not in (None, owner):
+        whose = "nobody" if owner is None else f"{owner!r:.80}"
+        raise InvalidArgumentError(
+            f"{what} belongs to {whose}, not to {given!r:.80}; choose another name, or open it without"
+            " an owner",
+            field="owner",
+        )
 
 
 def unowned(store: Store) -> Store:
     """Return the store below that of a thing."""
     return store.inner if isinstance(store, OwnedStore) else store
-
-
-def owner_in(store: Store) -> str | None:
-    """Return the owner of the rows that the store of a thing has last seen; None: they have none."""
-    return store._found if isinstance(store, OwnedStore) else None
 
 
 async def fits(store: Store, row: Row, timeout: float | None) -> bool:
@@ -104,6 +113,7 @@ class OwnedStore(MiddlewareStore):
         named: Named | None,
         has_expired: Callable[[Row], bool] | None,
         follows: bool,
+        keeps_owner: bool,
     ) -> None:
         super().__init__(store, self.commit)
         self.encryption: Encryption = encryption
@@ -113,6 +123,7 @@ class OwnedStore(MiddlewareStore):
         self._named = named
         self._has_expired = has_expired
         self._follows = follows
+        self._keeps_owner = keeps_owner or named is None
         self.met: str | None = None
         """The `Owner` whose rows this has read or written; empty: the store; None: there were none."""
         self._has_looked = False
@@ -127,7 +138,7 @@ class OwnedStore(MiddlewareStore):
         row = await self.inner.get(key, **named)
         if named.get("revision") is None and self._covers(key):
             if row is not None or not self._end:
-                self._saw(row)
+                await self._saw(row)
             elif self._row is not None and self._row[0] == key:
                 self._has_looked = False
         return row
@@ -136,13 +147,16 @@ class OwnedStore(MiddlewareStore):
         """See `Store.range`."""
         page = await self.inner.range(start, end, **named)
         if page.kvs and not named.get("keys_only") and self._covers(page.kvs[0].key):
-            self._saw(page.kvs[0])
+            await self._saw(page.kvs[0])
         return page
 
     def _covers(self, key: bytes) -> bool:
         return self._start <= key < self._end if self._end else key == self._start
 
-    def _saw(self, row: Row | None) -> None:
+    async def _saw(self, row: Row | None) -> None:
+        is_silent = self._end and self._named and row is not None and not row.owner
+        if is_silent and await self.encryption.phase(None) != "encrypted":
+            return  # of the rows in clear, only the first names the owner
         if self._end and self._has_looked and self._exists and row is not None and row.owner == self._found:
             return  # one row is as good as another
         self._take(row)
@@ -164,17 +178,11 @@ class OwnedStore(MiddlewareStore):
             return None
         if not self._has_looked or (self._exists and self.given not in (None, self._found)):
             await self._look(timeout)
-        of_new = self.given if self._named else self.met or self.given
+        of_new = self.met or self.given if self._keeps_owner else self.given
         row, name = self._row, self._found if self._exists else of_new
         if self.met and (not self._exists or name is not self.met):
             await self.encryption.owner(self.met, timeout)  # raises after a forget
-        if self.given not in (None, name):
-            whose = "nobody" if name is None else f"{name!r:.80}"
-            raise InvalidArgumentError(
-                f"{self._what} belongs to {whose}, not to {self.given!r:.80}; choose another name, or open it"
-                " without an owner",
-                field="owner",
-            )
+        check_owner(self._what, name, self.given)
         owner = await self.encryption.owner(name, timeout)
         if self._row != row:  # another task has seen the thing meanwhile, and the write will compare that row
             return await self.owner(timeout)

@@ -84,14 +84,14 @@ class Context(NamedTuple):
         as_items = self.as_items or are_items([*begin, before, *contents])
         if not as_items:
             contents = [*map(without_items, contents)]
-        mend = as_input if as_items else repair
+        repaired = as_input if as_items else repair
         while is_whole or contents:
             # The Responses API refuses an item without the reasoning that came before it.
             if not (as_items and field_of(before, "type") and is_from_model(before) and _has_id(contents[0])):
-                rest = mend(contents)
+                rest = repaired(contents)
                 if not rest and not is_whole:
                     break
-                context = mend(begin + contents) if is_whole else mend(begin) + rest
+                context = repaired(begin + contents) if is_whole else mend(begin) + rest
                 if context == begin + contents or sum(map(count, context)) <= self.max_tokens:
                     return context
             is_whole, before, contents = False, contents[0] if contents else None, contents[1:]

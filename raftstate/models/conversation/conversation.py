@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
+from datetime import timedelta
 from typing import Any
 
 import msgspec
@@ -39,6 +40,7 @@ from raftstate.models.conversation.messages import Message, Version, check_schem
 from raftstate.models.conversation.notes import Summary
 from raftstate.models.conversation.questions import ConversationQuestions
 from raftstate.models.conversation.tokens import estimate_tokens
+from raftstate.protocol.limits import as_seconds
 from raftstate.protocol.operations import Put
 
 PAGE = 100
@@ -140,7 +142,12 @@ class AsyncConversation(ConversationQuestions):
         return Version(real_datetime(self._now()), encoded, len(self._migrations or ()), by)
 
     def answer(
-        self, question: str, *, by: str | None = None, ttl: float = CLAIM_S, timeout: float | None = None
+        self,
+        question: str,
+        *,
+        by: str | None = None,
+        ttl: float | timedelta = CLAIM_S,
+        timeout: float | None = None,
     ) -> AsyncAnswer:
         """Answer a pending message part by part, so that followers see the answer grow.
 
@@ -162,7 +169,7 @@ class AsyncConversation(ConversationQuestions):
         """
         self._key_of_pending(question)
         self._version(None, by)
-        return AsyncAnswer(self, question, by, ttl, timeout)
+        return AsyncAnswer(self, question, by, as_seconds(ttl), timeout)
 
     def follow(self, *, after: str | int | None = None) -> AsyncFollower:
         """Return the conversation's messages, and then each change as it happens. It need not exist yet.
@@ -445,17 +452,21 @@ class AsyncConversation(ConversationQuestions):
         Returns:
             The names of other conversations that still contain some of the messages.
         """
+        sharing = await self.delete(forks=forks, timeout=timeout)
+        # Erasing any key erases the history of all keys. Nobody writes this one.
+        await self._store.erase(pack(("conversation erased",)), timeout=timeout)
+        return sharing
+
+    async def delete(self, *, forks: bool = False, timeout: float | None = None) -> list[str]:
+        """Delete all messages as `erase` does, but leave the store's history, which has them for a while."""
+        await self._head(timeout)  # another owner's is refused
         while forks and (labels := await self._log.forks(timeout=timeout)):
             for name in _names(labels):
                 # This conversation records what is left to do. So a repeated call finishes it, even if the
                 # fork is no longer known.
                 await ConversationIndex(self._store, name).end(self._log, timeout)
-        await self._head(timeout)  # another owner's is refused
         await self._index.copy().end(None, timeout)
-        sharing = _names(await self._log.clean(timeout=timeout))
-        # Erasing any key erases the history of all keys. Nobody writes this one.
-        await self._store.erase(pack(("conversation erased",)), timeout=timeout)
-        return sharing
+        return _names(await self._log.clean(timeout=timeout))
 
     def _begin(self) -> tuple[Any, ...]:
         """Return the operations that add a new conversation to the lists."""

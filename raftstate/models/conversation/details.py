@@ -19,7 +19,7 @@ from raftstate.models.base.change import Change, commit
 from raftstate.models.base.log.log import Log, Seen
 from raftstate.models.base.log.rows import LogHead
 from raftstate.models.base.middleware import send
-from raftstate.models.base.ownership import with_owner
+from raftstate.models.base.ownership import check_owner, with_owner
 from raftstate.models.base.store import Store
 from raftstate.models.base.ttl import Keep, keep_ms_of
 from raftstate.models.codec import codec
@@ -202,14 +202,7 @@ class ConversationDetails:
         return None if await self._index.has_expired(timeout) else await self._log.head(timeout=timeout)
 
     def _check_owner(self, head: LogHead) -> None:
-        owner = decode_row(head.label, Label, self._what).owner
-        if self._owner not in (None, owner):
-            whose = "nobody" if owner is None else f"{owner!r:.80}"
-            raise InvalidArgumentError(
-                f"{self._what} belongs to {whose}, not to {self._owner!r:.80}; choose another name, or open"
-                " it without an owner",
-                field="owner",
-            )
+        check_owner(self._what, decode_row(head.label, Label, self._what).owner, self._owner)
 
 
 def _short(text: str | None, field: str) -> str | None:

@@ -34,7 +34,7 @@ _INTERRUPTED: dict[str, dict[str, Any] | None] = {
     "local_shell_call": None,
     "tool_search_call": None,
 }
-"""The calls that a program must answer, and the output for one that it has not; None: the call is left out."""
+"""The calls that a program must answer, and the output for one that it has not; None: leave the call out."""
 
 
 def are_items(messages: list[Any]) -> bool:
@@ -134,7 +134,7 @@ def _answered_by(item: Any) -> str | None:
 
 def _has_run(call: dict[str, Any], response: list[Any]) -> bool:
     """Return whether the provider has run a call without showing its output, as xAI does for searches."""
-    return call["type"] == "custom_tool_call" and field_of(response[-1], "type") == "message"
+    return (call["type"], field_of(response[-1], "type")) == ("custom_tool_call", "message")
 
 
 def _items_of(message: Any) -> list[Any]:

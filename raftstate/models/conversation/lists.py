@@ -11,8 +11,8 @@ import msgspec
 
 from raftstate.errors import ConflictError
 from raftstate.models.base.arguments import check_whole, owner_component
-from raftstate.models.base.filters import Period, microseconds, moment_of
-from raftstate.models.base.log.rows import LogHead
+from raftstate.models.base.filters import Period, Selection, microseconds, moment_of
+from raftstate.models.base.log.rows import OPEN, LogHead
 from raftstate.models.base.names import asked, names
 from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Row, Store, is_moving, refuse_missing_keys
@@ -70,6 +70,16 @@ async def conversations(store: Store, owner: str | None, pending: bool) -> Async
     ):
         if not has_expired:
             yield name
+
+
+def selected(store: Store, named: AsyncIterator[str], selection: Selection) -> AsyncIterator[str]:
+    """Return some of these conversations, by the times of their last messages."""
+
+    async def last_at(name: str) -> datetime | None:
+        page = await ConversationIndex(store, name).log().page(before=OPEN, limit=1)
+        return message_of(page[0]).created_at if page else None
+
+    return selection.among(asked(named, last_at)) if selection.needs_times else named
 
 
 async def _names(

@@ -39,6 +39,7 @@ class Conversation(SyncWrapper[AsyncConversation]):
     length = blocking(AsyncConversation.length)
     owner = blocking(AsyncConversation.owner)
     context = blocking(AsyncConversation.context)
+    delete = blocking(AsyncConversation.delete)
     erase = blocking(AsyncConversation.erase)
 
     def fork(

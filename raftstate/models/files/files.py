@@ -22,12 +22,13 @@ from msgspec.structs import replace
 
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.base import records
+from raftstate.models.base.arguments import owner_component, plain_owner
 from raftstate.models.base.change import Change, commit, commit_all
 from raftstate.models.base.chunks import CHUNK_BYTES, ID_BYTES, Chunks, ChunkWriter, clean_up
 from raftstate.models.base.filters import time_of
-from raftstate.models.base.ownership import owned, unowned
+from raftstate.models.base.ownership import check_owner, owned, unowned
 from raftstate.models.base.records import ListRow, Record, Records
-from raftstate.models.base.store import Store
+from raftstate.models.base.store import Row, Store
 from raftstate.protocol.operations import Delete
 
 _PLACE = ("file",)
@@ -48,12 +49,14 @@ class FileInfo(msgspec.Struct, frozen=True):
         size: its size in bytes.
         changed_at: when it was last written, by the writer's clock.
         expires_at: when its `keep` ends; None: never.
+        owner: its owner; None: it has none.
     """
 
     name: str
     size: int
     changed_at: datetime
     expires_at: datetime | None
+    owner: str | None = None
 
 
 class FileRecord(Record, frozen=True, kw_only=True):
@@ -68,6 +71,7 @@ class FileRecord(Record, frozen=True, kw_only=True):
     tail_bytes: int = 0
     changed_ms: int = 0
     keep_ms: int = 0
+    owner: str | None = None
 
 
 def _lists(head: FileRecord) -> list[ListRow]:
@@ -85,13 +89,27 @@ def exists_already(name: str) -> FileExistsError:
     return FileExistsError(errno.EEXIST, "the store has a file of this name already", name)
 
 
-class Files:
-    """The files of a store. `timeout`: seconds for each request to it."""
+class _Heads(Records[FileRecord]):
+    def of_row(self, row: Row) -> FileRecord:
+        """Return the head in a row. Older releases have told the owner only by the key that seals it."""
+        head = self.decode(row.value, row.mod_revision)
+        return replace(head, owner=str(row.owner)) if row.owner else head
 
-    def __init__(self, store: Store, timeout: float | None) -> None:
+    async def _read(self, key: bytes, timeout: float | None) -> FileRecord | None:
+        row = await self._store.get(key, timeout=timeout)
+        return None if row is None else self.of_row(row)
+
+
+class Files:
+    """The files of a store. `timeout`: seconds for each request to it. `owner`: only this owner's files."""
+
+    def __init__(self, store: Store, timeout: float | None, owner: str | None = None) -> None:
+        if owner is not None:
+            owner_component(owner, "file")
+        self._owner = plain_owner(owner)
         self._store = store
         self.timeout = timeout
-        self.heads = Records(store, _PLACE, FileRecord, _lists, what="file")
+        self.heads = _Heads(store, _PLACE, FileRecord, _lists, what="file")
         self.chunks = Chunks(store, _PLACE)
 
     def key(self, name: str) -> bytes:
@@ -107,17 +125,27 @@ class Files:
             self.key(name),
             owner,
             what=f"file {name!r}",
-            has_expired=lambda row: self.heads.decode(row.value, row.mod_revision).has_expired,
+            named=lambda row: self.heads.of_row(row).owner,
+            has_expired=lambda row: self.heads.of_row(row).has_expired,
+            keeps_owner=True,
         )
-        return Files(store, self.timeout)
+        return Files(store, self.timeout, owner)
+
+    def owner_of(self, head: FileRecord | None) -> str | None:
+        """Return the owner that a file has, or gets if it is new. Raises InvalidArgumentError for another."""
+        if head is None or head.has_expired:
+            return self._owner
+        check_owner(f"file {head.id!r}", head.owner, self._owner)
+        return head.owner
 
     async def find(self, name: str) -> tuple[FileRecord, int]:
         """Return a file's head, and the revision at which it was read. Raises FileNotFoundError."""
         key = self.key(name)
         page = await self._store.range(key, key + b"\x00", limit=1, skip_count=True, timeout=self.timeout)
         for row in page.kvs:
-            head = self.heads.decode(row.value, row.mod_revision)
+            head = self.heads.of_row(row)
             if not head.has_expired:
+                self.owner_of(head)
                 return head, page.revision
         raise FileNotFoundError(errno.ENOENT, "the store has no such file", name)
 
@@ -128,9 +156,9 @@ class Files:
         # Without its terminator, the element is a prefix of all longer ones.
         start = self.heads.key("name", prefix.encode(errors="surrogatepass")[:_LISTED_BYTES])[:-1]
         async for head in self.heads.listed(start, start + b"\xff", timeout=self.timeout):
-            if head.id.startswith(prefix) and not head.has_expired:
+            if head.id.startswith(prefix) and not head.has_expired and self._owner in (None, head.owner):
                 expires_at = time_of(head.until_ms) if head.until_ms else None
-                yield FileInfo(head.id, head.size, time_of(head.changed_ms), expires_at)
+                yield FileInfo(head.id, head.size, time_of(head.changed_ms), expires_at, head.owner)
 
     def _replacing(self, old: FileRecord | None, new: FileRecord | None) -> Change:
         change = self.heads.change(old, new)
@@ -152,7 +180,8 @@ class Files:
             old = await self.heads.stored(name, timeout=self.timeout)
             if must_be_new and old is not None and not old.has_expired:
                 raise exists_already(name)
-            change = self._replacing(old, _stamped(head)) + self.chunks.put(draft.id, draft.size, rest)
+            change = self._replacing(old, _stamped(replace(head, owner=self.owner_of(old))))
+            change += self.chunks.put(draft.id, draft.size, rest)
             # Without its note, the content is not looked at by each `clear`.
             return change + await draft.intact() + Change((), (Delete(draft.note),) if draft.count else ())
 
@@ -168,8 +197,9 @@ class Files:
         async def prepare() -> Change:
             nonlocal known, new
             old, known = known or await self.heads.stored(name, timeout=self.timeout), None
+            owner = self.owner_of(old)
             if old is None or old.has_expired:
-                empty = FileRecord(name, content=secrets.token_bytes(ID_BYTES), keep_ms=keep_ms)
+                empty = FileRecord(name, content=secrets.token_bytes(ID_BYTES), keep_ms=keep_ms, owner=owner)
                 new, change = await self._grown(empty, data)
                 return change + self._replacing(old, new)
             new, change = await self._grown(replace(old, keep_ms=keep_ms or old.keep_ms), data)
@@ -206,6 +236,7 @@ class Files:
         async def prepare() -> Change:
             nonlocal was_there
             old = await self.heads.stored(name, timeout=self.timeout)
+            self.owner_of(old)
             was_there = old is not None and not old.has_expired
             return Change() if old is None else self._replacing(old, None)
 

@@ -13,15 +13,16 @@ from raftstate.models.base.store import Store
 from raftstate.models.files.files import Files
 
 
-def follow(store: Store, name: str, after: str | int | None) -> AsyncFollower:
+def follow(store: Store, name: str, after: str | int | None, owner: str | None = None) -> AsyncFollower:
     """Return a follower of a file."""
-    files = Files(store, None)
+    files = Files(store, None, owner)
     key = files.key(name)
 
     async def look(at: str, revision: int) -> News:
         offset, mark = numbers_in(at, 2)
         row = await store.get(key, revision=revision)
-        head = None if row is None else files.heads.decode(row.value, row.mod_revision)
+        head = None if row is None else files.heads.of_row(row)
+        files.owner_of(head)
         if head is None or head.has_expired:
             return DELETED if offset else News()
         if offset > head.size or mark not in (0, mark_of(head.content)):

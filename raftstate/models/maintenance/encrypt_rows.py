@@ -1,7 +1,7 @@
 """Says how the rows of the models are written when a store moves to encryption; see `encryption.migration`.
 
-Most rows are only written again. Those of conversations, sessions, agents and memories get their owner's key,
-and lists by owner get the owner's hash in place of the name.
+Most rows are only written again. Those of things with an owner get that owner's key, and lists by owner get
+the owner's hash in place of the name.
 """
 
 from __future__ import annotations
@@ -34,10 +34,13 @@ from raftstate.models.conversation.index import (
     owner_named_in,
 )
 from raftstate.models.conversation.notes import NOTES
+from raftstate.models.files.files import Files
 from raftstate.models.memory.rows import KIND as MEMORY
 from raftstate.models.memory.rows import MemoryRows, head_of
 from raftstate.models.queue.rows import JobRows
 from raftstate.models.web_session.rows import SessionRows
+from raftstate.models.workflow.owner import ABOUT
+from raftstate.models.workflow.owner import owner_named_in as owner_of_workflow
 from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Delete, Put
 
@@ -59,6 +62,10 @@ class Mover:
         self._agents, self._sessions = AgentRows(store), SessionRows(store, None)
         self._of_agents: dict[Element, str | None] = {}
         """The owners of the branches that hold the histories of agents."""
+        self._files = Files(store, None)
+        self._of_contents: dict[Element, str | None] | None = None
+        self._of_events: dict[Element, str | None] | None = None
+        """The owners of the contents of files, and of the branches of events. None: not read yet."""
 
     async def prepare(self, row: Row, is_clear: bool) -> Change | None:
         """Return what is to be done for a row. None: that must wait for a later pass."""
@@ -101,6 +108,10 @@ class Mover:
                 return None
             is_summary = kind == NOTES and names[3] == "summary"
             return (await self._of_summary(head, row) if is_summary else None) or owner_named_in(head)
+        if kind in ("workflow", "workflow events"):
+            return await self._of_workflow(second)
+        if kind == "file":
+            return await self._of_file(row, names)
         if kind == "log" and third in ("entry", "id", "reads"):
             return await self._of_branch(second, names[3])
         if (kind, second) in (("web session", "record"), ("agent", "record"), ("agent", "history")):
@@ -112,6 +123,33 @@ class Mover:
                 await self._store.get(rows.key("record", unpack(row.key)[-1])), rows, row, names
             )
         return None
+
+    async def _of_workflow(self, name: Element) -> str | None:
+        about = await self._store.get(pack(("workflow", name, ABOUT)))
+        return None if about is None else owner_of_workflow(about)
+
+    async def _of_file(self, row: Row, names: tuple[Element, ...]) -> str | None:
+        heads = self._files.heads
+        if names[1] in ("record", "name", "until"):
+            head = await self._store.get(heads.key("record", unpack(row.key)[-1]))
+            return None if head is None else heads.of_row(head).owner
+        if self._of_contents is None:
+            found = [heads.of_row(each) async for each in scan(self._store, *heads.span("record"))]
+            self._of_contents = {each.content: each.owner for each in found}
+        return self._of_contents.get(names[2]) if names[1] == "piece" else None
+
+    async def _of_log(self, reads: Row) -> str | None:
+        head = decode_row(reads.value, LogHead, "a log")
+        if head.label:
+            return owner_named_in(reads)
+        if self._of_events is None:
+            owners: dict[Element, str | None] = {}
+            async for row in scan(self._store, *prefix_range(("workflow events",))):
+                _, name, *rest = unpack(row.key)
+                if rest == ["head"]:
+                    owners[decode_row(row.value, LogHead, "events").branch] = await self._of_workflow(name)
+            self._of_events = owners
+        return self._of_events.get(head.branch)
 
     def _noted(
         self, record: Row | None, rows: Records[Any], row: Row, names: tuple[Element, ...]
@@ -126,11 +164,11 @@ class Mover:
             return self._of_agents[branch]
         reads = await self._store.get(pack(("log", family, "reads", branch)))
         if reads is not None:
-            return _owner_of_log(reads)
+            return await self._of_log(reads)
         # The conversation was erased, and forks have kept these messages. One owner's forget must not take
         # them from another.
         owners = {
-            _owner_of_log(each)
+            await self._of_log(each)
             async for each in scan(self._store, *prefix_range(("log", family, "reads")))
             if branch in dict(decode_row(each.value, LogHead, "a fork").past)
         }
@@ -220,10 +258,6 @@ def _names(row: Row) -> tuple[Element, ...]:
         return (*unpack(row.key), None, None, None)
     except (InvalidArgumentError, IndexError):
         return (None,)  # no key of a model
-
-
-def _owner_of_log(reads: Row) -> str | None:
-    return owner_named_in(reads) if decode_row(reads.value, LogHead, "a log").label else None
 
 
 def _is_name(element: Element) -> bool:

@@ -202,6 +202,10 @@ class AsyncRemembered(MemoryFields):
         rows, _, caller = self._opened
         return await caller.step(write(rows, lambda draft: draft.forget(self.id)))
 
+    async def delete(self) -> bool:
+        """The same as `forget`, under the name that all models have."""
+        return await self.forget()
+
 
 async def _versions(rows: MemoryRows, id: str) -> list[MemoryRecord]:
     record = await rows.get(id, timeout=rows.timeout)

@@ -30,7 +30,15 @@ from raftstate.models.memory.index import Query
 from raftstate.models.memory.item import FACT, AsyncRemembered, Opened, check_metadata, check_text, record_of
 from raftstate.models.memory.learning import Chat, Model, learn
 from raftstate.models.memory.rows import KIND, MemoryRecord, MemoryRows
-from raftstate.models.memory.writes import Draft, Fact, add_all, erase, is_worth_renewing, write, write_each
+from raftstate.models.memory.writes import (
+    Draft,
+    Fact,
+    add_all,
+    delete_all,
+    is_worth_renewing,
+    write,
+    write_each,
+)
 
 log = logging.getLogger("raftstate.models.memory")
 
@@ -307,7 +315,14 @@ class AsyncMemory:
         """Delete all memories of the owner, and return their number. Their bytes leave the disks of all nodes
         within minutes; see `AsyncClient.erase`. If this is interrupted, repeat it.
         """
+        return await self._delete(erases=True)
+
+    async def delete(self) -> int:
+        """Delete all memories as `erase` does, but leave the store's history, which has them for a while."""
+        return await self._delete(erases=False)
+
+    async def _delete(self, *, erases: bool) -> int:
         try:
-            return await self._opened.caller.step(erase(self._rows))
+            return await self._opened.caller.step(delete_all(self._rows, erases=erases))
         finally:
             index.drop(self.owner)

@@ -24,6 +24,7 @@ class Remembered(SyncWrapper[AsyncRemembered], MemoryFields):
     outcome = blocking(AsyncRemembered.outcome)
     history = blocking(AsyncRemembered.history)
     forget = blocking(AsyncRemembered.forget)
+    delete = blocking(AsyncRemembered.delete)
 
 
 def _one_or_none(inner: AsyncRemembered | None) -> Remembered | None:
@@ -52,4 +53,5 @@ class Memory(SyncWrapper[AsyncMemory]):
     learn_from = converting(AsyncMemory.learn_from, _all)
     reembed = blocking(AsyncMemory.reembed)
     forget = blocking(AsyncMemory.forget)
+    delete = blocking(AsyncMemory.delete)
     erase = blocking(AsyncMemory.erase)

@@ -308,14 +308,14 @@ async def _each_listed(
         start = page.kvs[-1].key + b"\x00"
 
 
-async def erase(rows: MemoryRows) -> int:
-    """Delete all rows of an owner, and the store's history. Return the number of memories."""
+async def delete_all(rows: MemoryRows, *, erases: bool) -> int:
+    """Delete all rows of an owner, and return the number of memories. `erases`: also the store's history."""
     await rows.find_place()
     count = await _each_listed(rows, Draft.forget, *rows.span("record"), None)
     await delete_in_batches(rows.store, *rows.span("learned"), rows.timeout)
     await _retire(rows)
-    # Erasing any key erases the history of all keys. Nobody writes this one.
-    await rows.store.erase(rows.key("erased"), timeout=rows.timeout)
+    if erases:  # erasing any key erases the history of all keys; nobody writes this one
+        await rows.store.erase(rows.key("erased"), timeout=rows.timeout)
     return count
 
 

@@ -212,6 +212,7 @@ def _check_key(key: object) -> None:
         fits = False
     if not fits:
         raise InvalidArgumentError(
-            f"a key of a session must be a number, or a str of up to {KEY_BYTES_MAX} bytes in UTF-8, got {key!r:.80}",
+            f"a key of a session must be a number, or a str of up to {KEY_BYTES_MAX} bytes in UTF-8,"
+            f" got {key!r:.80}",
             field="key",
         )

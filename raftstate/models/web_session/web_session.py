@@ -130,6 +130,10 @@ class AsyncWebSession(_Session):
         """
         return await self._request.end(self)
 
+    async def delete(self) -> bool:
+        """The same as `end`, under the name that all models have."""
+        return await self.end()
+
 
 class WebSession(_Session):
     """A session for threads; see `AsyncWebSession`. `Client.session` makes it."""
@@ -157,6 +161,10 @@ class WebSession(_Session):
     def end(self) -> bool:
         """Log out; see `AsyncWebSession.end`."""
         return self._run(self._request.end(self))
+
+    def delete(self) -> bool:
+        """The same as `end`, under the name that all models have."""
+        return self.end()
 
 
 def session(

@@ -21,6 +21,7 @@ from raftstate.models.base.ttl import Expiry, Interval, Stamp, clear_all, clear_
 from raftstate.models.base.tuples import pack, prefix_range
 from raftstate.models.workflow.deletion import delete_workflow
 from raftstate.models.workflow.events import AsyncEvents
+from raftstate.models.workflow.owner import WorkflowOwner, owner_named_in
 from raftstate.models.workflow.rows import CheckpointRows
 from raftstate.protocol.compare import where
 
@@ -32,10 +33,13 @@ class WorkflowExpiry(Expiry):
         store: the store that holds it, without a claim.
         name: the workflow's name.
         keep_ms: what writes set; None: they leave it as it is.
+        owner: refuse the workflow of anybody else. Each call asks first whether it has expired, so that is
+            where the owner is checked.
     """
 
-    def __init__(self, store: Store, name: str, keep_ms: int | None = None) -> None:
+    def __init__(self, store: Store, name: str, keep_ms: int | None = None, owner: str | None = None) -> None:
         super().__init__(store, ("workflow", name_component(name)), name)
+        self.owner = WorkflowOwner(store, name, owner)
         self._keep_ms = keep_ms
         self._tidies = keep_ms is not None
         """Whether a first write is still to delete some workflows that have expired."""
@@ -59,6 +63,18 @@ class WorkflowExpiry(Expiry):
         """Set no `keep` from now on, so that writes don't undo what another program has said."""
         self._keep_ms, self._tidies = None, False
 
+    async def has_expired(self, timeout: float | None) -> bool:
+        """See `Expiry.has_expired`. Raises InvalidArgumentError for another owner's workflow."""
+        if not (has_expired := await super().has_expired(timeout)):
+            await self.owner.check(timeout)
+        return has_expired
+
+    async def clear(self, timeout: float | None) -> bool:
+        """See `Expiry.clear`. Raises InvalidArgumentError for another owner's workflow."""
+        was_expired = await super().clear(timeout)
+        await self.owner.check(timeout)
+        return was_expired
+
     async def before_write(self, timeout: float | None, *, looks: bool = False) -> bool:
         """Delete the workflow if it has expired, so that a write begins a new one, and return whether it had.
         Unless `looks`, this reads only the first time, and when the stamp that it knows is due.
@@ -77,6 +93,7 @@ class WorkflowExpiry(Expiry):
 
     def stamping(self, store: Store) -> Store:
         """Return a store that puts the stamp with each write, if the workflow has a `keep`."""
+        store = self.owner.naming(store, self.takes_stamp)
 
         async def commit(change: Change, otherwise: Sequence[Any], timeout: float | None) -> Committed:
             if not self.takes_stamp(change):
@@ -132,7 +149,8 @@ class WorkflowExpiry(Expiry):
 
 def owned_workflow(store: Store, name: str, owner: str | None) -> Store:
     """Return the store through which a workflow is written; see `base.ownership`."""
-    return owned(store, prefix_range(("workflow", name_component(name))), owner, what=f"workflow {name!r}")
+    span = prefix_range(("workflow", name_component(name)))
+    return owned(store, span, owner, what=f"workflow {name!r}", named=owner_named_in, keeps_owner=True)
 
 
 async def clear_workflows(store: Store, timeout: float | None) -> int:

@@ -8,8 +8,8 @@ from datetime import UTC, datetime
 from typing import Any, Literal
 
 from raftstate.errors import InvalidArgumentError, OutOfRangeError
-from raftstate.models.base.arguments import Choice, name_component
-from raftstate.models.base.filters import MICROSECOND, Period, has_metadata, wanted_metadata
+from raftstate.models.base.arguments import Choice, name_component, owner_component
+from raftstate.models.base.filters import MICROSECOND, Period, Selection, has_metadata, wanted_metadata
 from raftstate.models.base.names import asked, names
 from raftstate.models.base.store import Store
 from raftstate.models.base.tuples import pack
@@ -23,7 +23,12 @@ Status = Literal["running", "idle"]
 
 
 def workflows(
-    store: Store, status: Status | None, tag: str | None, metadata: Mapping[Any, Any] | None, period: Period
+    store: Store,
+    status: Status | None,
+    tag: str | None,
+    metadata: Mapping[Any, Any] | None,
+    selection: Selection,
+    owner: str | None,
 ) -> AsyncIterator[str]:
     """Return the names of workflows; see `AsyncClient.workflows`. Raises InvalidArgumentError at once."""
     if status not in (None, "running", "idle"):
@@ -34,26 +39,29 @@ def workflows(
         )
     if tag is not None:
         name_component(tag, "tag")
-    wanted, period = wanted_metadata(metadata), period.checked()
+    if owner is not None:
+        owner_component(owner, "workflow")
+    wanted = wanted_metadata(metadata)
 
-    async def fits(name: str) -> bool:
+    async def look(name: str) -> tuple[bool, datetime | None]:
+        """Return whether a workflow passes the filters, and its time if that is needed."""
         rows, expiry = CheckpointRows(store, name), WorkflowExpiry(store, name)
+        if owner is not None and await expiry.owner.stored(None) != owner:
+            return False, None
         if status is not None:
             is_claimed = await store.get(pack((*rows.prefix, "owner"))) is not None
             if is_claimed != (status == "running"):
-                return False
+                return False, None
         if tag is not None and await rows.tagged(tag, None) is None:
-            return False
-        newest = await newest_of(rows) if wanted or not period.is_open else None
+            return False, None
+        newest = await newest_of(rows) if wanted or selection.needs_times else None
         if not has_metadata(newest and newest.metadata, wanted):
-            return False
-        if not period.is_open:
-            at = await written_at(rows, expiry, newest)
-            if at is None or not period.has(at):
-                return False
-        return not await expiry.has_expired(None)
+            return False, None
+        at = await written_at(rows, expiry, newest) if selection.needs_times else None
+        return not await expiry.has_expired(None), at
 
-    return (name async for name, is_wanted in asked(names(store, "workflow"), fits) if is_wanted)
+    found = asked(names(store, "workflow"), look)
+    return selection.among((name, at) async for name, (fits, at) in found if fits)
 
 
 async def newest_of(rows: CheckpointRows) -> Checkpoint | None:

@@ -35,7 +35,7 @@ class Retention(NamedTuple):
     """Which checkpoints stay: the arguments of `AsyncWorkflow.prune`."""
 
     keep: int | None
-    older_than: timedelta | None
+    older_than: float | None
     keep_tagged: bool
 
     def checked(self) -> Retention:
@@ -43,10 +43,6 @@ class Retention(NamedTuple):
         if self.keep is None and self.older_than is None:
             raise InvalidArgumentError("say what to keep: prune(keep=10), or older_than=timedelta(days=30)")
         check_whole(1 if self.keep is None else self.keep, "keep", 1)
-        if self.older_than is not None and not isinstance(self.older_than, timedelta):
-            raise InvalidArgumentError(
-                f"older_than must be a timedelta, got {self.older_than!r:.80}", field="older_than"
-            )
         return self
 
 
@@ -54,7 +50,8 @@ async def prune(rows: CheckpointRows, retention: Retention, now: datetime, timeo
     """Delete the checkpoints that are not to stay, and return their number."""
     ids = (await rows.ids(timeout))[retention.keep or 1 :]
     if retention.older_than is not None:
-        ids = ids[await rows.index_at(ids, now - retention.older_than, timeout) :]
+        before = now - timedelta(seconds=min(retention.older_than, now.timestamp()))
+        ids = ids[await rows.index_at(ids, before, timeout) :]
     if retention.keep_tagged and ids:
         tagged = {*(await rows.tags(timeout)).values()}
         ids = [each for each in ids if each not in tagged]

@@ -15,12 +15,13 @@ import inspect
 import time
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
+from datetime import timedelta
 from functools import partial
 from types import TracebackType
 from typing import Any, ParamSpec, Self, TypeVar, overload
 
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError
-from raftstate.models.base.arguments import check_seconds, check_whole, name_component
+from raftstate.models.base.arguments import check_whole, duration_s, name_component
 from raftstate.models.base.change import Change, commit
 from raftstate.models.base.claim import Claim, FencedStore
 from raftstate.models.base.sigterm import Sigterm
@@ -42,6 +43,7 @@ from raftstate.models.workflow.steps import (
     step_row,
 )
 from raftstate.models.workflow.workflow import CLAIM_S, AsyncWorkflow
+from raftstate.protocol.limits import as_seconds
 from raftstate.protocol.operations import Put
 
 P = ParamSpec("P")
@@ -82,19 +84,17 @@ class AsyncWorkflowRun(AsyncWorkflow):
         self,
         store: Store,
         name: str,
-        ttl: float,
-        timeout: float | None,
+        ttl: float | timedelta,
+        timeout: float | timedelta | None,
         strict: bool,
         migrations: Migrations | None,
         on_checkpoint: Listener | None,
         expiry: WorkflowExpiry | None = None,
     ) -> None:
         key = pack(("workflow", name_component(name), "owner"))
-        if timeout is not None:
-            check_seconds(timeout, "timeout")
         self._unfenced = store
-        self._claim = Claim(store, key, f"workflow {name!r}", ttl)
-        self._timeout_s = timeout
+        self._claim = Claim(store, key, f"workflow {name!r}", as_seconds(ttl))
+        self._timeout_s = None if timeout is None else duration_s(timeout, "timeout")
         self._sigterm = Sigterm()
         self.options = Options()
         """The options for steps."""
@@ -171,7 +171,11 @@ class AsyncWorkflowRun(AsyncWorkflow):
         return loaded
 
     def claim(
-        self, *, ttl: float = CLAIM_S, timeout: float | None = None, strict: bool = False
+        self,
+        *,
+        ttl: float | timedelta = CLAIM_S,
+        timeout: float | timedelta | None = None,
+        strict: bool = False,
     ) -> AsyncWorkflowRun:
         """Raise `FailedPreconditionError`: claiming again would wait for ever."""
         raise FailedPreconditionError(f"this run of workflow {self.name!r} has a claim already")
@@ -181,15 +185,15 @@ class AsyncWorkflowRun(AsyncWorkflow):
         await super().delete(timeout=timeout)
         self._waiting.clear()
 
-    def _open(self, name: str, store: Store | None = None) -> AsyncWorkflow:
-        return super()._open(name, store or self._unfenced)
+    def _open(self, name: str, store: Store | None = None, owner: str | None = None) -> AsyncWorkflow:
+        return super()._open(name, store or self._unfenced, owner)
 
     def with_options(
         self,
         *,
         retries: int = 0,
-        wait: float = 1.0,
-        timeout: float | None = None,
+        wait: float | timedelta = 1.0,
+        timeout: float | timedelta | None = None,
         keep_errors: type[Exception] | tuple[type[Exception], ...] = (),
         with_checkpoint: bool = False,
     ) -> Self:
@@ -210,11 +214,9 @@ class AsyncWorkflowRun(AsyncWorkflow):
                 with an exception: then the steps run again. Use this for a few small results.
         """
         check_whole(retries, "retries", 0)
-        check_seconds(wait, "wait")
-        if timeout is not None:
-            check_seconds(timeout, "timeout")
+        timeout_s = None if timeout is None else duration_s(timeout, "timeout")
         changed = copy.copy(self)
-        changed.options = Options(retries, wait, timeout, keep_errors, with_checkpoint)
+        changed.options = Options(retries, duration_s(wait, "wait"), timeout_s, keep_errors, with_checkpoint)
         return changed
 
     @overload

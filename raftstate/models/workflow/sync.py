@@ -7,6 +7,7 @@ import inspect
 import threading
 import time
 from collections.abc import Callable
+from datetime import timedelta
 from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Any, NamedTuple, ParamSpec, TypeVar
@@ -58,7 +59,11 @@ class Workflow(SyncWrapper[AsyncWorkflow]):
         return Workflow(self._run(self._async.fork(name, id, tag=tag, timeout=timeout)), self._run)
 
     def claim(
-        self, *, ttl: float = CLAIM_S, timeout: float | None = None, strict: bool = False
+        self,
+        *,
+        ttl: float | timedelta = CLAIM_S,
+        timeout: float | timedelta | None = None,
+        strict: bool = False,
     ) -> WorkflowRun:
         """Claim this workflow for one worker at a time; see `AsyncWorkflow.claim`."""
         return WorkflowRun(self._async.claim(ttl=ttl, timeout=timeout, strict=strict), self._run)
@@ -86,8 +91,8 @@ class WorkflowRun(SyncBlock[AsyncWorkflowRun], Workflow):
         self,
         *,
         retries: int = 0,
-        wait: float = 1.0,
-        timeout: float | None = None,
+        wait: float | timedelta = 1.0,
+        timeout: float | timedelta | None = None,
         keep_errors: type[Exception] | tuple[type[Exception], ...] = (),
         with_checkpoint: bool = False,
     ) -> WorkflowRun:

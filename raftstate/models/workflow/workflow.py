@@ -21,11 +21,10 @@ from raftstate.errors import (
     InvalidArgumentError,
     OutOfRangeError,
 )
-from raftstate.models.base.arguments import Choice, check_whole, name_component
+from raftstate.models.base.arguments import Choice, check_whole, duration_s, name_component
 from raftstate.models.base.change import Change
 from raftstate.models.base.filters import Period, wanted_metadata
 from raftstate.models.base.follow import AsyncFollower
-from raftstate.models.base.ownership import owner_in
 from raftstate.models.base.store import Store
 from raftstate.models.base.tuples import pack
 from raftstate.models.codec import codec
@@ -41,11 +40,13 @@ from raftstate.models.workflow.expiry import WorkflowExpiry, owned_workflow
 from raftstate.models.workflow.follow import follow
 from raftstate.models.workflow.lists import checkpoints, find
 from raftstate.models.workflow.migrations import state_in
+from raftstate.models.workflow.owner import WorkflowOwner
 from raftstate.models.workflow.pruning import Retention, prune
 from raftstate.models.workflow.reports import Listener, Reporter
 from raftstate.models.workflow.rows import CheckpointRows, Damaged, Loaded
 from raftstate.models.workflow.saving import Saver, encode_state
 from raftstate.models.workflow.steps import Step, copy_steps, list_steps
+from raftstate.protocol.limits import as_seconds
 
 if TYPE_CHECKING:
     from raftstate.models.workflow.run import AsyncWorkflowRun
@@ -169,7 +170,7 @@ class AsyncWorkflow:
         async with self._lock.here():
             return await self._saver.save(encoded, metadata, tag, timeout, beside=beside)
 
-    def autosave(self, *, every: float = 10.0, timeout: float | None = None) -> AsyncAutosave:
+    def autosave(self, *, every: float | timedelta = 10.0, timeout: float | None = None) -> AsyncAutosave:
         """Return a context manager that saves a state at regular intervals.
 
             async with run.autosave(every=5) as autosave:
@@ -192,7 +193,9 @@ class AsyncWorkflow:
                 return await self._saver.save(encoded, codec.encode(None), None, timeout)
 
         watch = self._reporter.watch
-        return AsyncAutosave(self._encode, lambda encoded: watch("save", save(encoded), autosave=True), every)
+        return AsyncAutosave(
+            self._encode, lambda encoded: watch("save", save(encoded), autosave=True), as_seconds(every)
+        )
 
     @overload
     async def restore(
@@ -331,7 +334,7 @@ class AsyncWorkflow:
         self,
         keep: int | None = None,
         *,
-        older_than: timedelta | None = None,
+        older_than: float | timedelta | None = None,
         keep_tagged: bool = True,
         timeout: float | None = None,
     ) -> int:
@@ -342,7 +345,7 @@ class AsyncWorkflow:
 
         Args:
             keep: always keep this many of the newest, at least 1 (the default with `older_than`).
-            older_than: of the rest, delete only those saved longer ago than this; None: delete all.
+            older_than: of the rest, delete only those saved more seconds ago than this; None: delete all.
             keep_tagged: also keep checkpoints with a tag.
             timeout: seconds for each request to the store.
 
@@ -352,7 +355,9 @@ class AsyncWorkflow:
         Raises:
             InvalidArgumentError: neither `keep` nor `older_than` was given, or one of them is malformed.
         """
-        retention = Retention(keep, older_than, keep_tagged).checked()
+        retention = Retention(
+            keep, None if older_than is None else duration_s(older_than, "older_than"), keep_tagged
+        ).checked()
         async with self._lock.here():
             await self._expiry.clear(timeout)
             return await prune(self._rows, retention, self._now(), timeout)
@@ -389,6 +394,7 @@ class AsyncWorkflow:
             raise ConflictError(
                 f"there is a workflow {name!r} already: fork to another name, or delete that one first"
             )
+        fork = self._open(name, owner=await self._expiry.owner.stored(timeout))
         # The checkpoint is written last, so a fork that has it is complete.
         await copy_steps(self._rows, fork._rows, found.checkpoint.revision, timeout)
         await self.events.share(fork.events, found.checkpoint.revision, timeout)
@@ -449,6 +455,7 @@ class AsyncWorkflow:
             raise InvalidArgumentError("name the workflow, or the id of the checkpoint, to merge", field="id")
         theirs_in = self._rows if other is None else CheckpointRows(self._store, other)
         ours = CheckpointRef(self._rows, await self._id_of(Choice(), timeout))
+        await WorkflowOwner(self._store, theirs_in.workflow, self._expiry.owner.given).check(timeout)
         theirs = CheckpointRef(
             theirs_in, id or await self._open(theirs_in.workflow)._id_of(Choice(), timeout)
         )
@@ -458,17 +465,17 @@ class AsyncWorkflow:
         state, undecided = merge(before, here, there, combine)
         return Merged(state, tuple(undecided))
 
-    def _open(self, name: str, store: Store | None = None) -> AsyncWorkflow:
-        """Return a workflow in the same store, unless another is given. A new one gets this one's owner."""
+    def _open(self, name: str, store: Store | None = None, owner: str | None = None) -> AsyncWorkflow:
+        """Return a workflow in the same store, unless another is given. A new one gets `owner`."""
         store = store or self._store
-        store = owned_workflow(store, name, None if name == self.name else owner_in(store))
+        store = owned_workflow(store, name, owner)
         return AsyncWorkflow(
             store,
             name,
             now=self._now,
             migrations=self._migrations,
             on_checkpoint=self._reporter.listener,
-            expiry=WorkflowExpiry(store, name, self._expiry.keep_ms),
+            expiry=WorkflowExpiry(store, name, self._expiry.keep_ms, owner),
         )
 
     async def _id_of(self, choice: Choice, timeout: float | None) -> str:
@@ -484,6 +491,7 @@ class AsyncWorkflow:
         A worker that has claimed it can't write any more, so the workflow does not come back.
         """
         async with self._lock.here():
+            await self._expiry.owner.check(timeout)
             has_events = await self.events.exist(timeout)
             await delete_workflow(self._rows, self.events, timeout)
             if has_events:
@@ -492,7 +500,11 @@ class AsyncWorkflow:
             self._saver.last, self._saver.sequence = None, None
 
     def claim(
-        self, *, ttl: float = CLAIM_S, timeout: float | None = None, strict: bool = False
+        self,
+        *,
+        ttl: float | timedelta = CLAIM_S,
+        timeout: float | timedelta | None = None,
+        strict: bool = False,
     ) -> AsyncWorkflowRun:
         """Claim this workflow for one worker at a time. Use the result in `async with`.
 

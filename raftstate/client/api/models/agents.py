@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterator, Mapping
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from raftstate._util.sync_wrapper import Run, SyncIterator, SyncWrapper, blocking, opening
@@ -57,6 +57,9 @@ class AgentCalls:
         state: str | None = None,
         idle: float | timedelta | None = None,
         owner: str | None = None,
+        since: datetime | None = None,
+        until: datetime | None = None,
+        newest_first: bool = False,
         timeout: float | None = None,
     ) -> AsyncIterator[AsyncAgent]:
         """Return agents as an async iterator, those first that have been idle longest. This reads only what
@@ -66,11 +69,14 @@ class AgentCalls:
             state: only those in this state.
             idle: only those that have accepted no event for so long, in seconds or as a timedelta.
             owner: only this owner's.
+            since, until: only those whose last accepted event is from `since` on, and before `until`.
+            newest_first: sort them by that time. This reads all of them first.
             timeout: seconds for each request to the store.
         """
         from raftstate.models.agent.agent import agents
+        from raftstate.models.base.filters import Selection
 
-        return agents(self, state, idle, owner, timeout)
+        return agents(self, state, idle, owner, timeout, Selection.of(since, until, newest_first))
 
     async def agent_stats(
         self: Store, *, owner: str | None = None, timeout: float | None = None

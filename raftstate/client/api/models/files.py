@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import IO, TYPE_CHECKING, Any, Literal, TypeVar, overload
 
 from raftstate._util.sync_wrapper import Run, SyncIterator, SyncWrapper, blocking, opening
@@ -25,6 +25,7 @@ class FileCalls:
         name: str,
         mode: Reading = "r",
         *,
+        owner: str | None = None,
         encoding: str | None = None,
         errors: str | None = None,
         newline: str | None = None,
@@ -63,9 +64,9 @@ class FileCalls:
                 after it, the file takes or returns bytes, else text.
             keep: the file is deleted this long after its last write, as seconds or a timedelta. None: never;
                 but an append leaves the file's own `keep`.
-            owner: encrypt the file under this owner's key, so that `forget` takes it along. This needs a
-                client with keys. A write to a file of somebody else, or of nobody, raises
-                `InvalidArgumentError`. None: as it is stored; a new one is nobody's.
+            owner: the file's owner, whose `forget` takes it along. A client with keys encrypts it under the
+                owner's key. Reading or writing a file of somebody else, or of nobody, raises
+                `InvalidArgumentError`. None: accept any owner; a new file gets none.
             encoding: of the text; None: UTF-8.
             errors: as for Python's `open`.
             newline: how text is read, as for Python's `open`: None, "" or a line feed. Line ends are always
@@ -82,15 +83,34 @@ class FileCalls:
 
         return open_file(self, name, mode, keep, encoding, errors, newline, timeout, owner)
 
-    def files(self: Store, prefix: str = "", *, timeout: float | None = None) -> AsyncIterator[FileInfo]:
-        """Return the files whose names begin with `prefix`, in the order of their names, as an async
-        iterator.
+    def files(
+        self: Store,
+        prefix: str = "",
+        *,
+        owner: str | None = None,
+        since: datetime | None = None,
+        until: datetime | None = None,
+        newest_first: bool = False,
+        timeout: float | None = None,
+    ) -> AsyncIterator[FileInfo]:
+        """Return files in the order of their names, as an async iterator.
+
+        Args:
+            prefix: only those whose names begin with this. The other filters read all of these.
+            owner: only this owner's.
+            since, until: only those whose last write is from `since` on, and before `until`.
+            newest_first: sort them by that time. This reads all of them first.
+            timeout: seconds for each request to the store.
         """
+        from raftstate.models.base.filters import Selection
         from raftstate.models.files.files import Files
 
-        return Files(self, timeout).listed(prefix)
+        found = Files(self, timeout, owner).listed(prefix)
+        return Selection.of(since, until, newest_first).among((each, each.changed_at) async for each in found)
 
-    def follow_file(self: Store, name: str, *, after: str | int | None = None) -> AsyncFollower:
+    def follow_file(
+        self: Store, name: str, *, after: str | int | None = None, owner: str | None = None
+    ) -> AsyncFollower:
         """Return a file's bytes, and then those that are appended, as `tail -F` does. It need not exist yet.
 
         The kinds of updates: "data" with bytes, and "deleted", also before the bytes that replace the file.
@@ -98,16 +118,22 @@ class FileCalls:
         Args:
             name: the file's name.
             after: the id of the last update that you have, or a number of bytes; None: from the beginning.
+            owner: as for `file`.
         """
         from raftstate.models.files.follow import follow
 
-        return follow(self, name, after)
+        return follow(self, name, after, owner)
 
-    async def delete_file(self: Store, name: str, *, timeout: float | None = None) -> bool:
-        """Delete a file. Return whether there was one. Readers that have it open can read on."""
+    async def delete_file(
+        self: Store, name: str, *, owner: str | None = None, timeout: float | None = None
+    ) -> bool:
+        """Delete a file. Return whether there was one. Readers that have it open can read on.
+
+        `owner` is as for `file`.
+        """
         from raftstate.models.files.files import Files
 
-        return await Files(self, timeout).delete(name)
+        return await Files(self, timeout, owner).delete(name)
 
 
 def _follower(inner: AsyncFollower, run: Run) -> Follower:

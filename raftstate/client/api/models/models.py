@@ -39,6 +39,8 @@ class ModelCalls(AgentCalls, FileCalls, MemoryCalls):
         metadata: Mapping[Any, Any] | None = None,
         since: datetime | None = None,
         until: datetime | None = None,
+        newest_first: bool = False,
+        owner: str | None = None,
     ) -> AsyncIterator[str]:
         """Return the names of workflows, as an async iterator. Filters cost a few reads for each workflow.
 
@@ -48,11 +50,13 @@ class ModelCalls(AgentCalls, FileCalls, MemoryCalls):
             metadata: only those whose newest checkpoint has these keys and values in its metadata.
             since: only those whose last checkpoint, step or event is from this moment on.
             until: only those whose last checkpoint, step or event is from before this moment.
+            newest_first: sort them by that time. This reads all of them first.
+            owner: only this owner's.
         """
-        from raftstate.models.base.filters import Period
+        from raftstate.models.base.filters import Selection
         from raftstate.models.workflow.lists import workflows
 
-        return workflows(self, status, tag, metadata, Period(since, until))
+        return workflows(self, status, tag, metadata, Selection.of(since, until, newest_first), owner)
 
     def workflow(
         self: Store,
@@ -79,9 +83,9 @@ class ModelCalls(AgentCalls, FileCalls, MemoryCalls):
             keep: how long the workflow lives after its last write, in seconds or as a timedelta. It never
                 expires while it is claimed. The next write stores this for all programs. `math.inf`: for
                 ever. None: as it is stored, or else for ever.
-            owner: encrypt the workflow under this owner's key, so that `forget` takes it along. This needs a
-                client with keys. A write to a workflow of somebody else, or of nobody, raises
-                `InvalidArgumentError`. None: as it is stored; a new one is nobody's.
+            owner: the workflow's owner, whose `forget` takes it along. A client with keys encrypts it under
+                the owner's key. Reading or writing a workflow of somebody else, or of nobody, raises
+                `InvalidArgumentError`. None: accept any owner; a new workflow gets none.
 
         Returns:
             See `raftstate.models.AsyncWorkflow`.
@@ -94,7 +98,7 @@ class ModelCalls(AgentCalls, FileCalls, MemoryCalls):
         from raftstate.models.workflow.expiry import WorkflowExpiry, owned_workflow
 
         store = owned_workflow(self, name, owner)
-        expiry = WorkflowExpiry(store, name, keep_ms_of(keep))
+        expiry = WorkflowExpiry(store, name, keep_ms_of(keep), owner)
         return AsyncWorkflow(store, name, migrations=migrations, on_checkpoint=on_checkpoint, expiry=expiry)
 
     def session(
@@ -129,6 +133,9 @@ class ModelCalls(AgentCalls, FileCalls, MemoryCalls):
         self: Store,
         *,
         owner: str | EllipsisType = ...,
+        since: datetime | None = None,
+        until: datetime | None = None,
+        newest_first: bool = False,
         migrations: Migrations | None = None,
         timeout: float | None = None,
     ) -> AsyncIterator[AsyncWebSession]:
@@ -137,23 +144,38 @@ class ModelCalls(AgentCalls, FileCalls, MemoryCalls):
         Args:
             owner: only this owner's sessions; left out: all. None is refused, so that `owner=session.owner`
                 of a visitor who has not logged in can't end everybody's sessions.
+            since, until: only those whose `used_at` is from `since` on, and before `until`.
+            newest_first: sort them by that time. This reads all of them first.
             migrations: as for `session`; None: the values are as they were saved.
             timeout: in seconds, for each request to the store; None: the client's.
         """
+        from raftstate.models.base.filters import Selection
         from raftstate.models.web_session.web_session import sessions
 
-        return sessions(self, owner, migrations, timeout)
+        found = sessions(self, owner, migrations, timeout)
+        return Selection.of(since, until, newest_first).among((each, each.used_at) async for each in found)
 
-    def conversations(self: Store, *, owner: str | None = None, pending: bool = False) -> AsyncIterator[str]:
+    def conversations(
+        self: Store,
+        *,
+        owner: str | None = None,
+        pending: bool = False,
+        since: datetime | None = None,
+        until: datetime | None = None,
+        newest_first: bool = False,
+    ) -> AsyncIterator[str]:
         """Return the names of conversations, as an async iterator.
 
         Args:
             owner: only this owner's conversations; None: all.
             pending: only conversations with unanswered messages.
+            since, until: only those whose last message is from `since` on, and before `until`.
+            newest_first: sort them by that time. This reads all of them first.
         """
-        from raftstate.models import conversations
+        from raftstate.models.base.filters import Selection
+        from raftstate.models.conversation.lists import conversations, selected
 
-        return conversations(self, owner, pending)
+        return selected(self, conversations(self, owner, pending), Selection.of(since, until, newest_first))
 
     async def recent_conversations(
         self: Store,

@@ -1,0 +1,93 @@
+"""The owner of a workflow.
+
+    ("workflow", name, "about")    names the owner, while the store writes in clear
+
+The row sorts before all others, and an encrypted row tells its owner by its key. So the first row of a
+workflow always tells whose it is.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import msgspec
+
+from raftstate.models.base.arguments import name_component, owner_component, plain_owner
+from raftstate.models.base.change import Change
+from raftstate.models.base.middleware import MiddlewareStore, send
+from raftstate.models.base.ownership import check_owner
+from raftstate.models.base.store import Committed, Row, Store
+from raftstate.models.base.tuples import pack, prefix_range, unpack
+from raftstate.models.codec.codec import decode_row
+from raftstate.protocol.compare import where
+from raftstate.protocol.operations import Put
+
+ABOUT = "about"
+
+
+class _About(msgspec.Struct, array_like=True, frozen=True, tag=1):
+    workflow: str
+    owner: str
+
+
+def owner_named_in(row: Row) -> str | None:
+    """Return the owner that the first row of a workflow names."""
+    if unpack(row.key)[2:] != (ABOUT,):
+        return None
+    return decode_row(row.value, _About, "the owner of a workflow").owner
+
+
+class WorkflowOwner:
+    """Keeps a program to the workflow of one owner. `given`: that owner; None: any."""
+
+    def __init__(self, store: Store, name: str, given: str | None) -> None:
+        if given is not None:
+            owner_component(given, "workflow")
+        self.given = plain_owner(given)
+        self._store = store
+        self._name = name
+        self._prefix = "workflow", name_component(name)
+        self._exists = False
+
+    async def stored(self, timeout: float | None) -> str | None:
+        """Return the owner; None: the workflow has none, or does not exist."""
+        page = await self._store.range(*prefix_range(self._prefix), limit=1, skip_count=True, timeout=timeout)
+        # A claim comes before the first write.
+        self._exists = page.more or any(row.key != self._claim_key for row in page.kvs)
+        return next((row.owner or owner_named_in(row) for row in page.kvs), None)
+
+    async def check(self, timeout: float | None) -> None:
+        """Raise InvalidArgumentError if the workflow is somebody else's, or nobody's."""
+        if self.given is not None and ((owner := await self.stored(timeout)) is not None or self._exists):
+            check_owner(f"workflow {self._name!r}", owner, self.given)
+
+    @property
+    def _claim_key(self) -> bytes:
+        return pack((*self._prefix, "owner"))
+
+    def naming(self, store: Store, is_write: Callable[[Change], bool]) -> Store:
+        """Return a store that names the owner with the first write, and compares it with each later one."""
+        if self.given is None:
+            return store
+        (start, end), key = prefix_range(self._prefix), pack((*self._prefix, ABOUT))
+        value = msgspec.msgpack.encode(_About(self._name, self.given))
+        others = (start, self._claim_key), (self._claim_key + b"\x00", end)
+        first = Change(tuple(where(a, range_end=b).missing() for a, b in others), (Put(key, value),))
+        later = Change((where(key).value == value,))
+
+        async def commit(change: Change, otherwise: Sequence[Any], timeout: float | None) -> Committed:
+            encryption = store.encryption
+            if not is_write(change) or (encryption and await encryption.phase(timeout) != "announced"):
+                return await send(store, change, timeout, otherwise)
+            while True:
+                existed = self._exists
+                done = await send(store, change + (later if existed else first), timeout, otherwise)
+                if done.succeeded:
+                    self._exists = True
+                    return done
+                await self.check(timeout)
+                if self._exists == existed:  # the owner was not the reason
+                    return done
+
+        return MiddlewareStore(store, commit)
