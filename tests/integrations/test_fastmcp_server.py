@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import signal
@@ -201,3 +202,33 @@ def test_a_store_without_users_is_not_served_beyond_loopback(
     monkeypatch.setattr("raftstate.cli.run.mcp._listener", lambda *_: pytest.fail("it was about to listen"))
     refused = run("mcp", "--url", url, "--timeout", 60, "--http", "--host", "0.0.0.0")
     assert (refused.code, "this store has no users" in refused.err) == (2, True)
+
+
+@pytest.mark.gate
+async def test_optional_arguments_may_be_empty_and_stdout_has_only_the_protocol(url, tmp_path) -> None:
+    (tmp_path / "noisy.py").write_text(
+        "import os\nprint('a', end='')\nos.write(1, b'b')\n"
+        "def embed(texts):\n    print('c', end='', flush=True)\n    return [[1.0] for _ in texts]\n"
+    )
+    async with over_stdio(tmp_path, "--url", url, "--embed", "noisy:embed") as client, asyncio.timeout(60):
+        arguments = [each for tool in await client.list_tools() for each in tool.input_schema["properties"].values()]
+        assert all("type" in each and "anyOf" not in each for each in arguments)
+        for empty in ("", None):
+            assert (await call(client, "remember", text="tea", kind=empty, replaces=empty))["kind"] == "note"
+            assert len(await call(client, "recent", limit=empty, kind=empty, before=empty)) == 1
+
+
+@pytest.mark.parametrize(("origin", "status"), [("", 200), ("https://a.test", 200), ("https://b.test", 403), ("null", 403)])
+async def test_a_server_for_other_machines_refuses_other_origins(origin: str, status: int) -> None:
+    from starlette.responses import Response
+
+    from raftstate.integrations.mcp.server import _SameOrigin
+
+    sent = []
+
+    async def send(message) -> None:
+        sent.append(message)
+
+    scope = {"type": "http", "headers": [(b"host", b"a.test"), (b"origin", origin.encode())]}
+    await _SameOrigin(Response())(scope, None, send)
+    assert sent[0]["status"] == status

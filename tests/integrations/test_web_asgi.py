@@ -1,6 +1,9 @@
 """Tests the middleware for web sessions: with plain ASGI, and in FastAPI."""
 
+import enum
 import re
+from collections import Counter, OrderedDict
+from http import HTTPStatus
 from collections.abc import Awaitable, Callable
 from typing import Any
 
@@ -10,6 +13,7 @@ import raftstate
 from raftstate.errors import InvalidArgumentError
 from raftstate.integrations.asgi import SessionMiddleware
 from raftstate.models import AsyncWebSession
+from raftstate.models.base import records
 
 View = Callable[[AsyncWebSession], Awaitable[object]]
 
@@ -156,3 +160,40 @@ def test_fastapi_has_the_session_in_all_kinds_of_endpoints(url: str) -> None:
         assert browser.post("/count").json() == {"n": 13, "all": {"n": 13}}
         browser.post("/logout")
         assert browser.post("/count").json()["n"] == 1
+
+
+@pytest.mark.parametrize("log_out", [AsyncWebSession.clear, lambda session: session.pop("cart")])
+async def test_a_cookie_from_before_a_logout_opens_nothing(store: Any, log_out: Any) -> None:
+    async def leave(session: AsyncWebSession) -> None:
+        log_out(session)
+
+    old = id_in((await ask(store, buy))[0])
+    new = id_in((await ask(store, leave, old))[0])
+    assert await ask(store, buy, f"{old}; session=foreign; session={new}") == (None, [{"cart": ["book"]}])
+    assert id_in((await ask(store, buy, old))[0]) not in (old, new)
+
+
+@pytest.mark.parametrize("renew", [False, True])
+async def test_the_server_enforces_max_age(store: Any, monkeypatch: Any, renew: bool) -> None:
+    now_ms, stored = records.now_ms(), []
+
+    async def note(session: AsyncWebSession) -> None:
+        stored.append(session.stored)
+
+    monkeypatch.setattr(records, "now_ms", lambda: now_ms)
+    id = id_in((await ask(store, buy))[0])
+    for seconds in (40, 40, 61):
+        now_ms += seconds * 1_000
+        cookie, _ = await ask(store, note, id, max_age=60, renew=renew)
+        assert (cookie or "").startswith(f"session={id}; Max-Age=60;") == (renew and stored[-1])
+    assert stored == [True, renew, False]
+
+
+async def test_keys_and_values_are_taken_as_json_takes_them(store: Any) -> None:
+    size = enum.StrEnum("Size", ["big"]).big
+
+    async def fill(session: Any) -> None:
+        session.update({7: OrderedDict({size: Counter("a")}), size: [size, HTTPStatus.OK]})
+        assert session[7]
+
+    assert (await ask(store, fill))[1] == [{"7": {"big": {"a": 1}}, "big": ["big", 200]}]

@@ -171,3 +171,10 @@ def test_wrong_settings_are_explained() -> None:
             django_client.client()
     with pytest.raises(ImproperlyConfigured, match="SERIALIZER must name"):
         RaftCache("", {"OPTIONS": {"SERIALIZER": "math"}})
+
+
+@pytest.mark.usefixtures("store")
+def test_a_number_as_key_comes_back_as_text() -> None:
+    key = ask(lambda request: request.session.update({7: 1}))
+    ask(lambda request: request.session.update({7: 2}), key)
+    assert dict(SessionStore(key).items()) == {"7": 2}

@@ -118,3 +118,14 @@ def test_only_tasks_are_called_and_mistakes_are_named(store: raftstate.Client) -
     for option, says in (("--queue=mail", "has the QUEUES"), ("--backend=other", "must have the BACKEND")):
         with pytest.raises(CommandError, match=says):
             call_command("raftstate_worker", option)
+
+
+@pytest.mark.usefixtures("store")
+def test_choices_and_lazy_or_rendered_texts_are_plain_arguments() -> None:
+    from django.db.models import TextChoices
+    from django.utils.functional import lazystr
+    from django.utils.safestring import SafeString
+
+    results = [greet.enqueue(each) for each in (TextChoices("Name", "ann").ann, lazystr("ann"), SafeString("ann"))]
+    work()
+    assert [greet.get_result(each.id).return_value for each in results] == ["hello ann"] * 3

@@ -11,6 +11,7 @@ ALLOWED = {
     "only root can": "`.ci/run` runs these once more, as root",
     "root has all rights on files": "`.ci/run` runs these as an ordinary user",
     "no transcripts in": "etcd's transcripts are not part of this repository",
+    "no recorded streams in": "the providers' recorded streams are not part of this repository",
     "from git": "a source archive has no history, so it can't run an earlier release",
     "a store without encryption": "these also run without `--with-keys`",
     "with keys, `raftstate keys add`": "this also runs without `--with-keys`",

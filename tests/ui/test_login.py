@@ -196,3 +196,18 @@ def test_with_https_the_cookie_is_secure(cluster, tokens, run, tmp_path, monkeyp
     with serving(cluster.url, "--login", "--https", "certs/ui") as server:
         secure = server._replace(tls=ssl.create_default_context(cafile="certs/ca.crt"))
         assert "Secure" in log_in(secure, tokens["reader"]).headers["set-cookie"].split("; ")
+
+
+def test_a_form_that_came_without_the_cookie_logs_in(server, tokens):
+    form = urlencode({"token": tokens["alice"], "page_token": page_token(server)}).encode()
+    assert logged_in(server, tokens["alice"]).ask("/login", form).status == 303
+
+
+def test_behind_a_proxy_all_addresses_stay_under_its_path(server, tokens):
+    proxied = server.having(**{"X-Forwarded-Prefix": "/ops/", "X-Forwarded-Proto": "https"})
+    assert proxied.ask("/api").headers["location"] == "/ops/api/"
+    assert proxied.ask("/keys").headers["location"] == "/ops/login?next=/ops/keys"
+    assert log_in(proxied, tokens["alice"]).headers["location"] == "/ops/"
+    for name, path in shop.pages(bearing(server, tokens["alice"])).items():
+        page = bearing(proxied, tokens["alice"]).ask(path).text
+        assert re.findall(r'(?:href|src|action|data-live)="(/(?!ops/)[^"]*)', page) == [], name

@@ -48,3 +48,10 @@ def test_sessions_are_listed_without_their_cookies_and_ended(run: Run, tmp_path:
 def test_end_says_what_it_needs(run: Run, tmp_path: Path, words: tuple[str, ...], said: str) -> None:
     result = run("session", "end", *words, "--url", f"embedded:{tmp_path}")
     assert (result.code, said in result.err) == (2, True)
+
+
+def test_all_sessions_can_be_ended(run: Run, tmp_path: Path) -> None:
+    url = f"embedded:{tmp_path}"
+    with raftstate.connect(url, timeout=60) as store, store.session() as session:
+        session["cart"] = 1
+    assert json.loads(run("session", "end", "--all", "--json", "--url", url).out) == {"ended": [session.handle]}

@@ -41,10 +41,11 @@ def test_chat_completions_of_openai(made):
     ]
     choices = [[{"index": 0, "delta": delta}] for delta in deltas]
     choices += [[{"index": 1, "delta": {"content": "another choice"}}], []]
+    choices += [[{"index": 0, "delta": {}, "finish_reason": "stop"}]]
     fixed = {"id": "x", "created": 1, "model": "m", "object": "chat.completion.chunk"}
     chunks = made("openai.types.chat", "ChatCompletionChunk", [fixed | {"choices": each} for each in choices])
     assert content_of(chunks) == WITH_CALL
-    assert content_of(chunks[:3]) == {"role": "assistant", "content": "Let me add"}
+    assert content_of(chunks[:3] + chunks[-1:]) == {"role": "assistant", "content": "Let me add"}
 
 
 def test_responses_of_openai(made):

@@ -1,0 +1,192 @@
+"""The habits that all models share. A new model needs a row in `MODELS`."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import pytest
+
+import raftstate
+from raftstate import ConfigError, InvalidArgumentError
+from raftstate.encryption import keys, managing, migration
+
+MASTER = os.urandom(32)
+KEYS = raftstate.Keyring(lambda name: MASTER, "test")
+SECRET = "private"
+
+
+class Model(NamedTuple):
+    """`write`, `read` and `delete` take a store, a name and an owner. `names` takes a store and filters.
+    `has_names`: whether the program chooses the name, so that it can name another owner's thing.
+    """
+
+    write: Callable[..., Any]
+    read: Callable[..., Any]
+    delete: Callable[..., Any]
+    names: Callable[..., Any]
+    has_names: bool = True
+
+
+def write_workflow(store, name, owner, **keep):
+    with store.workflow(name, owner=owner, **keep).claim() as run:
+        run.step("look", lambda: SECRET)
+        run.checkpoint(SECRET, events=[{"type": SECRET}])
+
+
+def write_file(store, name, owner, **keep):
+    with store.file(name, "w", owner=owner, **keep) as file:
+        file.write(SECRET)
+
+
+def read_file(store, name, owner):
+    with store.file(name, owner=owner) as file:
+        return file.read()
+
+
+def write_session(store, name, owner, **keep):
+    with store.session(**keep) as session:
+        session.log_in(owner)
+        session.update(name=name, secret=SECRET)
+
+
+def session_of(store, name, owner):
+    return next(each for each in store.sessions(owner=owner) if each["name"] == name)
+
+
+def memory_of(store, name, owner):
+    return store.memory(owner).recent(kind=name)[0]
+
+
+def memories(store, owner, newest_first=False, **period):
+    return [each.kind for each in store.memory(owner).recent(**period)]  # always the newest first
+
+
+MODELS = {
+    "workflow": Model(
+        write_workflow,
+        lambda store, name, owner: store.workflow(name, owner=owner).restore(),
+        lambda store, name, owner: store.workflow(name, owner=owner).delete(),
+        lambda store, **filters: store.workflows(**filters),
+    ),
+    "conversation": Model(
+        lambda store, name, owner, **keep: store.conversation(name, owner=owner, **keep).append(SECRET),
+        lambda store, name, owner: store.conversation(name, owner=owner).messages(),
+        lambda store, name, owner: store.conversation(name, owner=owner).delete(),
+        lambda store, **filters: store.conversations(**filters),
+    ),
+    "agent": Model(
+        lambda store, name, owner, **keep: store.agent(
+            name, states={"new": {"ask": "new"}}, owner=owner, **keep
+        ).send("ask", {"why": SECRET}),
+        lambda store, name, owner: store.agent(name, owner=owner).data(),
+        lambda store, name, owner: store.agent(name, owner=owner).delete(),
+        lambda store, **filters: (each.name for each in store.agents(**filters)),
+    ),
+    "files": Model(
+        write_file,
+        read_file,
+        lambda store, name, owner: store.delete_file(name, owner=owner),
+        lambda store, **filters: (each.name for each in store.files(**filters)),
+    ),
+    "web_session": Model(
+        write_session,
+        session_of,
+        lambda *thing: session_of(*thing).delete(),
+        lambda store, **filters: (each["name"] for each in store.sessions(**filters)),
+        has_names=False,
+    ),
+    "memory": Model(
+        lambda store, name, owner, **keep: store.memory(owner, **keep).add(SECRET, kind=name),
+        lambda *thing: memory_of(*thing).text,
+        lambda *thing: memory_of(*thing).delete(),
+        memories,
+        has_names=False,
+    ),
+}
+
+
+@pytest.fixture
+def url(tmp_path, monkeypatch):
+    monkeypatch.setattr(keys, "TRUST_S", 0.05)
+    return f"embedded:{tmp_path}"
+
+
+def test_each_model_is_here():
+    folders = {path.parent.name for path in Path(raftstate.__file__).parent.glob("models/*/__init__.py")}
+    assert folders - {"base", "codec", "maintenance", "queue"} == MODELS.keys()
+
+
+def next_millisecond():
+    """Return a moment that is later than all writes so far, and no later than the next one."""
+    moment = datetime.now(UTC) + timedelta(milliseconds=1)
+    moment -= timedelta(microseconds=moment.microsecond % 1_000)
+    while datetime.now(UTC) <= moment:
+        pass
+    return moment
+
+
+@pytest.mark.parametrize("keyring", [False, KEYS], ids=["in clear", "with keys"])
+@pytest.mark.parametrize("model", MODELS.values(), ids=MODELS)
+def test_owners_durations_lists_and_removal(url, model, keyring):
+    with raftstate.connect(url, timeout=60, keys=keyring) as store:
+        model.write(store, "a", "ann", keep=3_600)
+        between = next_millisecond()
+        model.write(store, "b", "ann", keep=timedelta(hours=1))
+        model.write(store, "c", "bob")
+
+        assert SECRET in repr(model.read(store, "a", "ann"))
+        for call in (model.read, model.write, model.delete) if model.has_names else ():
+            with pytest.raises(InvalidArgumentError, match="belongs to 'ann', not to 'bob'"):
+                call(store, "a", "bob")
+
+        assert [*model.names(store, owner="ann", newest_first=True)] == ["b", "a"]
+        assert [*model.names(store, owner="ann", since=between)] == ["b"]
+        assert [*model.names(store, owner="ann", until=between)] == ["a"]
+
+        model.delete(store, "b", "ann")
+        assert [*model.names(store, owner="ann")] == ["a"]
+        store.forget("ann", plain=True)
+        assert ([*model.names(store, owner="ann")], [*model.names(store, owner="bob")]) == ([], ["c"])
+
+
+@pytest.mark.gate
+def test_owners_that_were_named_in_clear_are_forgotten_after_a_move_to_encryption(url):
+    with raftstate.connect(url, timeout=60, keys=False) as plain:
+        for model in MODELS.values():
+            model.write(plain, "a", "ann")
+        plain.workflow("a").fork("fork")
+        with raftstate.connect(url, timeout=60, keys=KEYS) as store:
+            store._run(managing.init(store._async.encryption))
+            store._run(migration.move(store._async, lambda progress: None))
+            with pytest.raises(ConfigError, match="without keys"):
+                plain.forget("ann", plain=True)
+            assert [*store.workflows(owner="ann")] == ["a", "fork"]
+            store.forget("ann")
+            assert [row.key for row in store.scan()] == []
+
+
+def test_forgetting_in_clear_leaves_no_row_and_says_what_stays(url, caplog):
+    with raftstate.connect(url, timeout=60, keys=False) as store:
+        for model in MODELS.values():
+            model.write(store, "a", "ann")
+        assert store.forget("ann", plain=True).rows == len(MODELS)
+        assert [row.key for row in store.scan()] == []
+    assert "its history and its backups still have them" in caplog.text
+
+
+@pytest.mark.parametrize("time", [30, timedelta(seconds=30)])
+def test_durations_are_seconds_or_timedeltas(url, time):
+    with raftstate.connect(url, timeout=time) as store:
+        flow, chat = store.workflow("a"), store.conversation("a")
+        with flow.claim(ttl=time, timeout=time) as run, run.autosave(every=time):
+            assert run.with_options(wait=time, timeout=time).step("count", len, "abc") == 3
+        assert flow.prune(older_than=time, timeout=time) == 0
+        chat.append("why?", id="q", pending=True, timeout=time)
+        with store.lock("a", ttl=time, timeout=time), store.lease(time), chat.answer("q", ttl=time):
+            assert chat.follow().next(time).kind == "message"
+        store.election("a", ttl=time)
+        store.queue("a", wait=time, timeout=time).add(1, delay=time)
