@@ -37,7 +37,9 @@ def test_control_characters_never_reach_the_terminal(run: Run, tmp_path: Path) -
             assert set(shown).isdisjoint("\x1b\x9b\u202e\r"), command
 
 
-def test_paths_in_the_environment_may_begin_with_a_tilde(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_paths_in_the_environment_may_begin_with_a_tilde(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (tmp_path / "token").write_text("secret")
     monkeypatch.setenv("HOME", str(tmp_path))
     settings = ("data_dir", "tls", "tls_peer", "metrics_token_file")

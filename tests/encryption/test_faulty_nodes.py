@@ -29,7 +29,11 @@ def test_a_row_that_was_not_asked_for_is_refused(store, raw, monkeypatch):
     monkeypatch.setattr(kv, "pair_read", lambda reply: bobs if honest(reply).key == b"ann" else honest(reply))
     monkeypatch.setattr(values, "range_result", lambda *_, **__: page)
     monkeypatch.setattr(store._async, "_execute", execute)
-    for read in (lambda: store.get("ann"), lambda: store.range(prefix="a"), store.txn().then(Get("ann")).commit):
+    for read in (
+        lambda: store.get("ann"),
+        lambda: store.range(prefix="a"),
+        store.txn().then(Get("ann")).commit,
+    ):
         with pytest.raises(DataLossError, match="not asked for"):
             read()
 

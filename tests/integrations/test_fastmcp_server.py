@@ -211,14 +211,18 @@ async def test_optional_arguments_may_be_empty_and_stdout_has_only_the_protocol(
         "def embed(texts):\n    print('c', end='', flush=True)\n    return [[1.0] for _ in texts]\n"
     )
     async with over_stdio(tmp_path, "--url", url, "--embed", "noisy:embed") as client, asyncio.timeout(60):
-        arguments = [each for tool in await client.list_tools() for each in tool.input_schema["properties"].values()]
+        arguments = [
+            each for tool in await client.list_tools() for each in tool.input_schema["properties"].values()
+        ]
         assert all("type" in each and "anyOf" not in each for each in arguments)
         for empty in ("", None):
             assert (await call(client, "remember", text="tea", kind=empty, replaces=empty))["kind"] == "note"
             assert len(await call(client, "recent", limit=empty, kind=empty, before=empty)) == 1
 
 
-@pytest.mark.parametrize(("origin", "status"), [("", 200), ("https://a.test", 200), ("https://b.test", 403), ("null", 403)])
+@pytest.mark.parametrize(
+    ("origin", "status"), [("", 200), ("https://a.test", 200), ("https://b.test", 403), ("null", 403)]
+)
 async def test_a_server_for_other_machines_refuses_other_origins(origin: str, status: int) -> None:
     from starlette.responses import Response
 

@@ -3,8 +3,8 @@
 import enum
 import re
 from collections import Counter, OrderedDict
-from http import HTTPStatus
 from collections.abc import Awaitable, Callable
+from http import HTTPStatus
 from typing import Any
 
 import pytest

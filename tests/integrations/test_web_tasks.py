@@ -126,6 +126,8 @@ def test_choices_and_lazy_or_rendered_texts_are_plain_arguments() -> None:
     from django.utils.functional import lazystr
     from django.utils.safestring import SafeString
 
-    results = [greet.enqueue(each) for each in (TextChoices("Name", "ann").ann, lazystr("ann"), SafeString("ann"))]
+    results = [
+        greet.enqueue(each) for each in (TextChoices("Name", "ann").ann, lazystr("ann"), SafeString("ann"))
+    ]
     work()
     assert [greet.get_result(each.id).return_value for each in results] == ["hello ann"] * 3

@@ -91,7 +91,7 @@ class Context(NamedTuple):
                 rest = repaired(contents)
                 if not rest and not is_whole:
                     break
-                context = repaired(begin + contents) if is_whole else mend(begin) + rest
+                context = repaired(begin + contents) if is_whole else repaired(begin) + rest
                 if context == begin + contents or sum(map(count, context)) <= self.max_tokens:
                     return context
             is_whole, before, contents = False, contents[0] if contents else None, contents[1:]

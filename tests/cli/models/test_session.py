@@ -54,4 +54,6 @@ def test_all_sessions_can_be_ended(run: Run, tmp_path: Path) -> None:
     url = f"embedded:{tmp_path}"
     with raftstate.connect(url, timeout=60) as store, store.session() as session:
         session["cart"] = 1
-    assert json.loads(run("session", "end", "--all", "--json", "--url", url).out) == {"ended": [session.handle]}
+    assert json.loads(run("session", "end", "--all", "--json", "--url", url).out) == {
+        "ended": [session.handle]
+    }

@@ -1,4 +1,4 @@
-"""What real providers send: recorded streams, streams that break, and random chats in each provider's form."""
+"""What providers send: recorded streams, streams that break, and random chats in each provider's form."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ IMAGE, PDF = f"data:image/png;base64,{DATA}", f"data:application/pdf;base64,{DAT
 
 
 def recorded(begins=""):
-    """Yield the name and the chunks of each recorded stream whose first event begins so, and that succeeds."""
+    """Yield the name and the chunks of each recorded stream that succeeds, and whose type begins so."""
     files = sorted(RECORDED.glob("*.jsonl"))
     if not files:
         pytest.skip(f"no recorded streams in {RECORDED}")
@@ -58,9 +58,11 @@ def test_recorded_responses_keep_all_their_items():
         message = content_of(chunks)
         if any(each["type"] not in ("message", "function_call", "reasoning") for each in items):
             assert message[ITEMS] == items, name
-        request = json.dumps(as_input([HI, message]))
-        wanted = (each.get(field) for each in items for field in ("encrypted_content", "result"))
-        assert all(each in request for each in wanted if each) or "local-shell" in name, name
+        # Without its partner, an output or a local shell's call can't go back.
+        if not any(each["type"] in ("program_output", "local_shell_call") for each in items):
+            request = json.dumps(as_input([HI, message]))
+            wanted = (each.get(field) for each in items for field in ("encrypted_content", "result"))
+            assert all(each in request for each in wanted if each), name
 
 
 @pytest.mark.gate
