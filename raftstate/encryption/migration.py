@@ -31,7 +31,6 @@ from raftstate.errors import (
     LeaseNotFoundError,
     NeededKeyMissingError,
 )
-from raftstate.models.base.change import Change
 from raftstate.models.base.middleware import send
 from raftstate.models.base.records import now_ms
 from raftstate.models.maintenance.encrypt_rows import Mover
@@ -45,8 +44,8 @@ _MODELS = b"\x07"
 _AT_ONCE = 100
 _PAUSE_S = 0.5
 
-_Prepare = Callable[[Mover, KeyValue, KeyValue], Awaitable[Change | None]]
-"""Takes a row as it is stored, and the same opened. See `Mover.prepare` for the result."""
+_IsDue = Callable[[KeyValue, str | None], Awaitable[bool]]
+"""Takes a row as it is stored, and its owner. Returns whether it must be written again."""
 
 
 class Progress(NamedTuple):
@@ -68,25 +67,23 @@ async def move(client: EncryptingClient, tell: Callable[[Progress], None]) -> tu
         await keys.outlast_trust()  # for the writes in clear that are still on their way
         await keys.raw._execute(Put(REQUIRED, b""), None)
         await client.upkeep()  # what has expired would otherwise look as if it was just written
-        written = await _passes(
-            client,
-            lambda mover, stored, row: mover.prepare(row, not is_sealed(stored.value)),
-            lock.held(),
-            tell,
-        )
+        written = await _passes(client, _is_clear, lock.held(), tell)
         erased = await keys.raw.erase(CLEAR_TEXT)  # this erases the history of all keys
         await _enter(keys, "encrypted")
     return written, erased.index
+
+
+async def _is_clear(stored: KeyValue, owner: str | None) -> bool:
+    return not is_sealed(stored.value)
 
 
 async def rewrite(client: EncryptingClient, tell: Callable[[Progress], None]) -> tuple[int, int]:
     """Seal all values under the newest secrets, and erase the history. The result is as for `move`."""
     keys = client.encryption
 
-    async def prepare(mover: Mover, stored: KeyValue, row: KeyValue) -> Change | None:
-        key = await keys.key_of(await keys.fresh(None), row.owner, None)
-        is_old = generation_of(stored.value) < len(key.secrets) - 1
-        return await mover.prepare_again(row) if is_old else Change()
+    async def is_old(stored: KeyValue, owner: str | None) -> bool:
+        key = await keys.key_of(await keys.fresh(None), owner, None)
+        return generation_of(stored.value) < len(key.secrets) - 1
 
     if await keys.phase(None) != "encrypted":
         raise FailedPreconditionError(
@@ -94,18 +91,18 @@ async def rewrite(client: EncryptingClient, tell: Callable[[Progress], None]) ->
         )
     async with client.lock(_LOCK) as lock:
         await client.upkeep()  # what has expired would otherwise look as if it was just written
-        written = await _passes(client, prepare, lock.held(), tell)
+        written = await _passes(client, is_old, lock.held(), tell)
         return written, (await keys.raw.erase(CLEAR_TEXT)).index
 
 
 async def _passes(
-    client: EncryptingClient, prepare: _Prepare, alone: object, tell: Callable[[Progress], None]
+    client: EncryptingClient, is_due: _IsDue, alone: object, tell: Callable[[Progress], None]
 ) -> int:
     """Go over all rows until nothing is left to do. Return the number of writes."""
     done = Progress(0, 0, 0, 0)
     while True:
         before = done.written
-        done = await _one_pass(client, prepare, Mover(client, alone), done, tell)
+        done = await _one_pass(client, is_due, Mover(client, alone), done, tell)
         if done.written == before and not done.waiting:
             return done.written
         if done.written == before:
@@ -122,7 +119,7 @@ async def _enter(keys: Keys, phase: Phase) -> None:
 
 async def _one_pass(
     client: EncryptingClient,
-    prepare: _Prepare,
+    is_due: _IsDue,
     mover: Mover,
     before: Progress,
     tell: Callable[[Progress], None],
@@ -130,10 +127,10 @@ async def _one_pass(
     async def write(stored: KeyValue) -> bool | None:
         """Return whether a row was written; None: it must wait for the next pass."""
         for row in await client.encryption.opened((stored,), None):
-            change = await prepare(mover, stored, row)
-            if change is None or not change.operations:
-                return None if change is None else False
             try:
+                change = await mover.prepare(row, await is_due(stored, row.owner))
+                if change is None or not change.operations:
+                    return None if change is None else False
                 return (await send(client, change, None)).succeeded or None
             except (LeaseNotFoundError, NeededKeyMissingError):
                 return None

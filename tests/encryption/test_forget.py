@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
+
 import pytest
 
 import raftstate
@@ -169,7 +171,8 @@ def test_a_fork_gets_the_owner_of_what_it_copies(store, named):
     flow.checkpoint("first")
     store.workflow("w").delete()
     store.workflow("w", owner=ANN).checkpoint("hers")
-    flow.fork("copy")
+    with pytest.raises(raftstate.InvalidArgumentError, match="belongs to") if named else nullcontext():
+        flow.fork("copy")
     assert {row.owner for row in store.scan()} == {ANN}
 
 

@@ -66,11 +66,12 @@ def test_a_client_without_keys_neither_writes_nor_returns_sealed_values(store, p
         plain.txn().then(Get("a")).commit()
     with pytest.raises(raftstate.FailedPreconditionError, match="RAFTSTATE_KEYS"):
         plain.conversation("c").append("hello")
+    with pytest.raises(raftstate.FailedPreconditionError, match="RAFTSTATE_KEYS"):
+        plain.workflow("w", owner="ann").checkpoint("hello")
     for write in (
         lambda: plain.put("b", b"", owner="ann"),
         lambda: plain.put_many([("b", b"")], owner="ann"),
         lambda: plain.together(lambda t: t.put("b", b"", owner="ann")),
-        lambda: plain.workflow("w", owner="ann"),
     ):
         with pytest.raises(raftstate.InvalidArgumentError, match="owner='ann' asks for encryption"):
             write()

@@ -25,8 +25,11 @@ from raftstate.cli.cluster.backup import MachineIdentityOption
 from raftstate.config.folder import CLIENT_PORT_DEFAULT, HOST, NAME_DEFAULT, PEER_PORT_OFFSET, new_cluster_id
 from raftstate.config.settings import ClusterConfig, MemberConfig
 from raftstate.errors import ConfigError, DataLossError, InvalidArgumentError
+from raftstate.models.base.tuples import pack
 from raftstate.protocol.limits import TIMEOUT_S_DEFAULT
 from raftstate.supervisor import NODES_DEFAULT, free_ports, is_free
+
+_SESSIONS = pack(("web session",))
 
 
 def restore(
@@ -108,11 +111,6 @@ def restore(
                 _restore_into(
                     into, timeout, catalog, selection, raw_argument(prefix), overwrite=overwrite, json=json
                 )
-            typer.echo(
-                "raftstate: if this has brought back web sessions, logouts since the backup are undone. To"
-                f" log everybody out:  {program()} session end --all",
-                err=True,
-            )
         except DataLossError as error:
             raise DataLossError(
                 f"{error.message}. To see which revisions can be restored:  {program()} backup verify"
@@ -139,6 +137,8 @@ def _restore_into(
         print_json({"revision": selection.revision, **asdict(done)})
         return
     typer.echo(f"wrote {done.written:,} keys as they were at revision {selection.revision:,}")
+    if done.written and (_SESSIONS.startswith(prefix) or prefix.startswith(_SESSIONS)):
+        _tell_of_logouts()
     if done.present:
         typer.echo(f"left out {done.present:,} keys that already exist; --overwrite replaces them")
     if done.leased:
@@ -156,6 +156,13 @@ def _restore_into(
             ' encrypted values. They are copied only with --prefix "", into another cluster that has none'
             " of its own"
         )
+
+
+def _tell_of_logouts() -> None:
+    typer.echo(
+        "For web sessions, logouts since the backup are undone. To log everybody out:"
+        f"  {program()} session end --all"
+    )
 
 
 def _time_ms(text: str) -> int:
@@ -232,6 +239,7 @@ def _report(folder: Path, selection: Selection, config: ClusterConfig, *, json: 
     for member, each in zip(others, folders[1:], strict=True):
         typer.echo(f"{each} is for {member.name} at {member.client_address}, which gets the data from there")
     typer.echo("It has no users, so anybody who can reach it may do everything")
+    _tell_of_logouts()
     is_here = is_loopback(split_address(first.client_address)[0])
     # `dev` finds several nodes by these names alone.
     names = [member.name for member in config.members]

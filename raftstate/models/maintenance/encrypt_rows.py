@@ -68,8 +68,14 @@ class Mover:
         """The owners of the contents of files, and of the branches of events. None: not read yet."""
 
     async def prepare(self, row: Row, is_clear: bool) -> Change | None:
-        """Return what is to be done for a row. None: that must wait for a later pass."""
-        names = _names(row)
+        """Return what is to be done for a row. None: that must wait for a later pass.
+
+        `is_clear`: the row is in clear, or under a secret that is retired, so it must be written again.
+        """
+        try:
+            names = (*unpack(row.key), None, None, None)
+        except (InvalidArgumentError, IndexError):
+            names = (None,)  # no key of a model
         kind = names[0]
         if kind in (OWNED, RECENT) and _is_name(names[1]):
             return await self._conversation_list(row)
@@ -79,26 +85,21 @@ class Mover:
             return await self._record_list(self._agents, row)
         if kind == MEMORY and _is_name(names[1]):
             return await self._memory(row, names[1])
-        owner = await self._owner(row, names) if row.owner is None or kind == "agent" else None
-        if row.owner is None and (is_clear or owner is not None):
-            return await self.prepare_again(row, owner)
-        return Change()
-
-    async def prepare_again(self, row: Row, owner: str | None = None) -> Change | None:
-        """Return the change that writes a row again, for `owner` or else its own. None: as for `prepare`."""
-        names, value, owner = _names(row), row.value, owner or row.owner
-        if names[0] == "queue":
+        if kind == "queue" and is_clear:
             jobs = JobRows(self._store, names[1])
             if names[2] in ("record", "waiting"):
-                change = await self._job(jobs, row)
-                return change.owned_by(owner) if change is not None and owner else change
+                return await self._job(jobs, row)
             if names[2] == "with" and await self._is_alive(jobs, names[3]):
                 return None
-        if names[0] in ("workflow", "graph") and names[2:4] == (WRITTEN, None):
+        if kind in ("workflow", "graph") and names[2:4] == (WRITTEN, None) and is_clear:
             # The new revisions hide whether an older release has written since; see `base.ttl`.
-            stamp = replace(decode_row(value, Stamp, "a time to keep"), written_ms=records.now_ms())
-            value = msgspec.msgpack.encode(stamp)
-        return Change((unmoved(row.key, row),), (Put(row.key, value, lease=row.lease, owner=owner),))
+            stamp = replace(decode_row(row.value, Stamp, "a time to keep"), written_ms=records.now_ms())
+            row = replace(row, value=msgspec.msgpack.encode(stamp))
+        named = await self._owner(row, names) if row.owner is None or kind == "agent" else None
+        if is_clear or (row.owner is None and named is not None):
+            put = Put(row.key, row.value, lease=row.lease, owner=row.owner or named)
+            return Change((unmoved(row.key, row),), (put,))
+        return Change()
 
     async def _owner(self, row: Row, names: tuple[Element, ...]) -> str | None:
         kind, second, third = (*names, None, None)[:3]
@@ -250,14 +251,6 @@ class Mover:
                 copies = []
         switch = Put(new.head_key, msgspec.msgpack.encode(head), owner=head.owner), Delete(head_key)
         return sum(copies, Change(guards, switch))
-
-
-def _names(row: Row) -> tuple[Element, ...]:
-    """Return the elements of a row's key, and None for those that it lacks."""
-    try:
-        return (*unpack(row.key), None, None, None)
-    except (InvalidArgumentError, IndexError):
-        return (None,)  # no key of a model
 
 
 def _is_name(element: Element) -> bool:

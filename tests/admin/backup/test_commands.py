@@ -333,3 +333,10 @@ def test_wrong_arguments_are_refused(
     monkeypatch.chdir(tmp_path)
     done(run(*arguments), 2)
     assert list(tmp_path.iterdir()) == []
+
+
+def test_a_restore_says_that_logouts_are_undone(tmp_path: Path, run: Run) -> None:
+    done(run("backup", tmp_path / "backup", "--url", f"embedded:{tmp_path / 'store'}"))
+    told = done(run("restore", tmp_path / "backup", tmp_path / "restored"))
+    assert "logouts since the backup are undone" in told
+    assert "session end --all" in told

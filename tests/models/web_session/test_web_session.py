@@ -355,7 +355,7 @@ async def test_a_new_session_needs_no_migration(store: Store) -> None:
         (lambda store, _: store.session(keep=float("inf")), "keep must be"),
         (lambda store, _: store.session(migrations=rename), "list of functions"),
         (lambda _, session: session.log_in(7), "owner must be a str"),
-        (lambda _, session: session.update({1: 1}), "key of a session must be a str"),
+        (lambda _, session: session.update({b"a": 1}), "key of a session must be a number, or a str"),
         (lambda _, session: session.setdefault("k" * 201), "up to 200 bytes"),
         (lambda _, session: session.setdefault("tags", {1}), r"session\['tags'\]"),
     ],

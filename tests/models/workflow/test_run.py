@@ -12,7 +12,6 @@ import subprocess
 import sys
 import threading
 from collections.abc import Coroutine, Iterator
-from datetime import timedelta
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -495,8 +494,8 @@ def test_a_claim_can_be_entered_only_once_and_not_nested(store: raftstate.Client
 
 
 def test_a_timeout_that_is_not_a_number_is_refused_before_any_work(store: raftstate.Client) -> None:
-    minute: Any = timedelta(minutes=1)
-    told = r"timeout must be a number of seconds from 0 up, got datetime.timedelta\(seconds=60\)"
+    minute: Any = "1m"
+    told = "timeout must be a number of seconds from 0 up, got '1m'"
     with pytest.raises(raftstate.InvalidArgumentError, match=told):
         store.workflow("w").claim(timeout=minute)
     with store.workflow("w").claim() as run, pytest.raises(raftstate.InvalidArgumentError, match=told):

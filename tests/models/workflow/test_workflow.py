@@ -214,8 +214,8 @@ async def test_prune_refuses_invalid_arguments() -> None:
         await workflow.prune()
     with pytest.raises(InvalidArgumentError, match="keep must be a whole number from 1 up"):
         await workflow.prune(0)
-    with pytest.raises(InvalidArgumentError, match="older_than must be a timedelta, got 30"):
-        await workflow.prune(older_than=30)  # type: ignore[arg-type]
+    with pytest.raises(InvalidArgumentError, match="older_than must be a number of seconds .* got '30d'"):
+        await workflow.prune(older_than="30d")  # type: ignore[arg-type]
 
 
 async def test_prune_keeps_the_bases_of_a_checkpoint_that_is_too_large_to_be_stored_whole(
