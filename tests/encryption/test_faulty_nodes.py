@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+
 import pytest
 
 import raftstate
@@ -85,3 +87,16 @@ def test_a_file_of_master_keys_that_others_can_use_is_reported(tmp_path, monkeyp
     raftstate.Keyring.from_env()
     assert [each.verdict for each in master_keys.diagnose()] == [verdict]
     assert ("chmod 600" in caplog.text) == (verdict == "warning")
+
+
+@pytest.mark.gate
+def test_the_commands_forget_in_clear_and_rewrite(url, run, monkeypatch):
+    with raftstate.connect(url, timeout=30) as store:
+        store.conversation("c", owner="ann").append("hers")
+        store.put("motto", b"stays")
+        assert b"history and backups still" in run("keys", "forget", "ann", "--plain", "--url", url).out
+        assert [*store.conversations()] == []
+    monkeypatch.setenv("RAFTSTATE_KEYS", new_master_key("a"))
+    for words in (("init", "--move"), ("rotate", "--to", "a")):
+        assert run("keys", *words, "--url", url).code == 0
+    assert json.loads(run("keys", "rewrite", "--json", "--url", url).out)["written"] == 1

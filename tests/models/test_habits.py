@@ -153,6 +153,26 @@ def test_owners_durations_lists_and_removal(url, model, keyring):
         assert ([*model.names(store, owner="ann")], [*model.names(store, owner="bob")]) == ([], ["c"])
 
 
+def test_a_workflow_and_a_file_get_their_owner_in_one_commit(url):
+    def write(both):
+        both.workflow("a", owner="ann").checkpoint(1)
+        write_file(both, "a", "ann")
+
+    with raftstate.connect(url, timeout=60) as store:
+        store.together(write)
+        assert [[*MODELS[each].names(store, owner="ann")] for each in ("workflow", "files")] == [["a"], ["a"]]
+
+
+def test_of_two_first_writers_only_one_owns_a_workflow(url):
+    with raftstate.connect(url, timeout=60) as store:
+        bobs = store.workflow("a", owner="bob")
+        bobs.checkpoint(1)
+        bobs.delete()
+        store.workflow("a", owner="ann").checkpoint(2)
+        with pytest.raises(InvalidArgumentError, match="belongs to 'ann'"):
+            bobs.events.append("late")
+
+
 @pytest.mark.gate
 def test_owners_that_were_named_in_clear_are_forgotten_after_a_move_to_encryption(url):
     with raftstate.connect(url, timeout=60, keys=False) as plain:

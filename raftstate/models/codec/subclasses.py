@@ -15,7 +15,10 @@ def without_subclasses(value: Any) -> Any:
     """Return a value with plain ones in place of enums, Django's lazy strings, and subclasses of str, int,
     float, dict, list and tuple. Everything else stays as it is.
     """
-    return value if is_plain(value) else _plain(value)
+    try:
+        return value if is_plain(value) else _plain(value)
+    except RecursionError:
+        return value  # it contains itself, and the codec says so
 
 
 def key_as_text(key: Any) -> Any:

@@ -114,7 +114,7 @@ def test_unknown_fields_of_deltas_are_merged():
         {"audio": {"id": "a", "data": "YQ=="}},
         {"audio": {"id": "a", "data": "Yg=="}, "tool_calls": [signed | {"index": 0}], "refusal": None},
     )
-    message = content_of([*chunks, {"type": "news"}, {"usage": {"total_tokens": 1}}])
+    message = content_of([*chunks, chunks[0], {"type": "news"}, {"usage": {"total_tokens": 1}}])
     assert message == {
         "role": "assistant",
         "content": None,

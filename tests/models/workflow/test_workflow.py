@@ -214,7 +214,7 @@ async def test_prune_refuses_invalid_arguments() -> None:
         await workflow.prune()
     with pytest.raises(InvalidArgumentError, match="keep must be a whole number from 1 up"):
         await workflow.prune(0)
-    with pytest.raises(InvalidArgumentError, match="older_than must be a number of seconds .* got '30d'"):
+    with pytest.raises(InvalidArgumentError, match=r"older_than must be a number of seconds .* got '30d'"):
         await workflow.prune(older_than="30d")  # type: ignore[arg-type]
 
 

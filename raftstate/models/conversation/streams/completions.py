@@ -76,6 +76,7 @@ class Completion(Assembler):
         self._blocks: list[dict[str, Any]] = []
         self._others: dict[str, Any] = {}
         self._reason: str | None = None
+        self._id: str | None = None
 
     def add(self, kind: str, chunk: Any) -> str:
         """See `Assembler.add`."""
@@ -89,9 +90,11 @@ class Completion(Assembler):
             raise InvalidArgumentError("this is a whole completion; ask with stream=True", field="part")
         delta = choice.get("delta") or {"content": choice.get("text")}
         begins = (delta.get("role") or choice.get("text")) and (get(chunk, "id") or "finish_reason" in choice)
-        # Some servers repeat the role in the chunk that follows the end.
-        if begins and not (self._reason and (get(chunk, "usage") or choice.get("finish_reason"))):
+        # Some servers repeat the role in the chunks that follow the end.
+        follows_end = self._reason and (get(chunk, "id") == self._id or get(chunk, "usage"))
+        if begins and not follows_end:
             self.is_open, self._reason = True, None
+        self._id = get(chunk, "id")
         text = self._take(delta)
         if reason := choice.get("finish_reason"):
             self.is_open, self._reason = False, reason
