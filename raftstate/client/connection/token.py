@@ -30,7 +30,7 @@ class Token:
         if not self._file:
             return self._token
         try:
-            text = decoded(Path(os.path.expanduser(self._file)).read_bytes())
+            text = decoded(Path(self._file).read_bytes())
         except (OSError, ValueError) as error:
             raise ConfigError(f"can't read the token in {self._file}: {error}", field="token") from error
         return _checked(text.strip(), f"the file {self._file}")
@@ -60,7 +60,8 @@ def token_from(given: str | None) -> Token:
     if told:
         return Token(_checked(told, TOKEN_VARIABLE))
     file = os.environ.get(FILE_VARIABLE, "")
-    token = Token(file=file and str(Path(file).absolute()))  # the program may change its directory
+    # The program may change its directory.
+    token = Token(file=file and str(Path(os.path.expanduser(file)).absolute()))
     token.read()
     return token
 
