@@ -24,7 +24,7 @@ from raftstate.pb.v1 import common_pb2, kv_pb2, watch_pb2
 from raftstate.protocol import limits
 from raftstate.protocol.limits import TIMEOUT_S_DEFAULT
 from raftstate.protocol.operations import Delete, Erase, Operation, Put
-from raftstate.protocol.sealed import Owner, checked_owner
+from raftstate.protocol.sealed import Owner, bound, checked_owner
 from raftstate.protocol.types import ForgetResult, IfStale, KeyValue, PutResult, RangeResult
 
 T = TypeVar("T")
@@ -69,7 +69,7 @@ class EncryptingClient(AsyncClient):
     # ---- on the way out
 
     def _put(self, put: Put, timeout: float | None) -> Awaitable[PutResult]:
-        cache, owner = self.encryption.trusted(), put.owner
+        cache, owner = self.encryption.trusted(), put.owner and bound(put.owner)
         if cache is not None and not put.prev_kv and cache.root.phase != "announced":
             key = cache.store_key if not owner else None if type(owner) is Owner else cache.by_name.get(owner)
             if key is not None:

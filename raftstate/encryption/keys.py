@@ -43,7 +43,7 @@ from raftstate.models.base.store import HASHED_OWNER_BYTES
 from raftstate.protocol import backup_note
 from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Delete, Put
-from raftstate.protocol.sealed import OwnedKeyValue, Owner
+from raftstate.protocol.sealed import OwnedKeyValue, Owner, bound
 from raftstate.protocol.types import KeyValue
 from raftstate.protocol.wrapped_keys import REQUIRED
 
@@ -264,7 +264,7 @@ class Keys:
         """
         if not owner:
             return cache.store_key
-        if not isinstance(owner, Owner):
+        if not isinstance(owner := bound(owner), Owner):
             return cache.by_name.get(owner) or await self._found_or_made(cache, owner, timeout)
         key = await self._by_id(cache, owner.key_id, timeout)
         if key is None:

@@ -25,8 +25,11 @@ from raftstate.models.memory.memory import AsyncMemory
 from raftstate.models.memory.sync import Memory, Remembered
 from raftstate.models.queue.follow import JobStatus
 from raftstate.models.queue.job import AsyncJob
+from raftstate.models.queue.limits import QueueLimits
 from raftstate.models.queue.log import LogLine
-from raftstate.models.queue.queue import AsyncQueue, QueueStats
+from raftstate.models.queue.queue import AsyncQueue
+from raftstate.models.queue.record import Attempt
+from raftstate.models.queue.stats import QueueStats
 from raftstate.models.queue.sync import Job, Queue, Worker
 from raftstate.models.queue.worker import AsyncWorker
 from raftstate.models.web_session.web_session import AsyncWebSession, WebSession
@@ -59,6 +62,7 @@ __all__ = [
     "AsyncWorker",
     "AsyncWorkflow",
     "AsyncWorkflowRun",
+    "Attempt",
     "Checkpoint",
     "Conversation",
     "ConversationSummary",
@@ -80,6 +84,7 @@ __all__ = [
     "NewEvent",
     "Part",
     "Queue",
+    "QueueLimits",
     "QueueStats",
     "Remembered",
     "Report",

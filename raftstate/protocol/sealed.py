@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextvars import ContextVar
 from typing import Self
 
 from raftstate.errors import ConfigError, InvalidArgumentError
@@ -31,6 +32,16 @@ class Owner(str):
         owner = super().__new__(cls, name)
         owner.key_id = key_id
         return owner
+
+
+acting_for: ContextVar[Owner | None] = ContextVar("acting_for", default=None)
+"""The owner of the job that this code runs for. Within it, that name means the key which the job has."""
+
+
+def bound(name: str) -> str:
+    """Return the `Owner` that a name means here, or else the name. So a job can't bring its owner back."""
+    owner = acting_for.get()
+    return owner if owner is not None and owner == name and not isinstance(name, Owner) else name
 
 
 class OwnedKeyValue(KeyValue, frozen=True):

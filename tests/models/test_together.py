@@ -57,6 +57,7 @@ async def test_an_error_writes_nothing_and_ends_what_the_function_has_opened(
     assert (await store.range(prefix="")).kvs == ()
 
 
+@pytest.mark.case(97)
 async def test_functions_that_meet_run_again(store: raftstate.AsyncClient) -> None:
     async def add(t: AsyncTogether) -> None:
         row = await t.get("count")

@@ -116,6 +116,13 @@ TITLES: dict[int, str] = {
     91: "with --require-data, a missing data directory is never created",
     92: "a client that finds two clusters at its addresses writes to neither",
     93: "a node that begins alone under the id of a running cluster ends no other node",
+    # Models
+    94: "two workers never claim the same job",
+    95: "a try that was taken over can write nothing to its job",
+    96: "racing claims never exceed a queue's limit",
+    97: "together runs its function again if something that it has read changes",
+    98: "a forget takes a job's data, error, log and steps",
+    99: "a job that runs during a forget can't write for its owner afterwards",
 }
 """A new case gets the next free number, and stands below its topic. No number is used twice."""
 

@@ -29,17 +29,18 @@ from raftstate.cli._shared.functions import imported
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.cli.models.queue_metrics import metrics
 from raftstate.errors import InvalidArgumentError, OutOfRangeError
-from raftstate.models import Job, Queue
+from raftstate.models import Job, Queue, QueueLimits
 from raftstate.models.queue.queue import GRACE_S, TTL_S
 
-app = group("queue", "Look at jobs, retry or cancel them, and run workers.")
+app = group("queue", "Look at jobs, retry or cancel them, set limits, and run workers.")
 
 QueueArgument = Annotated[str, typer.Argument(help="The queue's name.", show_default=False)]
-_Status = Literal["scheduled", "waiting", "running", "done", "dead", "cancelled"]
+_Status = Literal["scheduled", "waiting", "delayed", "running", "done", "dead", "cancelled"]
 _COUNTS = ("waiting", "delayed", "running", "done", "dead", "cancelled", "schedules", "workers")
-_FIELDS = ("id", "status", "data", "tries", "priority", "group", "cron", "error")
+_FIELDS = ("id", "status", "data", "tries", "priority", "group", "owner", "key", "cron", "error")
 _TIMES = ("created_at", "due_at", "started_at", "ended_at")
 _SHOWN_MAX = 60
+_OwnerOption = Annotated[str | None, typer.Option(show_default="all")]
 
 
 @app.command("list")
@@ -65,13 +66,15 @@ def show(
     name: QueueArgument,
     id: Annotated[str | None, typer.Argument(show_default="all jobs")] = None,
     status: Annotated[_Status | None, typer.Option(show_default="all")] = None,
+    owner: _OwnerOption = None,
     limit: Annotated[int, typer.Option(min=1)] = 50,
 ) -> None:
-    """List the jobs of a queue, or show one with its result and its log. With --json, one object per job.
+    """List the jobs of a queue, or show one with its result, tries and log. With --json, one object per job.
 
     Args:
         id: The job's id.
         status: List only jobs with this status.
+        owner: List only this owner's jobs.
         limit: Maximum number of jobs.
     """
     with options.client() as client:
@@ -79,7 +82,7 @@ def show(
         if id is not None:
             _show_job(options, _job(queue, id))
             return
-        jobs = list(islice(queue.jobs(status=status), limit + 1))
+        jobs = list(islice(queue.jobs(status=status, owner=owner), limit + 1))
         if not jobs:
             _require_in_use(queue)
     table = new_table("job", "status", "tries", "added (UTC)", "data", "error", right=["tries"])
@@ -98,12 +101,16 @@ def show(
 def _show_job(options: ClusterOptions, job: Job) -> None:
     result = job.result(timeout=options.timeout) if job.status == "done" else None
     fields, lines = _fields(job) | plain({"result": result, "progress": job.last_progress()}), job.logs()
+    attempts = job.attempts()
     if options.json:
-        print_json({**fields, "traceback": job.traceback, "log": plain(lines)})
+        print_json({**fields, "traceback": job.traceback, "log": plain(lines), "attempts": plain(attempts)})
         return
     for name, value in fields.items():
         if value is not None:
             print_text(f"{name:<11} {printable(value.encode()) if isinstance(value, str) else _json(value)}")
+    for each in attempts:
+        told = f"{each.outcome}  {each.worker}  {each.error or ''}".rstrip()
+        print_text(f"{_time(each.started_at)}  try {each.number}  {printable(told.encode())}")
     for line in lines:
         print_text(
             f"{_time(line.at)}  try {line.attempt}  {printable(f'{line.level}  {line.message}'.encode())}"
@@ -118,18 +125,20 @@ def retry(
     name: QueueArgument,
     ids: Annotated[list[str] | None, typer.Argument(show_default=False)] = None,
     dead: bool = False,
+    owner: _OwnerOption = None,
 ) -> None:
     """Let jobs that have ended run again.
 
     Args:
         ids: The ids of the jobs.
         dead: Retry all dead jobs.
+        owner: With --dead, only this owner's.
     """
-    if dead == bool(ids):
+    if dead == bool(ids) or (ids and owner):
         raise typer.BadParameter("give the ids of jobs, or --dead")
     with options.client() as client:
         queue = client.queue(name)
-        jobs = list(queue.jobs(status="dead")) if dead else [_job(queue, id) for id in ids or ()]
+        jobs = list(queue.jobs(status="dead", owner=owner)) if dead else [_job(queue, id) for id in ids or ()]
         if not jobs:
             _require_in_use(queue)
         _change(options, jobs, Job.retry, "retried")
@@ -139,15 +148,106 @@ def retry(
 def cancel(
     options: ClusterOptions,
     name: QueueArgument,
-    ids: Annotated[list[str], typer.Argument(show_default=False)],
+    ids: Annotated[list[str] | None, typer.Argument(show_default=False)] = None,
+    status: Literal["waiting", "delayed", "running", "scheduled"] | None = None,
+    owner: _OwnerOption = None,
 ) -> None:
     """End jobs that wait or run, or schedules.
 
     Args:
         ids: The ids of the jobs.
+        status: Cancel all jobs with this status.
+        owner: With --status, only this owner's.
+    """
+    if bool(status) == bool(ids) or (ids and owner):
+        raise typer.BadParameter("give the ids of jobs, or --status")
+    with options.client() as client:
+        queue = client.queue(name)
+        if status is None:
+            _change(options, [_job(queue, id) for id in ids or ()], Job.cancel, "cancelled")
+            return
+        _require_in_use(queue)
+        count = queue.cancel_all(status=status, owner=owner)
+    options.report({"count": count}, f"cancelled {count:,} job{'s' * (count != 1)}")
+
+
+@app.command()
+def wake(
+    options: ClusterOptions,
+    name: QueueArgument,
+    ids: Annotated[list[str], typer.Argument(show_default=False)],
+) -> None:
+    """End the delay of jobs, or their wait for a retry.
+
+    Args:
+        ids: The ids of the jobs.
     """
     with options.client() as client:
-        _change(options, [_job(client.queue(name), id) for id in ids], Job.cancel, "cancelled")
+        _change(options, [_job(client.queue(name), id) for id in ids], Job.wake, "woken")
+
+
+@app.command()
+def pause(options: ClusterOptions, name: QueueArgument) -> None:
+    """Let no job of a queue begin until `resume`. Jobs that run go on."""
+    with options.client() as client:
+        _require_in_use(client.queue(name))
+        client.queue(name).pause()
+    options.report({"paused": True}, f"paused queue {name!r}")
+
+
+@app.command()
+def resume(options: ClusterOptions, name: QueueArgument) -> None:
+    """Let the jobs of a paused queue begin again."""
+    with options.client() as client:
+        _require_in_use(client.queue(name))
+        client.queue(name).resume()
+    options.report({"paused": False}, f"resumed queue {name!r}")
+
+
+@app.command()
+def limits(
+    options: ClusterOptions,
+    name: QueueArgument,
+    limit: Annotated[int | None, typer.Option(min=1)] = None,
+    rate: Annotated[str | None, typer.Option(metavar="COUNT/SECONDS")] = None,
+    limit_per_key: Annotated[int | None, typer.Option(min=1)] = None,
+    rate_per_key: Annotated[str | None, typer.Option(metavar="COUNT/SECONDS")] = None,
+    fair: bool = False,
+    clear: bool = False,
+) -> None:
+    """Show the limits of a queue, or change them for all its workers.
+
+    Args:
+        limit: How many jobs may run at once.
+        rate: How many jobs may begin in a period, such as 100/60.
+        limit_per_key: A limit for each key or owner.
+        rate_per_key: A rate for each key or owner.
+        fair: Let keys and owners take turns.
+        clear: Remove the limits that are not given.
+    """
+    with options.client() as client:
+        queue = client.queue(name)
+        old = QueueLimits() if clear else queue.limits()
+        if limit or rate or limit_per_key or rate_per_key or fair or clear:
+            queue.set_limits(
+                limit=limit or old.limit,
+                rate=_rate(rate) or old.rate,
+                limit_per_key=limit_per_key or old.limit_per_key,
+                rate_per_key=_rate(rate_per_key) or old.rate_per_key,
+                fair=fair or old.fair,
+            )
+        fields = msgspec.structs.asdict(queue.limits())
+    options.report(fields, "\n".join(f"{field:<14} {_json(value)}" for field, value in fields.items()))
+
+
+def _rate(text: str | None) -> tuple[int, float] | None:
+    if text is None:
+        return None
+    count, _, seconds = text.partition("/")
+    try:
+        return int(count), float(seconds)
+    except ValueError:
+        raise typer.BadParameter(f"a rate is COUNT/SECONDS, such as 100/60; got {text!r}") from None
 
 
 def _change(options: ClusterOptions, jobs: list[Job], change: Callable[[Job], bool], done: str) -> None:
@@ -167,6 +267,8 @@ def work(
     function: Annotated[str, typer.Argument(metavar="MODULE:FUNCTION", show_default=False)],
     queue: Annotated[str | None, typer.Option(show_default="the function's name")] = None,
     concurrency: Annotated[int, typer.Option(min=1)] = 1,
+    processes: Annotated[int | None, typer.Option(min=1, show_default="none")] = None,
+    renew_after: Annotated[int | None, typer.Option(min=1, show_default="never")] = None,
     retries: Annotated[int | None, typer.Option(min=0, show_default="4")] = None,
     wait: Annotated[float | None, typer.Option(min=0, show_default="1")] = None,
     job_timeout: Annotated[float | None, typer.Option(min=0, show_default="no limit")] = None,
@@ -182,6 +284,8 @@ def work(
         function: A plain function or a coroutine function that takes a job. The module may be in this folder.
         queue: The queue's name.
         concurrency: How many jobs run at once: on threads, or as tasks of asyncio.
+        processes: Run jobs in so many child processes instead. A timeout kills, and a crash costs one job.
+        renew_after: Replace a child process after so many jobs.
         retries: How often a job runs again after it has failed.
         wait: Seconds before the first retry. The wait doubles each time.
         job_timeout: Seconds after which a try counts as failed.
@@ -191,10 +295,13 @@ def work(
         grace: Seconds that jobs may still run after Ctrl-C or SIGTERM.
         until_empty: End when no job waits or runs.
     """
+    if processes and concurrency > 1:
+        raise typer.BadParameter("give --concurrency or --processes, not both")
     do, name = _job_function(function), queue or function.rpartition(":")[2]
     given = {"retries": retries, "wait": wait, "timeout": job_timeout, "keep": keep, "keep_dead": keep_dead}
     rules: dict[str, Any] = {each: value for each, value in given.items() if value is not None}
     how: dict[str, Any] = {"ttl": ttl, "grace": grace, "until_empty": until_empty}
+    how |= {"processes": processes, "renew_after": renew_after}
     logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")  # unless the module has
     whence = "" if queue else " (the function's name; --queue names another)"
     typer.echo(f"raftstate: working on queue {name!r}{whence}; interrupt to stop", err=True)
@@ -203,7 +310,7 @@ def work(
         async with connect_async(options.url, timeout=options.timeout) as store:
             await store.queue(name, **rules).work(do, tasks=concurrency, **how)
 
-    if inspect.iscoroutinefunction(do):
+    if inspect.iscoroutinefunction(do) and not processes:
         asyncio.run(as_tasks())
         return
     with options.client() as client:
@@ -234,7 +341,7 @@ def _takes_a_job(function: Callable[..., Any]) -> bool:
 
 def _require_in_use(queue: Queue) -> None:
     # Not by `queues()`: a role may have the right to this queue alone.
-    if not list(islice(queue.jobs(), 1)) and not queue.stats().workers:
+    if not list(islice(queue.jobs(), 1)) and not queue.stats().workers and queue.limits() == QueueLimits():
         raise OutOfRangeError(f"there is no queue {queue.name!r}; `raftstate queue list` shows the names")
 
 

@@ -2,6 +2,7 @@
 
 A child that was forked from the folder's host has inherited its open LMDB files. It may neither use nor close
 them, and so can't open them again. If no other process takes the folder over, it starts this module.
+So does the child of a queue's worker, which may be killed at any time.
 """
 
 from __future__ import annotations
@@ -54,8 +55,8 @@ class HelperProcess:
             problem = str(error)
         if problem:
             raise FailedPreconditionError(
-                f"this process was forked from the store's host, and the process that it started to take the"
-                f" store over has failed: {problem}"
+                f"this process can't host the store, and the process that it started for that has"
+                f" failed: {problem}"
             )
 
     async def stop(self) -> None:

@@ -12,7 +12,7 @@ from typing import Any
 
 import uvloop
 
-from raftstate._util import unix_socket
+from raftstate._util import job_process, unix_socket
 from raftstate._util.exit_cleanup import at_end
 from raftstate._util.logs import get_logger
 from raftstate._util.loop_calls import Call, CallQueue, Outcome
@@ -322,7 +322,7 @@ class EmbeddedNode:
     async def _host_until_restart(self, restarts: Restarts) -> bool:
         """Return False if the disk has stopped the node, and it is time to start it again."""
         try:
-            if self.folder not in _nodes.of_parent:
+            if self.folder not in _nodes.of_parent and not job_process.is_child:
                 await self._host(restarts)
             elif not unix_socket.is_listening(self.socket):
                 self._check_exists()

@@ -9,21 +9,22 @@ looks results up by their id alone.
 from __future__ import annotations
 
 import time
-import traceback
-from dataclasses import replace
+from collections.abc import Callable
 from datetime import datetime
+from functools import partial
 from secrets import token_hex
 from typing import Any
 
 import django
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
-from django.db import close_old_connections
+from django.db import close_old_connections, connections
 from django.utils import timezone
 from django.utils.module_loading import import_string
 
 import raftstate
 from raftstate.integrations.django_client import client
+from raftstate.models import Worker
 
 if django.VERSION >= (6, 0):
     from django.tasks import base, exceptions, signals
@@ -36,7 +37,7 @@ else:
     from django_tasks.backends.base import BaseTaskBackend
     from django_tasks.utils import normalize_json
 
-_OPTIONS = ("RETRIES", "WAIT", "TIMEOUT", "KEEP", "KEEP_DEAD")
+_OPTIONS = ("RETRIES", "WAIT", "TIMEOUT", "KEEP", "KEEP_DEAD", "LIMIT", "RATE")
 _STATUS = {"waiting": "READY", "running": "RUNNING", "done": "SUCCESSFUL"}
 """All others have failed."""
 
@@ -57,7 +58,7 @@ class RaftBackend(BaseTaskBackend):
         """Return the store's queue for one of Django's."""
         # Django's own back ends repeat no task, so a task may not expect that.
         rules = {"retries": 0} | {option.lower(): value for option, value in self.options.items()}
-        return client().queue(f"django:{name}", **rules)
+        return _TaskQueue(client().queue(f"django:{name}", **rules), self)
 
     def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
         """See Django's `BaseTaskBackend`."""
@@ -83,36 +84,41 @@ class RaftBackend(BaseTaskBackend):
             job = None  # ids often come from a URL
         if job is None:
             raise exceptions.TaskResultDoesNotExist(result_id)
-        return self._result(job, self._task(job))
+        return self._result(job, self._existing_task(job))
 
     def run(self, job: raftstate.Job) -> object:
         """Run the task of a job, and return its result. This is the function for a worker."""
         close_old_connections()  # as around a request
         try:
-            return self._run(job, self._result(job, self._task(job)))
+            return self._run(self._result(job, self._task(job)))
         finally:
             close_old_connections()
 
-    def _run(self, job: raftstate.Job, result: Any) -> object:
+    def _run(self, result: Any) -> object:
         signals.task_started.send(type(self), task_result=result)
         context = [base.TaskContext(task_result=result)] if result.task.takes_context else []
-        try:
-            value = normalize_json(result.task.call(*context, *result.args, **result.kwargs))
-        except BaseException as error:
-            if job.tries > self.options.get("RETRIES", 0):
-                path = f"{type(error).__module__}.{type(error).__qualname__}"
-                errors = [base.TaskError(exception_class_path=path, traceback=traceback.format_exc())]
-                self._signal_finished(
-                    replace(result, status=base.TaskResultStatus.FAILED, errors=errors), None
-                )
-            raise
-        self._signal_finished(replace(result, status=base.TaskResultStatus.SUCCESSFUL, errors=[]), value)
-        return value
+        return normalize_json(result.task.call(*context, *result.args, **result.kwargs))
 
-    def _signal_finished(self, result: Any, value: object) -> None:
-        # A receiver that raises must not make a task fail whose work is done. Django logs its error.
-        finished = _with_value(replace(result, finished_at=timezone.now()), value)
-        signals.task_finished.send_robust(type(self), task_result=finished)
+    def _signal_finished(self, job: raftstate.Job) -> None:
+        """Tell the end of a task as it was recorded. Django logs the errors of receivers."""
+        try:
+            result = self._result(job, self._existing_task(job))
+        except (exceptions.TaskResultDoesNotExist, exceptions.TaskResultMismatch):
+            return  # Django has no result without a task, and the worker has logged the failure
+        close_old_connections()
+        try:
+            signals.task_finished.send_robust(type(self), task_result=result)
+        finally:
+            close_old_connections()
+
+    def _existing_task(self, job: raftstate.Job) -> Any:
+        """Return a job's task. A result outlives the release of the site that has removed its task."""
+        try:
+            return self._task(job)
+        except ImportError:
+            raise exceptions.TaskResultDoesNotExist(
+                f"{job.id}: its task {job.data['task']} can't be imported any more"
+            ) from None
 
     def _task(self, job: raftstate.Job) -> Any:
         task = import_string(job.data["task"])
@@ -141,6 +147,34 @@ class RaftBackend(BaseTaskBackend):
             worker_ids=[f"try {number + 1}" for number in range(job.tries)],  # Django counts them
         )
         return _with_value(result, job.result(timeout=0) if job.status == "done" else None)
+
+
+class _TaskQueue(raftstate.Queue):
+    """A queue whose workers have the hooks that Django needs."""
+
+    def __init__(self, queue: raftstate.Queue, backend: RaftBackend) -> None:
+        super().__init__(queue._async, queue._run)
+        self._backend = backend
+
+    def worker(self, function: Callable[[raftstate.Job], object], **how: Any) -> Worker:
+        """See `Queue.worker`."""
+        backend = self._backend
+        hooks: dict[str, Any] = {"on_stop": _close_connections, "on_end": backend._signal_finished}
+        if how.get("processes"):  # a child sets Django up, and finds the back end by its alias
+            hooks |= {
+                "on_start": django.setup,
+                "on_end": partial(_in_child, backend.alias, "_signal_finished"),
+            }
+            function = partial(_in_child, backend.alias, "run") if function == backend.run else function
+        return super().worker(function, **how | {name: how.get(name) or each for name, each in hooks.items()})
+
+
+def _in_child(alias: str, method: str, job: raftstate.Job) -> object:
+    return getattr(task_backends[alias], method)(job)
+
+
+def _close_connections() -> None:
+    connections.close_all()
 
 
 def _with_value(result: Any, value: object) -> Any:

@@ -1,7 +1,7 @@
 """Says how the rows of the models are written when a store moves to encryption; see `encryption.migration`.
 
-Most rows are only written again. Those of conversations, sessions, agents and memories get their owner's key,
-and lists by owner get the owner's hash in place of the name.
+Most rows are only written again. Those of conversations, sessions, agents, jobs and memories get their
+owner's key, and lists by owner get the owner's hash in place of the name.
 """
 
 from __future__ import annotations
@@ -36,7 +36,8 @@ from raftstate.models.conversation.index import (
 from raftstate.models.conversation.notes import NOTES
 from raftstate.models.memory.rows import KIND as MEMORY
 from raftstate.models.memory.rows import MemoryRows, head_of
-from raftstate.models.queue.rows import JobRows
+from raftstate.models.queue.record import JobRecord, group_component, with_owner
+from raftstate.models.queue.rows import RUNNING, WAITING, JobRows
 from raftstate.models.web_session.rows import SessionRows
 from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Delete, Put
@@ -77,10 +78,12 @@ class Mover:
             return await self._memory(row, names[1])
         if kind == "queue" and is_clear:
             jobs = JobRows(self._store, names[1])
-            if names[2] in ("record", "waiting"):
+            if names[2] in ("record", *WAITING, "restricted by key"):
                 return await self._job(jobs, row)
-            if names[2] == "with" and await self._is_alive(jobs, names[3]):
+            if names[2] in RUNNING and await self._is_alive(jobs, names[3]):
                 return None
+            if (change := await self._of_owned_job(jobs, row)) is not None:
+                return change
         if kind in ("workflow", "graph") and names[2:4] == (WRITTEN, None) and is_clear:
             # The new revisions hide whether an older release has written since; see `base.ttl`.
             stamp = replace(decode_row(row.value, Stamp, "a time to keep"), written_ms=records.now_ms())
@@ -170,7 +173,33 @@ class Mover:
         job = await rows.stored(rows.decode(row.value, 0).id)
         if job is None or (job.status == "running" and await self._is_alive(rows, job.worker)):
             return None  # its worker would take the new revision for the loss of the job
-        return rows.change(job, job)
+        if job.owner is None:
+            return rows.change(job, job)
+        owned = await with_owner(self._store, job, job.owner, None)
+        kept = rows.change(None, owned).operations  # all its rows, also those that stay in their place
+        left = rows.change(job, owned)
+        change = Change(
+            left.compares, (*(each for each in left.operations if isinstance(each, Delete)), *kept)
+        )
+        return change + await self._group(rows, owned)
+
+    async def _group(self, rows: JobRows, job: JobRecord) -> Change:
+        """Write the row of a job's group for its owner, whose hash has changed."""
+        if job.group is None or not job.is_under_way:
+            return Change()
+        key = rows.key("group", group_component(job.group))
+        if (row := await self._store.get(key)) is None:
+            return Change()
+        value = b"%b %b" % (row.value.partition(b" ")[0], job.owner_hash.hex().encode())
+        return Change((unmoved(key, row),), (Put(key, value, owner=job.sealed_for),))
+
+    async def _of_owned_job(self, rows: JobRows, row: Row) -> Change | None:
+        """Write the data, a log line or a step of a job for its owner. None: this is no such row."""
+        names = rows.elements(row.key)
+        found = await self._store.get(rows.key("record", names[1])) if names[0] == "of" else None
+        if found is None or (owner := rows.decode(found.value, 0).owner) is None:
+            return None
+        return Change((unmoved(row.key, row),), (Put(row.key, row.value, owner=owner),))
 
     async def _is_alive(self, rows: JobRows, worker: Element) -> bool:
         return await self._store.get(rows.key("workers", worker)) is not None

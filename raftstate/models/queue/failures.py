@@ -12,6 +12,8 @@ import msgspec
 from raftstate.errors import InvalidArgumentError, JobFailedError
 from raftstate.models.codec import codec
 
+RESULT_BYTES_MAX = 1_000_000
+"""A result must fit into a transaction of any store."""
 _TEXT_MAX, _TRACEBACK_MAX, _ARGUMENTS_BYTES_MAX = 1_000, 4_000, 2_000
 
 
@@ -19,7 +21,7 @@ class Failure(msgspec.Struct, frozen=True, omit_defaults=True):
     """Why a try has failed.
 
     `module`, `name`: the class of the exception; empty: there was none. `arguments`: empty if they can't be
-    kept.
+    kept. `is_final`: the job must not run again.
     """
 
     text: str
@@ -27,6 +29,30 @@ class Failure(msgspec.Struct, frozen=True, omit_defaults=True):
     module: str = ""
     name: str = ""
     arguments: bytes = b""
+    is_final: bool = False
+
+
+def encoded_result(result: object) -> bytes | Failure:
+    """Return a function's result as it is stored, or why it can't be."""
+    try:
+        encoded = codec.encode(result, "result")
+        if len(encoded) > RESULT_BYTES_MAX:
+            raise InvalidArgumentError(
+                f"the result takes {len(encoded):,} bytes; the limit is {RESULT_BYTES_MAX:,}. Write it to"
+                " store.file(), and return the name"
+            )
+    except InvalidArgumentError as error:
+        return msgspec.structs.replace(failure_of(error), is_final=True)  # its work must not be repeated
+    return encoded
+
+
+def raised(error: BaseException) -> Failure:
+    """Return what is stored of an exception that a job's function has raised."""
+    if isinstance(error, SystemExit | KeyboardInterrupt | StopIteration):
+        # `result` can't raise these again, and their own text, such as "2", says too little.
+        told = JobFailedError(f"the function raised {error!r}")
+        told.__cause__, error = error.with_traceback(_from_the_function(error.__traceback__)), told
+    return failure_of(error)
 
 
 def failure_of(error: BaseException) -> Failure:

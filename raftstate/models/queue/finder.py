@@ -2,6 +2,9 @@
 
 Each worker has a share of the waiting jobs, by a hash, and takes another's only a moment later. Otherwise ten
 idle workers would race for each job. Only a worker without anything to claim watches the queue.
+
+Delayed jobs are listed by time. If a worker sees all that are due, it sorts them in by itself. Otherwise it
+moves them to the jobs that may run, so that priorities hold among them.
 """
 
 from __future__ import annotations
@@ -9,13 +12,19 @@ from __future__ import annotations
 import asyncio
 import math
 import random
+from collections.abc import Collection
 from contextlib import suppress
+from itertools import groupby, zip_longest
 from zlib import crc32
 
-from raftstate.errors import OutOfRangeError
-from raftstate.models.base.records import now_ms
-from raftstate.models.base.store import Row
-from raftstate.models.queue.rows import JobRecord, JobRows
+from raftstate.errors import DataLossError, OutOfRangeError
+from raftstate.models.base.change import Change
+from raftstate.models.base.records import id_component, now_ms
+from raftstate.models.base.store import Event, Row
+from raftstate.models.base.tuples import Element
+from raftstate.models.queue.limits import NO_LIMITS, QueueLimits, Usage, takes_turns
+from raftstate.models.queue.record import WHOLE_QUEUE, JobRecord
+from raftstate.models.queue.rows import JOBS_AT_ONCE, WAITING, JobRows
 from raftstate.protocol.types import RangeResult
 
 OTHERS_S = 0.05
@@ -25,6 +34,8 @@ OWN_FIRST_S = 1.0
 TIMED_S = 0.25
 """How often a busy worker looks for new delayed jobs and schedules."""
 _ROWS_MAX = 1_000
+_MOVED_MAX = 5_000
+"""How many due jobs a worker moves before it claims some."""
 
 
 class JobFinder:
@@ -46,34 +57,143 @@ class JobFinder:
         """When the next delayed job or schedule is due, as far as known."""
         self._poll_s = math.inf
         """When to look again, even if nothing is added."""
+        self._left_out: set[Element] = set()
+        self._next_key = b""
+        """Where the next turn of the keys begins."""
+        self._is_woken = False
+        self._waiting: asyncio.Timeout | None = None
 
-    async def poll(self, count: int) -> list[JobRecord]:
-        """Return up to `count` jobs and schedules that are due, the most urgent first."""
-        rows, now_s = self._rows, self._now_s()
-        limit = min(_ROWS_MAX, 2 * count * len(self.workers))
+    async def poll(self, count: int, left_out: Collection[str] = ()) -> list[JobRecord]:
+        """Return up to `count` jobs and schedules that are due, the most urgent first.
+
+        Args:
+            count: how many the worker has room for.
+            left_out: the ids of those that it can't take now.
+        """
+        rows, now_s, limits = self._rows, self._now_s(), self._rows.limits
+        self._is_woken, self._left_out = False, {id_component(id, "job") for id in left_out}
+        limit = min(_ROWS_MAX, 2 * count * len(self.workers)) + len(left_out)
+        names = WAITING if rows.limits_revision else WAITING[:1]
         reads_timed = now_s >= min(self._timed_s, self._due_s)
-        timed = ("cron", "later") if reads_timed else ()
-        pages = await asyncio.gather(
-            self._read("now", limit), *(self._read_timed(name, limit) for name in timed)
-        )
-        self._revision = min(page.revision for page in pages)
-        due = []
+        timed = [(name, when) for name in names for when in ("cron", "later")] if reads_timed else []
         if reads_timed:
             self._timed_s, self._due_s = now_s + TIMED_S, math.inf
-            due = [row for page in pages[1:] for row in page.kvs if self._note_due(row.key)]
+        pages = await asyncio.gather(
+            *(rows.page(*rows.span(name, "now"), limit) for name in names),
+            *(self._read_timed(*each, limit) for each in timed),
+        )
+        self._revision = min(page.revision for page in pages)
         self._poll_s = math.inf if reads_timed else self._timed_s
-        if due:
+        due, has_moved = [], False
+        for (name, when), page in zip(timed, pages[len(names) :], strict=True):
+            found = [row for row in page.kvs if self._note_due(row.key)]
+            is_partial = page.more and len(found) == len(page.kvs)
+            if found and when == "later" and (is_partial or limits != NO_LIMITS):
+                await self._move_due(name)
+                self._timed_s, self._poll_s, has_moved = now_s, now_s, True
+            else:
+                due += found
+        if has_moved:
+            pages = await asyncio.gather(*(rows.page(*rows.span(name, "now"), limit) for name in names))
+        ready = [row for page in pages[: len(names)] for row in page.kvs]
+        if self._wanted(due):
             self._timed_s = now_s  # there may be more behind them
-        jobs = await rows.of(self._for_this_worker([*due, *pages[0].kvs]))
-        return sorted(jobs, key=lambda job: (job.cron is None, -job.priority))[:count]
+        if limits != NO_LIMITS:
+            return await self._within(limits, count, limit, due, ready)
+        jobs = await self._jobs(self._for_this_worker([*due, *ready]))
+        if due or len(names) > 1:
+            jobs.sort(key=lambda job: (job.made_ready() if job.due_ms else job).order)
+        return sorted(jobs, key=lambda job: job.order[:2])[:count]
 
-    async def _read(self, name: str, limit: int) -> RangeResult:
-        return await self._rows.store.range(*self._rows.span("waiting", name), limit=limit, skip_count=True)
-
-    async def _read_timed(self, name: str, limit: int) -> RangeResult:
+    async def _read_timed(self, name: str, when: str, limit: int) -> RangeResult:
         """Read the first rows of a list with times. If the first is not due, read only that."""
-        first = await self._read(name, 1)
-        return await self._read(name, limit) if first.more and self._note_due(first.kvs[0].key) else first
+        span = self._rows.span(name, when)
+        first = await self._rows.page(*span, 1)
+        return (
+            await self._rows.page(*span, limit) if first.more and self._note_due(first.kvs[0].key) else first
+        )
+
+    async def _move_due(self, name: str) -> None:
+        """Let the delayed jobs that are due join those that may run."""
+        rows, size = self._rows, 8 * JOBS_AT_ONCE
+        start, end = rows.span(name, "later")[0], rows.key(name, "later", now_ms() + 1)
+        for _ in range(_MOVED_MAX // size):
+            page = await rows.page(start, end, size)
+            changes = [rows.change(job, job.made_ready()) for job in await self._jobs(list(page.kvs))]
+            batches = (changes[at : at + JOBS_AT_ONCE] for at in range(0, len(changes), JOBS_AT_ONCE))
+            done = await asyncio.gather(*(rows.commit(sum(batch, Change())) for batch in batches))
+            if not all(done):  # mostly because another worker was faster
+                await rows.repair(row.key for row in (await rows.page(start, end, size)).kvs)
+            elif not page.more:
+                return
+
+    async def _jobs(self, found: list[Row]) -> list[JobRecord]:
+        """Return the jobs in rows with copies. Rows that can't be read are repaired."""
+        jobs = []
+        for row in found:
+            try:
+                jobs.append(self._rows.decode(row.value, row.mod_revision))
+            except DataLossError:
+                await self._rows.repair([row.key])
+                self._is_woken = True
+        return jobs
+
+    def _wanted(self, found: list[Row]) -> list[Row]:
+        if not self._left_out:
+            return found
+        return [row for row in found if self._rows.elements(row.key)[-1] not in self._left_out]
+
+    # ---- under limits
+
+    async def _within(
+        self, limits: QueueLimits, count: int, limit: int, schedules: list[Row], ready: list[Row]
+    ) -> list[JobRecord]:
+        """Return the schedules, and the jobs for which the limits have room."""
+        room = 0 if limits.paused or not ready else await self._room(limits, WHOLE_QUEUE, count)
+        if room and takes_turns(limits):
+            plain = [row for row in ready if row.key.startswith(self._rows.key("waiting"))]
+            jobs = await self._in_turns(limits, room, limit, plain)
+        else:
+            jobs = sorted(
+                await self._jobs(self._for_this_worker(ready if room else [])), key=lambda job: job.order
+            )
+        return await self._jobs(self._wanted(schedules)) + jobs[:room]
+
+    async def _room(self, limits: QueueLimits, key_hash: bytes, count: int) -> int:
+        usage = await Usage(self._rows, limits, key_hash).read()
+        self._poll_s = min(self._poll_s, self._now_s() + usage.wait_s)
+        return int(max(0, min(count, usage.room)))
+
+    async def _in_turns(
+        self, limits: QueueLimits, count: int, limit: int, plain: list[Row]
+    ) -> list[JobRecord]:
+        """Return jobs of the next keys that have room: the first of each, then the second, and so on.
+
+        `plain`: the jobs that are not restricted. They take their turn like those of one key.
+        """
+        rows, wanted = self._rows, count * len(self.workers)
+        first, end = rows.span("restricted by key")
+        turns: list[tuple[bytes, int, list[Row]]] = []  # where the next key begins, the room, and the rows
+        for start, stop in ((max(first, self._next_key), end), (first, self._next_key)):
+            while start < stop and len(turns) < wanted:
+                page = await rows.page(start, stop, limit)
+                for key_hash, same in groupby(page.kvs, lambda row: rows.elements(row.key)[1]):
+                    assert isinstance(key_hash, bytes)
+                    start = rows.span("restricted by key", key_hash)[1]
+                    if room := (await self._room(limits, key_hash, count) if key_hash else count):
+                        turns.append((start, room, list(same)))
+                if not page.more:
+                    break
+            if stop == end and plain:
+                turns.append((first, count, plain))
+        mine = {row.key for row in self._for_this_worker([row for *_, found in turns for row in found])}
+        shares = [[(after, row) for row in found if row.key in mine][:room] for after, room, found in turns]
+        chosen = [each for turn in zip_longest(*shares) for each in turn if each is not None][:count]
+        if chosen:
+            self._next_key = chosen[-1][0]
+        return await self._jobs([row for _, row in chosen])
+
+    # ---- shares, and waiting
 
     def _note_due(self, key: bytes) -> bool:
         """Return whether a row with a time is due. If not, take note of when it will be."""
@@ -86,7 +206,7 @@ class JobFinder:
 
     def _for_this_worker(self, rows: list[Row]) -> list[Row]:
         """Return the rows that this worker may claim, in the order in which it should."""
-        now_s, before = self._now_s(), self._seen_s
+        now_s, before, rows = self._now_s(), self._seen_s, self._wanted(rows)
         self._seen_s = {row.key: before.get(row.key, now_s) for row in rows if not self._is_own(row.key)}
         self._poll_s = min(self._poll_s, min(self._seen_s.values(), default=math.inf) + OTHERS_S)
         left_s = [(row, now_s - self._seen_s.get(row.key, -math.inf)) for row in rows]
@@ -98,26 +218,53 @@ class JobFinder:
     def _is_own(self, key: bytes) -> bool:
         return self.workers[crc32(key) % len(self.workers)] == self._worker
 
+    def wake(self) -> None:
+        """End the present `wait`, or the next one, because something else than the lists has changed."""
+        self._is_woken = True
+        if self._waiting is not None and not self._waiting.expired():
+            self._waiting.reschedule(0)
+
     async def wait(self, until_s: float) -> list[JobRecord]:
         """Wait until there may be something to claim, after a poll has found nothing. Return the job that has
         just been added, if that was the reason. `until_s`: the latest end, on the loop's clock.
         """
-        rows = self._rows
-        at_once = rows.key("waiting", "now")
+        if self._is_woken:
+            return []
+        rows, after = self._rows, self._revision + 1
         limit = asyncio.timeout_at(min(until_s, self._poll_s, self._due_s))
-        watch = rows.store.watch(prefix=rows.key("waiting"), start_revision=self._revision + 1, kinds="put")
-        # After a time-out or a compaction, the next poll finds whatever there is.
-        with suppress(TimeoutError, OutOfRangeError):
-            async with limit, watch:
-                async for event in watch:
-                    if not event.key.startswith(at_once):
-                        if self._note_due(event.key):
-                            self._due_s = self._now_s()
-                    elif self._is_own(event.key):
-                        return [rows.decode(event.value, event.revision)]
-                    else:
-                        seen_s = self._seen_s.setdefault(event.key, self._now_s())
-                        self._poll_s = min(self._poll_s, seen_s + OTHERS_S)
-                    if not limit.expired():
-                        limit.reschedule(min(until_s, self._poll_s, self._due_s))
+        if rows.limits_revision:
+            watch = rows.store.watch(prefix=rows.key(), start_revision=after)
+        else:
+            watch = rows.store.watch(prefix=rows.key("waiting"), start_revision=after, kinds="put")
+        # After a time-out, a compaction or a row that can't be read, the next poll finds whatever there is.
+        with suppress(TimeoutError, OutOfRangeError, DataLossError):
+            async with limit:
+                self._waiting = limit
+                try:
+                    async with watch:
+                        async for event in watch:
+                            if (jobs := self._after(event)) is not None:
+                                return jobs
+                            if not limit.expired() and not self._is_woken:
+                                limit.reschedule(min(until_s, self._poll_s, self._due_s))
+                finally:
+                    self._waiting = None
         return []
+
+    def _after(self, event: Event) -> list[JobRecord] | None:
+        """Take note of an event. Return what `wait` returns; None: it goes on."""
+        rows = self._rows
+        names = rows.elements(event.key)
+        if event.kind == "delete" or names[0] not in WAITING:
+            return [] if event.kind == "delete" and names[0] == "slot" else None
+        if names[1] != "now":
+            if self._note_due(event.key):
+                self._due_s = self._now_s()
+        elif rows.limits != NO_LIMITS:
+            self._poll_s = min(self._poll_s, self._now_s() + (0 if self._is_own(event.key) else OTHERS_S))
+        elif self._is_own(event.key):
+            return [rows.decode(event.value, event.revision)]
+        else:
+            seen_s = self._seen_s.setdefault(event.key, self._now_s())
+            self._poll_s = min(self._poll_s, seen_s + OTHERS_S)
+        return None

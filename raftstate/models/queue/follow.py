@@ -12,7 +12,8 @@ from raftstate.models.base.log.follow import PAGE
 from raftstate.models.base.tuples import unpack
 from raftstate.models.codec import codec
 from raftstate.models.queue.log import line_of
-from raftstate.models.queue.rows import ENDED, JobRecord, JobRows, Status
+from raftstate.models.queue.record import ENDED, JobRecord, Status
+from raftstate.models.queue.rows import JobRows
 
 
 class JobStatus(msgspec.Struct, frozen=True):

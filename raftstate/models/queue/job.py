@@ -23,13 +23,14 @@ from raftstate.models.base.arguments import check_seconds
 from raftstate.models.base.change import Change
 from raftstate.models.base.filters import time_of
 from raftstate.models.base.follow import AsyncFollower
-from raftstate.models.base.records import id_component
+from raftstate.models.base.records import id_component, now_ms
 from raftstate.models.base.scan import scan
 from raftstate.models.codec import codec
 from raftstate.models.queue.failures import exception_of
 from raftstate.models.queue.follow import follow
 from raftstate.models.queue.log import LogLine, encode_line, line_of
-from raftstate.models.queue.rows import ENDED, JobRecord, JobRows, Status, queued_us
+from raftstate.models.queue.record import ENDED, Attempt, JobRecord, Status, queued_us
+from raftstate.models.queue.rows import JobRows
 from raftstate.protocol.operations import Put
 
 
@@ -64,10 +65,9 @@ class AsyncJob:
         self.token = 0
         """For its worker: a number that grows with each try. Pass it to other systems that the job writes to.
         """
-        self.is_stopped = False
-        """For its worker: whether the job was cancelled, has taken too long, or went back to the queue. A
-        function on a thread can't be interrupted, so a long one should look at this now and then.
-        """
+        self._is_stopped = False
+        self._knows_of_stop = False
+        """Whether its function may have ended early, because it has seen `is_stopped`."""
 
     def __repr__(self) -> str:
         return f"<{self._what}: {self.status}>"
@@ -75,6 +75,19 @@ class AsyncJob:
     @property
     def _what(self) -> str:
         return f"job {self.id!r:.80} of queue {self._rules.name!r:.80}"
+
+    @property
+    def is_stopped(self) -> bool:
+        """For its worker: whether the job was cancelled, has taken too long, or went back to the queue. A
+        function on a thread can't be interrupted, so a long one should look at this now and then.
+        """
+        is_stopped = self._is_stopped
+        self._knows_of_stop |= is_stopped
+        return is_stopped
+
+    @is_stopped.setter
+    def is_stopped(self, value: bool) -> None:
+        self._is_stopped = value
 
     @cached_property
     def data(self) -> Any:
@@ -118,6 +131,16 @@ class AsyncJob:
         return self._record.group
 
     @property
+    def owner(self) -> str | None:
+        """See `AsyncQueue.add`."""
+        return self._record.owner
+
+    @property
+    def key(self) -> str | None:
+        """See `AsyncQueue.add`."""
+        return self._record.key
+
+    @property
     def cron(self) -> str | None:
         """The times of a schedule; None: it is no schedule."""
         return self._record.cron
@@ -130,7 +153,8 @@ class AsyncJob:
     @property
     def due_at(self) -> datetime | None:
         """It does not begin before this time; None: it has no delay."""
-        return time_of(self._record.due_ms) if self._record.due_ms else None
+        due_ms = self._record.due_ms or self._record.was_due_ms
+        return time_of(due_ms) if due_ms else None
 
     @property
     def started_at(self) -> datetime | None:
@@ -211,25 +235,40 @@ class AsyncJob:
     async def cancel(self, *, timeout: float | None = None) -> bool:
         """End a job that waits or runs, or a schedule. Its worker stops it. Return False if it had ended."""
         while (job := await self._read(timeout)).status not in ENDED:
-            cancelled = job.ended("cancelled", self._rules.keep_s)
+            noted = job.noted("cancelled") if job.status == "running" else job
+            cancelled = noted.ended("cancelled", self._rules.keep_s)
             if await self._rows.move(job, cancelled, self._rows.taken_from_worker(job), timeout):
                 self._record = cancelled
                 return True
         return False
 
     async def retry(self, *, timeout: float | None = None) -> bool:
-        """Let a job that has ended run again, with all its tries. It keeps its steps and its log, and goes to
-        the end of its group. Return False if it has not ended.
+        """Let a job that has ended run again, with all its tries. It keeps its steps, its log and its
+        `attempts`, and goes to the end of its group. Return False if it has not ended.
         """
         while (job := await self._read(timeout)).status in ENDED:
             if job.cron is not None:
                 raise FailedPreconditionError(f"{self._what} was a schedule; add it again")
             again = replace(job, status="waiting", queued_us=queued_us(), tries=0, result=b"", failure=None)
-            again = replace(again, due_ms=0, started_ms=0, ended_ms=0, until_ms=0)
+            again = replace(again, due_ms=0, was_due_ms=0, started_ms=0, ended_ms=0, until_ms=0)
+            again = replace(again, attempts=job.history, excused=0)
             if await self._rows.move(job, again, None, timeout):
                 self._record = again
                 return True
         return False
+
+    async def wake(self, *, timeout: float | None = None) -> bool:
+        """End the delay of a job, or its wait for a retry. Return False if it has none."""
+        while (job := await self._read(timeout)).status == "waiting" and job.due_ms > now_ms():
+            ready = job.made_ready()
+            if await self._rows.move(job, ready, None, timeout):
+                self._record = ready
+                return True
+        return False
+
+    async def attempts(self, *, timeout: float | None = None) -> list[Attempt]:
+        """Return its last 20 tries with their workers, times and errors, the oldest first."""
+        return list((await self._read(timeout)).history)
 
     async def delete(self, *, timeout: float | None = None) -> None:
         """Delete the job with all that belongs to it, whatever its status. Its id is free again."""
@@ -320,7 +359,7 @@ class AsyncJob:
     async def _write(self, key: bytes, value: bytes) -> None:
         self._require_worker()
         held = self._rows.unmoved(replace(self._record, revision=self.token))
-        if not await self._rows.commit(Change((held,), (Put(key, value),))):
+        if not await self._rows.commit(Change((held,), (Put(key, value, owner=self._record.sealed_for),))):
             self.is_stopped = True
             self._require_worker()
 

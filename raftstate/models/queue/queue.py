@@ -1,39 +1,43 @@
 """Queues of jobs.
 
 `rows` defines the layout in the store. `worker` runs jobs, in one `runner` for each lease, and
-`finder` chooses them.
+`finder` chooses them. A `pool` of tasks, `threads` or `processes` calls the function.
 """
 
 from __future__ import annotations
 
 import asyncio
-import inspect
-import statistics
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, nullcontext
 from datetime import timedelta
 from functools import partial
 from secrets import token_hex
-from typing import get_args
+from typing import Any, get_args
 from weakref import WeakValueDictionary
 
-import msgspec
-from msgspec.structs import replace
+from msgspec import structs
 
-from raftstate.errors import ConflictError, InvalidArgumentError
+from raftstate.errors import InvalidArgumentError, OutOfRangeError
 from raftstate.models.base.arguments import check_seconds, check_whole
-from raftstate.models.base.change import Change
 from raftstate.models.base.records import ID_BYTES_MAX, id_component, now_ms
-from raftstate.models.base.store import Store
+from raftstate.models.base.store import Store, load_keys
 from raftstate.models.base.tuples import pack, prefix_range, unpack
 from raftstate.models.codec import codec
-from raftstate.models.queue.cron import next_ms
+from raftstate.models.queue import adding
+from raftstate.models.queue.cron import doubt_about, next_ms
 from raftstate.models.queue.job import AsyncJob, Rules
-from raftstate.models.queue.rows import ENDED, INLINE_BYTES_MAX, JobRecord, JobRows, Status, queued_us
+from raftstate.models.queue.limits import QueueLimits
+from raftstate.models.queue.pool import Calls, Pool, TaskPool
+from raftstate.models.queue.processes import ProcessPool
+from raftstate.models.queue.record import ENDED, JobRecord, Status, owner_hash, queued_us, with_owner
+from raftstate.models.queue.rows import INLINE_BYTES_MAX, JobRows, Listed, log
 from raftstate.models.queue.runner import JobRunner
+from raftstate.models.queue.stats import QueueStats, stats_of
 from raftstate.models.queue.worker import AsyncWorker
-from raftstate.protocol.limits import check_count
-from raftstate.protocol.operations import Delete
+from raftstate.protocol.limits import check_count, check_flag
+
+Rate = tuple[int, float | timedelta]
+"""So many starts in a period."""
 
 TTL_S = 10.0
 """How long the jobs of a dead worker wait for it."""
@@ -43,29 +47,10 @@ DATA_BYTES_MAX = 1_000_000
 """A job must fit into a transaction of any store."""
 _SECONDS_MAX = 100 * 365 * 86_400
 """Longer times count as this long."""
-_PRIORITY_MAX = 1 << 31
-_MEAN_OF = 100
-
-
-class QueueStats(msgspec.Struct, frozen=True):
-    """The figures of a queue. They are read one after the other, so a job that moves may count twice.
-
-    `waiting`: jobs that wait for a worker or for their turn. `delayed`: those that are not due yet, retries
-    included. `done`, `dead`, `cancelled`: those that are still kept. `oldest_s`: for how long a job that
-    could run has waited at most. `mean_s`: the mean time of the last try, over the last 100 jobs that are
-    done.
-    """
-
-    waiting: int
-    delayed: int
-    running: int
-    done: int
-    dead: int
-    cancelled: int
-    schedules: int
-    workers: int
-    oldest_s: float
-    mean_s: float | None
+_PRIORITY_MAX = _COUNT_MAX = 1 << 31
+_NAME_LENGTH_MAX = 50_000
+"""Of an id, a group, a key and an owner. The record has them whole, and must fit beside a result."""
+_CHANGED_AT_ONCE = 100
 
 
 async def queues(store: Store, timeout: float | None = None) -> AsyncIterator[str]:
@@ -97,6 +82,11 @@ class AsyncQueue:
         timeout: float | timedelta | None,
         keep: float | timedelta,
         keep_dead: float | timedelta,
+        limit: int | None = None,
+        rate: Rate | None = None,
+        limit_per_key: int | None = None,
+        rate_per_key: Rate | None = None,
+        fair: bool | None = None,
     ) -> None:
         if id_component(name, "queue", "name") != name:
             raise InvalidArgumentError(
@@ -114,6 +104,8 @@ class AsyncQueue:
             _seconds(keep_dead, "keep_dead"),
         )
         self._rows = JobRows(store, name)
+        self._unstored = _given_limits(limit, rate, limit_per_key, rate_per_key, fair)
+        """The limits that the first `add` or worker stores."""
         self._groups: WeakValueDictionary[object, asyncio.Lock] = WeakValueDictionary()
         """Held while a job is added to a group. Otherwise all but one of several would have to try again."""
 
@@ -127,6 +119,9 @@ class AsyncQueue:
         group: str | None = None,
         cron: str | None = None,
         zone: str = "UTC",
+        owner: str | None = None,
+        key: str | None = None,
+        replace: bool = False,
         timeout: float | None = None,
     ) -> AsyncJob:
         """Add a job. When this returns, a majority of the nodes has it on disk.
@@ -138,17 +133,25 @@ class AsyncQueue:
             delay: how long to wait before it may begin: seconds, or a `timedelta`.
             priority: jobs with a higher one begin first.
             group: the jobs of a group run one at a time, in the order in which they were added.
-            cron: make it a schedule, which adds a job at each of these times, such as "0 7 * * 1". It needs
-                an id. Adding that id again replaces the schedule.
+            cron: make it a schedule, which adds a job at each of these times, such as "0 7 * * 1" or
+                "@daily". It needs an id. Adding that id again replaces the schedule.
             zone: the time zone of `cron`, such as "Europe/Berlin".
+            owner: whose job it is. All that is stored of it is encrypted under the owner's key, and `forget`
+                takes it. The jobs of a group have one owner.
+            key: what `limit_per_key`, `rate_per_key` and `fair` count it under, such as a customer. None: its
+                owner.
+            replace: if the id exists, this job takes that one's place, whatever its status. With `delay`,
+                this debounces: the job runs once the calls have stopped for that long.
             timeout: seconds for each request to the store.
 
         Returns:
-            The job. If the id existed already, that is the first job with this id.
+            The job. If the id existed already, that is the first job with this id, unless `replace`.
 
         Raises:
-            InvalidArgumentError: an argument is wrong, or the data can't be saved.
-            ConflictError: a schedule's id belongs to a job that has not ended.
+            InvalidArgumentError: an argument is wrong, the data can't be saved, or the id or the group is
+                another owner's.
+            ConflictError: a schedule's id belongs to a job that has not ended, or `replace` would move such a
+                job to another group.
         """
         encoded = codec.encode(data, "data")
         if len(encoded) > DATA_BYTES_MAX:
@@ -166,51 +169,33 @@ class AsyncQueue:
             due_ms=now + int(delay_s * 1e3) if delay_s else 0,
             priority=check_count(priority, "priority", -_PRIORITY_MAX, _PRIORITY_MAX),
             group=group,
+            key=key,
         )
-        turn: AbstractAsyncContextManager[object] = nullcontext()
-        if group is not None:
-            id_component(group, "job", "group")
-            turn = self._groups.setdefault((asyncio.get_running_loop(), group), asyncio.Lock())
+        for field, name in (("id", id), ("group", group), ("key", key), ("owner", owner)):
+            if name is not None:
+                _check_name(name, field)
+        check_flag(replace, "replace")
+        if replace and id is None:
+            raise InvalidArgumentError("`replace` needs the id of the job that it replaces", field="replace")
         if cron is not None:
             if id is None or delay_s:
                 raise InvalidArgumentError("a job with `cron` needs an id, and no delay", field="cron")
-            job = replace(job, status="scheduled", cron=cron, zone=zone, due_ms=next_ms(cron, zone, now))
-            return await self._schedule(job, encoded, timeout)
+            job = structs.replace(
+                job, status="scheduled", cron=cron, zone=zone, due_ms=next_ms(cron, zone, now)
+            )
+            if doubt := doubt_about(cron, zone, now):
+                log.warning("queue %r: schedule %.200r: %s", self.name, id, doubt)
+        turn: AbstractAsyncContextManager[object] = nullcontext()
+        if group is not None:
+            turn = self._groups.setdefault((asyncio.get_running_loop(), group), asyncio.Lock())
         async with turn:
-            return await self._add(job, encoded, timeout)
-
-    async def _add(self, job: JobRecord, data: bytes, timeout: float | None) -> AsyncJob:
-        rows = self._rows
-        while not await rows.commit(
-            await rows.prepare(None, job, timeout) + rows.put_data(job, data), timeout
-        ):
-            there = await rows.stored(job.id, timeout=timeout)
-            if there is not None and there.has_expired:
-                await rows.move(there, None, None, timeout)
-            elif there is not None and (found := await self._opened(there, timeout)) is not None:
-                return found
-        added = AsyncJob(rows, self._rules, job, data)
-        added.new = True
+            await self._store_limits(timeout)
+            if owner is not None:
+                job = await with_owner(self._rows.store, job, owner, timeout)
+            job, encoded, is_new = await adding.add(self._rows, job, encoded, replace, timeout)
+        added = AsyncJob(self._rows, self._rules, job, encoded)
+        added.new = is_new
         return added
-
-    async def _schedule(self, schedule: JobRecord, data: bytes, timeout: float | None) -> AsyncJob:
-        rows = self._rows
-        while True:
-            old, new = await rows.stored(schedule.id, timeout=timeout), schedule
-            if old is not None and old.is_under_way:
-                raise ConflictError(
-                    f"the id {old.id!r:.80} belongs to a job of queue {self.name!r}; choose another one"
-                )
-            is_replaced = old is not None and old.status == "scheduled"
-            if old is not None and is_replaced and (old.cron, old.zone) == (new.cron, new.zone):
-                new = replace(new, due_ms=old.due_ms)  # a program that starts again must not skip a time
-            change = rows.change(old, new) + rows.put_data(new, data)
-            if new.data is not None:
-                change += Change((), (Delete(rows.key_in(new.id, "data")),))
-            if await rows.commit(change, timeout):
-                added = AsyncJob(rows, self._rules, new, data)
-                added.new = not is_replaced
-                return added
 
     async def job(self, id: str, *, timeout: float | None = None) -> AsyncJob | None:
         """Return the job with this id; None: there is none, or it has expired."""
@@ -221,100 +206,152 @@ class AsyncQueue:
         data = await self._rows.data_of(record, timeout)
         return None if data is None else AsyncJob(self._rows, self._rules, record, data)
 
-    def jobs(self, *, status: Status | None = None, timeout: float | None = None) -> AsyncIterator[AsyncJob]:
+    def jobs(
+        self, *, status: Listed | None = None, owner: str | None = None, timeout: float | None = None
+    ) -> AsyncIterator[AsyncJob]:
         """Return the jobs, as an async iterator. It reads a hundred at a time.
 
         Waiting jobs come roughly in the order in which they will run, and ended ones newest first.
 
         Args:
-            status: only jobs with this status; None: all.
+            status: only jobs with this status; None: all. "delayed": the waiting jobs that are not due yet.
+            owner: only this owner's jobs, the oldest first.
             timeout: seconds for each request to the store.
         """
-        known = get_args(Status)
-        if status is not None and status not in known:
-            raise InvalidArgumentError(
-                f"status must be one of {', '.join(known)}, got {status!r:.80}", field="status"
-            )
-        return self._jobs(known if status is None else (status,), timeout)
+        if status is not None:
+            _check_status(status, get_args(Listed))
+        if owner is not None:
+            _check_name(owner, "owner")
+        return self._jobs(status, owner, timeout)
 
-    async def _jobs(self, statuses: tuple[Status, ...], timeout: float | None) -> AsyncIterator[AsyncJob]:
+    async def _jobs(
+        self, status: Listed | None, owner: str | None, timeout: float | None
+    ) -> AsyncIterator[AsyncJob]:
         rows = self._rows
-        for status in statuses:
-            for span in rows.spans_of(status):
-                async for record in rows.listed(*span, timeout=timeout):
-                    if not record.has_expired and (job := await self._opened(record, timeout)) is not None:
-                        yield job
+        if owner is None:
+            spans = [
+                span for each in ([status] if status else get_args(Status)) for span in rows.spans_of(each)
+            ]
+        else:
+            await load_keys(rows.store, timeout)
+            spans = [rows.span("owner", owner_hash(rows.store, owner))]
+        for span in spans:
+            async for record in rows.listed(*span, timeout=timeout):
+                is_delayed = record.status == "waiting" and record.due_ms > now_ms()
+                fits = is_delayed if status == "delayed" else status in (None, record.status)
+                if fits and not record.has_expired and (job := await self._opened(record, timeout)):
+                    yield job
+
+    async def retry_all(
+        self, *, status: Status = "dead", owner: str | None = None, timeout: float | None = None
+    ) -> int:
+        """Let all jobs of a status run again, and return how many; see `AsyncJob.retry`.
+
+        Args:
+            status: "dead", "cancelled" or "done". Cancelled schedules are left out.
+            owner: only this owner's jobs.
+            timeout: seconds for each request to the store.
+        """
+        _check_status(status, ENDED)
+        jobs = [
+            job async for job in self.jobs(status=status, owner=owner, timeout=timeout) if job.cron is None
+        ]
+        jobs.sort(key=lambda job: job._record.queued_us)
+        return await _change_all(jobs, lambda job: job.retry(timeout=timeout))
+
+    async def cancel_all(
+        self, *, status: Listed = "waiting", owner: str | None = None, timeout: float | None = None
+    ) -> int:
+        """Cancel all jobs of a status, and return how many; see `AsyncJob.cancel`.
+
+        Args:
+            status: "waiting", "delayed", "running" or "scheduled".
+            owner: only this owner's jobs.
+            timeout: seconds for each request to the store.
+        """
+        _check_status(status, ("waiting", "delayed", "running", "scheduled"))
+        jobs = [job async for job in self.jobs(status=status, owner=owner, timeout=timeout)]
+        # The last come first, or each cancel would let the next job of its group begin.
+        return await _change_all(jobs[::-1], lambda job: job.cancel(timeout=timeout))
 
     async def stats(self, *, timeout: float | None = None) -> QueueStats:
         """Return how many jobs there are of each status, and how long they wait and take."""
-        rows = self._rows
-        later, soon = rows.span("waiting", "later"), rows.key("waiting", "later", now_ms() + 1)
+        return await stats_of(self._rows, timeout)
 
-        async def count(start: bytes, end: bytes) -> int:
-            return (await rows.store.range(start, end, limit=1, keys_only=True, timeout=timeout)).count
+    # ---- limits
 
-        at_once, due, behind, *counts = await asyncio.gather(
-            count(*rows.span("waiting", "now")),
-            count(later[0], soon),
-            count(*rows.span("waiting turn")),
-            count(soon, later[1]),
-            count(*rows.span("with")),
-            *(count(*rows.kept(status)) for status in ENDED),
-            count(*rows.span("waiting", "cron")),
-            count(rows.key("workers", 0), rows.span("workers")[1]),  # numbers sort after "look"
-        )
-        delayed, running, done, dead, cancelled, schedules, workers = counts
-        last = await rows.store.range(*rows.kept("done"), limit=_MEAN_OF, skip_count=True, timeout=timeout)
-        took_s = [(job.ended_ms - job.started_ms) / 1_000 for job in await rows.of(last.kvs, timeout=timeout)]
-        return QueueStats(
-            *(at_once + due + behind, delayed, running, done, dead, cancelled, schedules, workers),
-            oldest_s=await self._oldest_s(timeout),
-            mean_s=statistics.fmean(took_s) if took_s else None,
-        )
+    async def limits(self, *, timeout: float | None = None) -> QueueLimits:
+        """Return the limits that are stored, and whether the queue is paused."""
+        return await self._rows.read_limits(timeout)
 
-    async def _oldest_s(self, timeout: float | None) -> float:
-        """Look at the first schedule, the first delayed job, and the first job of each priority."""
-        rows, now = self._rows, now_ms()
-        since_ms = now
-        start, end = rows.span("waiting")
-        while found := (await rows.store.range(start, end, limit=1, skip_count=True, timeout=timeout)).kvs:
-            [job] = await rows.of(found)
-            since_ms = min(since_ms, job.due_ms or job.queued_us // 1_000)
-            start = rows.span(*rows.elements(found[0].key)[: 2 if job.due_ms else 3])[1]
-        return (now - since_ms) / 1_000
+    async def set_limits(
+        self,
+        *,
+        limit: int | None = None,
+        rate: Rate | None = None,
+        limit_per_key: int | None = None,
+        rate_per_key: Rate | None = None,
+        fair: bool = False,
+        timeout: float | None = None,
+    ) -> None:
+        """Replace all limits, also for workers that run; see `AsyncClient.queue`. None: no such limit."""
+        given = _given_limits(limit, rate, limit_per_key, rate_per_key, fair)
+        await self._rows.change_limits(lambda old: QueueLimits(**given, paused=old.paused), timeout)
+        self._unstored = {}
+
+    async def pause(self, *, timeout: float | None = None) -> None:
+        """Let no job begin until `resume`. Jobs that run go on, and jobs can still be added."""
+        await self._rows.change_limits(lambda old: structs.replace(old, paused=True), timeout)
+
+    async def resume(self, *, timeout: float | None = None) -> None:
+        """Let jobs begin again after `pause`."""
+        await self._rows.change_limits(lambda old: structs.replace(old, paused=False), timeout)
+
+    async def _store_limits(self, timeout: float | None = None) -> None:
+        if given := self._unstored:
+            await self._rows.change_limits(lambda old: structs.replace(old, **given), timeout)
+            self._unstored = {}
+
+    # ---- workers
 
     def worker(
         self,
         function: Callable[[AsyncJob], Awaitable[object]],
         *,
         tasks: int = 8,
+        processes: int | None = None,
+        renew_after: int | None = None,
         ttl: float = TTL_S,
         grace: float = GRACE_S,
         until_empty: bool = False,
+        on_start: Callable[[], object] | None = None,
+        on_stop: Callable[[], object] | None = None,
+        on_end: Callable[[AsyncJob], object] | None = None,
     ) -> AsyncWorker:
         """Return a worker that runs jobs in the background, within `async with`. See `work`."""
-        if not callable(function):
-            raise InvalidArgumentError(f"function must be callable, got {function!r:.80}", field="function")
         check_whole(tasks, "tasks", 1)
+        calls = Calls(function, on_start, on_stop, on_end).checked()
+        pool = process_pool(calls, processes, renew_after, "tasks" if tasks != 8 else None)
+        return self._worker(pool or TaskPool(calls, tasks), ttl, grace, until_empty)
+
+    def _worker(self, pool: Pool, ttl: float, grace: float, until_empty: bool) -> AsyncWorker:
         check_seconds(grace, "grace")
-
-        async def call(job: AsyncJob) -> object:
-            running = function(job)
-            # A plain function has done its work by now. It must not be done again for that reason.
-            return await running if inspect.isawaitable(running) else running
-
-        return AsyncWorker(
-            self.name, partial(JobRunner, self._rows, self._rules, call, tasks, ttl), grace, until_empty
-        )
+        new_runner = partial(JobRunner, self._rows, self._rules, pool, ttl)
+        return AsyncWorker(self.name, self._store_limits, pool, new_runner, grace, until_empty)
 
     async def work(
         self,
         function: Callable[[AsyncJob], Awaitable[object]],
         *,
         tasks: int = 8,
+        processes: int | None = None,
+        renew_after: int | None = None,
         ttl: float = TTL_S,
         grace: float = GRACE_S,
         until_empty: bool = False,
+        on_start: Callable[[], object] | None = None,
+        on_stop: Callable[[], object] | None = None,
+        on_end: Callable[[AsyncJob], object] | None = None,
     ) -> None:
         """Run jobs until this call is cancelled, or the process gets SIGTERM.
 
@@ -325,17 +362,112 @@ class AsyncQueue:
             function: is called with each job. If it returns, the job is done, and the result is stored. If it
                 raises an exception, the job runs again later, and is dead after its last try.
             tasks: how many jobs run at once.
+            processes: run the jobs in so many child processes instead, one in each. A timeout or a cancel
+                kills the child, and a crash fails its job alone. The children import the function and the
+                hooks, so define them at the top of a module.
+            renew_after: replace a child process after so many jobs.
             ttl: if this process dies, its jobs begin again elsewhere after so many seconds; at least 1.
             grace: how many seconds jobs may still run when the work ends. The rest goes back to the queue.
             until_empty: return when no job waits or runs, delayed ones included.
+            on_start: is called in each thread or child process before its first job; for tasks, once.
+            on_stop: is called there when it ends in order.
+            on_end: is called with a job after this worker has recorded it as done or dead.
 
         Raises:
             RaftstateError: the store can't be used at the beginning, or refuses this worker for good.
+            FailedPreconditionError: a thread or a child process can't start.
         """
         async with self.worker(
-            function, tasks=tasks, ttl=ttl, grace=grace, until_empty=until_empty
+            function,
+            tasks=tasks,
+            processes=processes,
+            renew_after=renew_after,
+            ttl=ttl,
+            grace=grace,
+            until_empty=until_empty,
+            on_start=on_start,
+            on_stop=on_stop,
+            on_end=on_end,
         ) as worker:
             await worker.wait()
+
+
+def process_pool(
+    calls: Calls, processes: int | None, renew_after: int | None, other: str | None
+) -> Pool | None:
+    """Return the pool for a worker's arguments; None: it has no processes. `other`: a rival argument."""
+    if processes is None:
+        if renew_after is not None:
+            raise InvalidArgumentError(
+                "`renew_after` replaces child processes; give `processes`, too", field="renew_after"
+            )
+        return None
+    if other is not None:
+        raise InvalidArgumentError(
+            f"give `{other}` or `processes`, not both: a child runs one job at a time", field="processes"
+        )
+    check_whole(processes, "processes", 1)
+    if renew_after is not None:
+        check_whole(renew_after, "renew_after", 1)
+    return ProcessPool(calls, processes, renew_after)
+
+
+async def _change_all(jobs: list[AsyncJob], change: Callable[[AsyncJob], Awaitable[bool]]) -> int:
+    """Change jobs, many at once, but those of groups in their order. Return how many have changed."""
+
+    async def changed(job: AsyncJob) -> bool:
+        try:
+            return await change(job)
+        except OutOfRangeError:
+            return False  # it was deleted, or has expired, since it was listed
+
+    free, count = [job for job in jobs if job.group is None], 0
+    for at in range(0, len(free), _CHANGED_AT_ONCE):
+        count += sum(await asyncio.gather(*map(changed, free[at : at + _CHANGED_AT_ONCE])))
+    return count + sum([await changed(job) for job in jobs if job.group is not None])
+
+
+def _check_status(status: str, known: tuple[str, ...]) -> None:
+    if status not in known:
+        raise InvalidArgumentError(
+            f"status must be one of {', '.join(known)}, got {status!r:.80}", field="status"
+        )
+
+
+def _check_name(name: str, field: str) -> None:
+    id_component(name, "job", field)
+    if len(name) > _NAME_LENGTH_MAX:
+        raise InvalidArgumentError(
+            f"the job's {field} has {len(name):,} characters; the limit is {_NAME_LENGTH_MAX:,}."
+            " Use a hash of it",
+            field=field,
+        )
+
+
+def _given_limits(
+    limit: int | None,
+    rate: Rate | None,
+    limit_per_key: int | None,
+    rate_per_key: Rate | None,
+    fair: bool | None,
+) -> dict[str, Any]:
+    """Return the fields of `QueueLimits` that are not None. Raises InvalidArgumentError."""
+    given: dict[str, Any] = {}
+    for field, number in (("limit", limit), ("limit_per_key", limit_per_key)):
+        if number is not None:
+            given[field] = check_count(number, field, 1, _COUNT_MAX)
+    for field, pair in (("rate", rate), ("rate_per_key", rate_per_key)):
+        if pair is not None:
+            if not isinstance(pair, tuple | list) or len(pair) != 2 or not _seconds(pair[1], field):
+                raise InvalidArgumentError(
+                    f"{field} must be a count and a period above 0, such as (100, 60); got {pair!r:.80}",
+                    field=field,
+                )
+            given[field] = check_count(pair[0], field, 1, _COUNT_MAX), float(_seconds(pair[1], field))
+    if fair is not None:
+        check_flag(fair, "fair")
+        given["fair"] = fair
+    return given
 
 
 def _seconds(time: float | timedelta, field: str) -> float:

@@ -1,6 +1,6 @@
 """The rows of a queue, and the steps by which a job moves through them.
 
-All keys begin with ("queue", name). A job is a record (see `records`), and stands in exactly one list. So
+All keys begin with ("queue", name). A job is a record (see `records`), and stands in one of these lists. So
 that row is queue, claim and list at once:
 
     ("waiting", "cron", due, id)              a schedule, which adds a job each time that it is due
@@ -10,12 +10,24 @@ that row is queue, claim and list at once:
     ("with", worker, id)                      it runs
     ("ended", status, -deadline, id)          it is done, dead or cancelled; the newest come first
 
+Workers of earlier releases ignore limits, and would drop an owner. So a job with an owner, a key or a limit
+is restricted: it stands under "restricted" in place of "waiting", and under "restricted with" in place of
+"with". It can stand in further lists:
+
+    ("restricted by key", key, -priority, time, id)   it may run; keys take turns here
+    ("slot", key, number, id)                         it runs under a limit; see `limits`
+    ("owner", owner, time, id)                        it has an owner
+
 The other rows:
 
     ("workers", worker)                       a worker is alive; the row ends with its lease
     ("workers", "look")                       is written to tell the workers that a job was taken from one
-    ("group", group)                          the turn of the next job; it is there while the group has jobs
+    ("workers", "limits")                     the limits. Without this row, the queue has no restricted jobs
+    ("starts", key)                           the recent starts under a rate
+    ("group", group)                          the turn of the next job, and the owner of the group's jobs
     ("of", id, ...)                           what belongs to a job: large data, steps, its log, its progress
+
+All rows of a job and of its group are sealed for its owner, so a forget takes them together.
 
 No clock decides who owns a job: it belongs to a worker until that worker's row is gone. With times as claims,
 jobs ran twice or not at all when clocks differed.
@@ -24,123 +36,159 @@ jobs ran twice or not at all when clocks differed.
 from __future__ import annotations
 
 import asyncio
-import time
+import logging
+from collections.abc import Callable, Iterable, Sequence
 from datetime import UTC, datetime
 from typing import Literal
 
+import msgspec
 from msgspec.structs import replace
 
+from raftstate.errors import DataLossError, InvalidArgumentError, NeededKeyMissingError, OutOfRangeError
 from raftstate.models.base.change import Change, unmoved
-from raftstate.models.base.records import ListRow, Record, Records, id_component, now_ms
-from raftstate.models.base.scan import PART_KEYS
-from raftstate.models.base.store import Store
+from raftstate.models.base.middleware import send
+from raftstate.models.base.records import Records, id_component, now_ms
+from raftstate.models.base.scan import PART_KEYS, scan
+from raftstate.models.base.store import Row, Store
 from raftstate.models.base.tuples import Element
+from raftstate.models.codec.codec import decode_row
 from raftstate.models.queue import cron
-from raftstate.models.queue.failures import Failure
+from raftstate.models.queue.limits import NO_LIMITS, QueueLimits, starts_in
+from raftstate.models.queue.record import ENDED, JobRecord, Status, group_component, lists_of, queued_us
 from raftstate.protocol.compare import Compare, where
 from raftstate.protocol.operations import Delete, Put
+from raftstate.protocol.types import RangeResult
 
-Status = Literal["scheduled", "waiting", "running", "done", "dead", "cancelled"]
-ENDED: tuple[Status, ...] = ("done", "dead", "cancelled")
+log = logging.getLogger("raftstate.queue")
+
+Listed = Literal[Status, "delayed"]
+"""What jobs can be listed by. "waiting" includes "delayed"."""
+WAITING, RUNNING = ("waiting", "restricted"), ("with", "restricted with")
+"""The lists of plain jobs, and of restricted ones."""
 
 INLINE_BYTES_MAX = 1_000
 """Larger data have a row of their own, because a record is written again at each step."""
-_CLEARED_AT_ONCE = 30
-"""Jobs that are deleted in one transaction. Each takes three operations, and an etcd allows 120."""
-
-
-class JobRecord(Record, frozen=True, omit_defaults=True):
-    """A job. Times are since 1970."""
-
-    status: Status = "waiting"
-    data: bytes | None = None
-    """None: they have a row of their own."""
-    created_ms: int = 0
-    queued_us: int = 0
-    """Orders the jobs of one priority."""
-    due_ms: int = 0
-    """0: at once."""
-    priority: int = 0
-    group: str | None = None
-    turn: int = 0
-    """Orders the jobs of a group; 0: it is this job's turn."""
-    cron: str | None = None
-    zone: str = "UTC"
-    tries: int = 0
-    worker: int = 0
-    """The id of its lease, while the job runs."""
-    started_ms: int = 0
-    ended_ms: int = 0
-    result: bytes = b""
-    failure: Failure | None = None
-    """That of the last try that has failed."""
-
-    @property
-    def is_under_way(self) -> bool:
-        """Whether it waits or runs. Only then is it a part of its group."""
-        return self.status in ("waiting", "running")
-
-    def ended(self, status: Status, keep_s: float) -> JobRecord:
-        """Return the job as it ends now."""
-        now = now_ms()
-        return replace(self, status=status, worker=0, turn=0, ended_ms=now, until_ms=now + int(keep_s * 1e3))
-
-
-def _lists(job: JobRecord) -> tuple[ListRow]:
-    if job.status == "running":
-        return (("with", job.worker),)
-    if job.status == "scheduled":
-        return (("waiting", "cron", job.due_ms),)
-    if job.status != "waiting":
-        return (("ended", job.status, -job.until_ms),)
-    if job.turn and job.group is not None:
-        return (("waiting turn", _group(job.group), job.turn),)
-    if job.due_ms:
-        return (("waiting", "later", job.due_ms),)
-    return (("waiting", "now", -job.priority, job.queued_us),)
-
-
-def _group(group: str) -> Element:
-    return id_component(group, "job", "group")
-
-
-_last_us = 0
-
-
-def queued_us() -> int:
-    """Return the time in us, later than at the last call: jobs of one process keep their order."""
-    global _last_us
-    _last_us = max(_last_us + 1, time.time_ns() // 1_000)
-    return _last_us
+JOBS_AT_ONCE = 25
+"""Jobs that are changed in one transaction. Each takes up to four operations, and an etcd allows 120."""
+_COPIED = (*WAITING, "restricted by key")
 
 
 class JobRows(Records[JobRecord]):
     """The rows of one queue. `key`: its name as it appears in keys."""
 
     def __init__(self, store: Store, key: Element) -> None:
-        super().__init__(store, ("queue", key), JobRecord, _lists, what="job", copied=("waiting",))
+        super().__init__(store, ("queue", key), JobRecord, lists_of, what="job", copied=_COPIED)
         self.store = store
+        self.name = key
+        self.limits_key = self.key("workers", "limits")
+        self.limits = NO_LIMITS
+        """As last read. Adds and claims compare `same_limits`, so they notice a change."""
+        self.limits_revision = 0
+        self.same_limits = Change((unmoved(self.limits_key, None),))
+        self._limits_read_at = 0
 
     def key_in(self, id: str, *elements: Element) -> bytes:
         """Return the key of a row that belongs to a job."""
         return self.key("of", id_component(id, "job"), *elements)
 
-    def spans_of(self, status: Status) -> list[tuple[bytes, bytes]]:
+    def spans_of(self, status: Listed) -> list[tuple[bytes, bytes]]:
         """Return the intervals that list the jobs of a status."""
         if status == "waiting":
-            return [self.span("waiting", "now"), self.span("waiting", "later"), self.span("waiting turn")]
+            lists = [self.span(name, when) for when in ("now", "later") for name in WAITING]
+            return [*lists, self.span("waiting turn")]
+        if status == "delayed":
+            return [(self.key(name, "later", now_ms() + 1), self.span(name, "later")[1]) for name in WAITING]
         if status == "scheduled":
-            return [self.span("waiting", "cron")]
-        return [self.span("with") if status == "running" else self.kept(status)]
+            return [self.span(name, "cron") for name in WAITING]
+        return [self.span(name) for name in RUNNING] if status == "running" else [self.kept(status)]
 
     def unmoved(self, job: JobRecord) -> Compare:
         """Return a compare that holds while a job is as it was read."""
         return where(self.key_of(job.id)).mod_revision == job.revision
 
+    def change(self, old: JobRecord | None, new: JobRecord | None) -> Change:
+        """See `Records.change`."""
+        return super().change(old, new).owned_by(new.sealed_for if new else None)
+
     async def commit(self, change: Change, timeout: float | None = None) -> int:
-        """Apply a change, and return its revision; 0: it was refused."""
-        done = await self.store.txn().when(*change.compares).then(*change.operations).commit(timeout=timeout)
+        """Apply a change, and return its revision; 0: it was refused, or its job's owner is forgotten."""
+        try:
+            done = await send(self.store, change, timeout)
+        except NeededKeyMissingError as error:
+            if error.field != "owner":
+                raise
+            return 0
         return done.revision if done.succeeded else 0
+
+    # ---- limits
+
+    async def read_limits(self, timeout: float | None = None) -> QueueLimits:
+        """Read the limits, and return them."""
+        key = self.limits_key
+        page = await self.store.range(key, key + b"\x00", limit=1, skip_count=True, timeout=timeout)
+        row = page.kvs[0] if page.kvs else None
+        if page.revision >= self._limits_read_at or self.store.outside is not self.store:
+            self.limits = NO_LIMITS if row is None else decode_row(row.value, QueueLimits, "a queue's limits")
+            self.limits_revision, self._limits_read_at = row.mod_revision if row else 0, page.revision
+            self.same_limits = Change((unmoved(key, row),))
+        return self.limits
+
+    async def change_limits(
+        self, changed: Callable[[QueueLimits], QueueLimits], timeout: float | None
+    ) -> None:
+        """Store the limits as a function changes them. Afterwards their row exists."""
+        while (new := changed(await self.read_limits(timeout))) != self.limits or not self.limits_revision:
+            put = Put(self.limits_key, msgspec.msgpack.encode(new))
+            await self.commit(self.same_limits + Change((), (put,)), timeout)
+
+    # ---- list rows that don't fit their jobs
+
+    async def of(self, rows: Sequence[Row], *, timeout: float | None = None) -> list[JobRecord]:
+        """See `Records.of`. Jobs that can't be read are logged and left out."""
+        try:
+            return await super().of(rows, timeout=timeout)
+        except DataLossError as error:
+            if len(rows) > 1:
+                return [job for row in rows for job in await self.of([row], timeout=timeout)]
+            log.error(
+                "queue %r: job %.200r is left out: %s", self.name, self.elements(rows[0].key)[-1], error
+            )
+            return []
+
+    async def page(self, start: bytes, end: bytes, limit: int) -> RangeResult:
+        """Read the first rows of a list. Rows that can't be decrypted are repaired first."""
+        while True:
+            try:
+                return await self.store.range(start, end, limit=limit, skip_count=True)
+            except DataLossError:
+                keys = await self.store.range(start, end, limit=limit, keys_only=True, skip_count=True)
+                if not await self.repair(row.key for row in keys.kvs):
+                    raise
+
+    async def repair(self, keys: Iterable[bytes]) -> bool:
+        """Make list rows fit their jobs again. Return whether any did not.
+
+        A claim takes the revision of a copy for that of its record, but a restore writes each row by itself.
+        And a program of an earlier release that cancels a restricted job leaves its list rows behind.
+        """
+        return any(await asyncio.gather(*map(self._repair, keys)))
+
+    async def _repair(self, key: bytes) -> bool:
+        found = (await self.store.range(key, key + b"\x00", limit=1, keys_only=True, skip_count=True)).kvs
+        if not found:
+            return False
+        names, same = self.elements(key), unmoved(key, found[0])
+        record_key = self.key("record", names[-1])
+        try:
+            job = await self._read(record_key, None)
+        except DataLossError as error:
+            log.error("queue %r: job %.200r can't run, and is unlisted: %s", self.name, names[-1], error)
+            return bool(await self.commit(Change((same,), (Delete(key),))))
+        if job is None or names[:-1] not in lists_of(job):
+            still = where(record_key).mod_revision == (0 if job is None else job.revision)
+            return bool(await self.commit(Change((same, still), (Delete(key),))))
+        is_apart = names[0] in _COPIED and found[0].mod_revision != job.revision
+        return is_apart and bool(await self.commit(self.change(job, job)))
 
     # ---- the steps of a job
 
@@ -151,21 +199,34 @@ class JobRows(Records[JobRecord]):
         was, will = (job is not None and job.is_under_way for job in (old, new))
         change = Change()
         if will and not was and new is not None and new.group is not None:
-            key = self.key("group", _group(new.group))
-            row = await self.store.get(key, timeout=timeout)
-            new = replace(new, turn=0 if row is None else int(row.value))
-            change = Change((unmoved(key, row),), (Put(key, b"%d" % (new.turn + 1)),))
+            new, change = await self._join_group(new, new.group, timeout)
         elif was and not will and old is not None and old.group is not None and not old.turn:
             change = await self._next_turn(old.group, timeout)
         if old is not None and new is None:
             start, end = self.span("of", id_component(old.id, "job"))
-            await self._thin_out(old, end, timeout)
+            await self.thin_out(old, timeout)
             change += Change((), (Delete(start, range_end=end),))
         return self.change(old, new) + change
 
-    async def _thin_out(self, job: JobRecord, end: bytes, timeout: float | None) -> None:
+    async def _join_group(
+        self, job: JobRecord, group: str, timeout: float | None
+    ) -> tuple[JobRecord, Change]:
+        key, owner = self.key("group", group_component(group)), job.owner_hash.hex().encode()
+        row = await self.store.get(key, timeout=timeout)
+        turn, _, of_group = (b"0", b"", owner) if row is None else row.value.partition(b" ")
+        if of_group != owner:  # a forget would take the job that runs, and the others would wait for ever
+            raise InvalidArgumentError(
+                f"group {group!r:.80} has jobs of another owner, or of none; the jobs of a group share their"
+                " owner, so choose another group",
+                field="group",
+            )
+        put = Put(key, (b"%d %b" % (int(turn) + 1, owner)).strip(), owner=job.sealed_for)
+        return replace(job, turn=int(turn)), Change((unmoved(key, row),), (put,))
+
+    async def thin_out(self, job: JobRecord, timeout: float | None) -> None:
         """Delete a long log and many steps in batches. The store refuses a transaction with too many."""
         start = self.key_in(job.id, "log")  # the data come before it, and stay to the last
+        end = self.span("of", id_component(job.id, "job"))[1]
         while True:
             page = await self.store.range(
                 start, end, limit=PART_KEYS, keys_only=True, skip_count=True, timeout=timeout
@@ -178,7 +239,10 @@ class JobRows(Records[JobRecord]):
 
     async def _next_turn(self, group: str, timeout: float | None) -> Change:
         """Return the change that lets the next job of a group run, or ends the group."""
-        key, span = self.key("group", _group(group)), self.span("waiting turn", _group(group))
+        key, span = (
+            self.key("group", group_component(group)),
+            self.span("waiting turn", group_component(group)),
+        )
         while True:
             # Read the group first: a job that is added after that moves its row.
             row = await self.store.get(key, timeout=timeout)
@@ -187,6 +251,7 @@ class JobRows(Records[JobRecord]):
                 return Change((unmoved(key, row),), (Delete(key),))
             for job in await self.of(behind.kvs, timeout=timeout):
                 return self.change(job, replace(job, turn=0))
+            await self.repair([behind.kvs[0].key])
 
     async def move(
         self,
@@ -216,8 +281,11 @@ class JobRows(Records[JobRecord]):
         row = await self.store.get(self.key_in(job.id, "data"), timeout=timeout)
         return None if row is None else row.value
 
-    async def fire(self, schedule: JobRecord) -> None:
-        """Add the job of a schedule that is due, and move the schedule on. Others may do the same at once."""
+    async def fire(self, schedule: JobRecord) -> bool:
+        """Add the job of a schedule that is due, and move the schedule on. Others may do the same at once.
+
+        Returns False if that was refused. Raises InvalidArgumentError if this machine doesn't know the zone.
+        """
         assert schedule.cron is not None
         # After both times, so that no clock can repeat a time, and a long break is made up for only once.
         due_ms = cron.next_ms(schedule.cron, schedule.zone, max(schedule.due_ms, now_ms()))
@@ -225,20 +293,17 @@ class JobRows(Records[JobRecord]):
         id = f"{schedule.id}@{datetime.fromtimestamp(schedule.due_ms // 1_000, UTC):%Y-%m-%dT%H:%M:%SZ}"
         data = await self.data_of(schedule)
         if data is not None and await self.stored(id) is None:
-            job = JobRecord(
-                id,
-                data=schedule.data,
-                created_ms=now_ms(),
-                queued_us=queued_us(),
-                priority=schedule.priority,
-                group=schedule.group,
-            )
-            change += await self.prepare(None, job) + self.put_data(job, data)
-        await self.commit(change)
+            job = replace(schedule, id=id, status="waiting", cron=None, zone="UTC", due_ms=0, revision=0)
+            job = replace(job, created_ms=now_ms(), queued_us=queued_us())
+            job = replace(job, is_restricted=job.is_restricted or self.limits != NO_LIMITS)
+            change += await self.prepare(None, job) + self.put_data(job, data) + self.same_limits
+        return bool(await self.commit(change))
 
     def put_data(self, job: JobRecord, data: bytes) -> Change:
         """Return the change that stores a job's data, if they are not in its record."""
-        return Change((), () if job.data is not None else (Put(self.key_in(job.id, "data"), data),))
+        if job.data is not None:
+            return Change()
+        return Change((), (Put(self.key_in(job.id, "data"), data, owner=job.sealed_for),))
 
     # ---- ended jobs
 
@@ -255,19 +320,47 @@ class JobRows(Records[JobRecord]):
             start, end, more = self.kept(status)[1], self.span("ended", status)[1], True
             while more:
                 page = await self.store.range(
-                    start, end, limit=_CLEARED_AT_ONCE, skip_count=True, timeout=timeout
+                    start, end, limit=JOBS_AT_ONCE, keys_only=True, skip_count=True, timeout=timeout
                 )
                 jobs = await self.of(page.kvs, timeout=timeout)
+                if len(jobs) < len(page.kvs):
+                    await self.repair(row.key for row in page.kvs)
                 change = sum(
                     await asyncio.gather(*(self.prepare(job, None, timeout) for job in jobs)), Change()
                 )
                 if not jobs or not await self.commit(change, timeout):
                     break
                 cleared, more = cleared + len(jobs), page.more
+        await self._clear_limits(timeout)
         return cleared
+
+    async def _clear_limits(self, timeout: float | None) -> None:
+        """Delete starts that no longer count, and the row of the limits if nothing needs it."""
+        limits, same = await self.read_limits(timeout), self.same_limits
+        if not self.limits_revision:
+            return
+        are_left = False
+        async for row in scan(self.store, *self.span("starts"), timeout=timeout):
+            delete = Change((unmoved(row.key, row),), (Delete(row.key),))
+            are_left |= bool(starts_in(row)) or not await self.commit(delete, timeout)
+        start, end = self.span("record")
+        jobs = await self.store.range(start, end, limit=1, keys_only=True, skip_count=True, timeout=timeout)
+        if limits == NO_LIMITS and not are_left and not jobs.kvs:
+            unused = Change((where(start, range_end=end).missing(),), (Delete(self.limits_key),))
+            await self.commit(same + unused, timeout)
 
     async def is_empty(self) -> bool:
         """Return whether no job waits or runs. Schedules don't count."""
-        # The names of these lists sort so that one read sees all of them at one moment.
-        start, end = self.key("waiting", "later"), self.key("workers")
-        return not (await self.store.range(start, end, limit=1, keys_only=True, skip_count=True)).kvs
+        # The names of the lists sort so that two intervals cover them.
+        plain = self.key("waiting", "later"), self.key("workers")
+        first = await self.store.range(*plain, limit=1, keys_only=True, skip_count=True)
+        if first.kvs:
+            return False
+        restricted = self.key("restricted", "later"), self.key("slot")
+        try:  # at the same revision, because a claim can make a plain job a restricted one
+            then = await self.store.range(
+                *restricted, limit=1, revision=first.revision, keys_only=True, skip_count=True
+            )
+        except OutOfRangeError:
+            return False  # compacted; the caller asks again
+        return not then.kvs

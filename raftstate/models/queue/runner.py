@@ -4,22 +4,25 @@ Each claim is a transaction of its own. They travel together, and a lost race co
 
 A job that the store lists with this worker, and that does not run here, goes back to the queue without losing
 a try. That covers a claim whose answer was lost, and a job that was stopped.
+
+No row of a queue ends a worker. A job or a schedule that this worker can't take is logged and left to others.
 """
 
 from __future__ import annotations
 
 import asyncio
-import logging
 import os
-import random
 import socket
+from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from msgspec.structs import replace
 
 from raftstate.errors import (
+    DataLossError,
     DeadlineError,
     IndefiniteError,
     InvalidArgumentError,
@@ -31,29 +34,30 @@ from raftstate.errors import (
     SessionExpiredError,
 )
 from raftstate.models.base.change import Change
-from raftstate.models.base.records import now_ms
+from raftstate.models.base.records import id_component, now_ms
 from raftstate.models.base.scan import scan
-from raftstate.models.base.store import Lease
-from raftstate.models.codec import codec
+from raftstate.models.base.store import Lease, Row
+from raftstate.models.queue import outcomes
 from raftstate.models.queue.failures import Failure, failure_of
 from raftstate.models.queue.finder import JobFinder
 from raftstate.models.queue.job import AsyncJob, Rules
-from raftstate.models.queue.rows import JobRecord, JobRows
+from raftstate.models.queue.limits import admit, is_counted
+from raftstate.models.queue.pool import Pool
+from raftstate.models.queue.record import ENDED, JobRecord, lists_of
+from raftstate.models.queue.rows import RUNNING, JobRows, log
 from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Put
-
-log = logging.getLogger("raftstate.queue")
 
 OUTAGES = NoLeaderError, DeadlineError, IndefiniteError, ResourceExhaustedError, SessionExpiredError
 """Errors after which a worker tries again. All others end it."""
 AGAIN_S = 0.2
-RESULT_BYTES_MAX = 1_000_000
-"""A result must fit into a transaction of any store."""
-_PAUSE_S_MAX = 3_600.0
 _EMPTY_S = 0.1
 """How often a worker that ends with its queue checks whether the queue is empty."""
-
-Function = Callable[[AsyncJob], Awaitable[object]]
+_FORGOTTEN_S = 0.5
+"""How often a worker checks whether the owners of its jobs were forgotten. A forget can't tell it."""
+_REFUSALS_MAX = 5
+_SET_ASIDE_S = 60.0
+"""For how long a worker leaves a job alone that it can't take."""
 
 
 class _Attempt:
@@ -80,16 +84,19 @@ class JobRunner:
     Args:
         rows: the queue.
         rules: how to treat its jobs.
-        function: does a job.
-        size: how many jobs may run at once.
+        pool: runs the jobs.
         ttl_s: the time to live of the lease.
     """
 
-    def __init__(self, rows: JobRows, rules: Rules, function: Function, size: int, ttl_s: float) -> None:
+    def __init__(self, rows: JobRows, rules: Rules, pool: Pool, ttl_s: float) -> None:
         self._rows = rows
         self._rules = rules
-        self._function = function
-        self._size = size
+        self._pool = pool
+        self._name = f"process {os.getpid()} on {socket.gethostname()}"
+        self._refusals: Counter[tuple[str, int]] = Counter()
+        """How often the claim of a job was refused, by its id and revision."""
+        self._set_aside: dict[str, float] = {}
+        """Until when jobs are left alone, by their ids."""
         self._ttl_s = ttl_s
         self._lease: Lease = rows.store.lease(ttl_s)
         self._loop = asyncio.get_running_loop()
@@ -115,15 +122,24 @@ class JobRunner:
         self._id = self._lease.id
         self._key = self._rows.key("workers", self._id)
         self._finder = JobFinder(self._rows, self._id)
+        self._pool.on_change = self._wake
         await self._sign()
+        await self._read_limits()
         self._taking = self._spawn(self._retrying(lambda: self._take_jobs(until_empty)))
-        for work in (self._follow_workers, self._clear_expired):
+        for work in (self._follow_workers, self._clear_expired, self._stop_forgotten):
             self._spawn(self._retrying(work))
         self._spawn(self._monitor_lease(self._taking))
 
     async def _sign(self) -> None:
-        name = f"process {os.getpid()} on {socket.gethostname()}".encode()
-        await self._rows.commit(Change((), (Put(self._key, name, lease=self._id),)))
+        await self._rows.commit(Change((), (Put(self._key, self._name.encode(), lease=self._id),)))
+
+    def _wake(self) -> None:
+        self._try_ended.set()
+        self._finder.wake()
+
+    async def _read_limits(self) -> None:
+        await self._rows.read_limits()
+        self._finder.wake()
 
     async def end(self, grace_s: float) -> None:
         """Take no more jobs, give those that run `grace_s` seconds, and put the rest back."""
@@ -183,44 +199,118 @@ class JobRunner:
             if self._loop.time() >= check_s:
                 check_s = self._loop.time() + self._ttl_s
                 await self._requeue()
-            room = self._size - len(self._tries) + min(len(self._only_to_record), self._size)
-            if room <= 0:
-                self._try_ended.clear()
-                with suppress(TimeoutError):
-                    async with asyncio.timeout_at(check_s):
-                        await self._try_ended.wait()
+            if self._pool.error is not None:
+                raise self._pool.error
+            if (room := self._room()) <= 0:
+                await self._until_try_ends(check_s)
                 continue
-            jobs = await self._finder.poll(room)
+            now_s = self._loop.time()
+            self._set_aside = {id: until_s for id, until_s in self._set_aside.items() if until_s > now_s}
+            jobs = await self._finder.poll(room, [*self._set_aside, *self._pool.left_behind])
             if not jobs and until_empty and not self._tries and await self._rows.is_empty():
                 if not self.over.done():
                     self.over.set_result(None)
                 return
             jobs = jobs or await self._finder.wait(self._loop.time() + _EMPTY_S if until_empty else check_s)
-            # All claims must have ended before an error leads to `_requeue`.
-            for outcome in await asyncio.gather(*map(self._claim, jobs), return_exceptions=True):
-                if outcome is not None:
-                    raise outcome
+            await self._claim_all(jobs)
 
-    async def _claim(self, job: JobRecord) -> None:
-        if job.status == "scheduled":
-            await self._rows.fire(job)
+    def _room(self) -> int:
+        size, tries = self._pool.size, self._tries
+        if size > 1 and any(not each.job._record.is_shared for each in tries.values()):
+            return 0
+        return min(self._pool.idle, size - len(tries) + min(len(self._only_to_record), size))
+
+    async def _until_try_ends(self, until_s: float) -> None:
+        self._try_ended.clear()
+        with suppress(TimeoutError):
+            async with asyncio.timeout_at(until_s):
+                await self._try_ended.wait()
+
+    async def _claim_all(self, jobs: list[JobRecord]) -> None:
+        if jobs and outcomes.must_run_alone(jobs[0]):
+            if self._tries:  # it takes nothing else meanwhile, or it would never be idle
+                await self._until_try_ends(self._loop.time() + AGAIN_S)
+                return
+            jobs = jobs[:1]
+        else:
+            jobs = [job for job in jobs if not outcomes.must_run_alone(job)]
+        if is_counted(self._rows.limits):  # claims that are sent together would refuse each other
+            for job in jobs:
+                await self._take(job)
             return
+        # All claims must have ended before an error leads to `_requeue`.
+        for outcome in await asyncio.gather(*map(self._take, jobs), return_exceptions=True):
+            if outcome is not None:
+                raise outcome
+
+    async def _take(self, job: JobRecord) -> None:
+        """Claim a job, or add the job of a schedule."""
+        rows, seen = self._rows, (job.id, job.revision)
+        if job.id in self._set_aside:
+            return
+        try:
+            if seen in self._refusals:  # no other worker was faster, or the row would be gone
+                await self._read_limits()
+                if await rows.repair(rows.key(*row, id_component(job.id, "job")) for row in lists_of(job)):
+                    return
+            if await (rows.fire(job) if job.status == "scheduled" else self._claim(job)):
+                return
+        except (InvalidArgumentError, DataLossError) as error:
+            self._leave(job, error.message)
+            return
+        if len(self._refusals) > 1_000:
+            self._refusals.clear()
+        self._refusals[seen] += 1
+        if self._refusals[seen] >= _REFUSALS_MAX and not is_counted(rows.limits):
+            self._leave(job, "the store refuses its claim each time")
+
+    def _leave(self, job: JobRecord, why: str) -> None:
+        self._set_aside[job.id] = self._loop.time() + _SET_ASIDE_S
+        told = self._rules.name, job.id, _SET_ASIDE_S, why
+        log.error("queue %r: this worker can't take job %.200r, and leaves it for %g s: %s", *told)
+
+    async def _claim(self, job: JobRecord) -> bool:
+        """Claim a job and begin it, unless it has to wait. Return False if the store has refused that."""
+        rows = self._rows
         if (earlier := self._tries.get(job.id)) is not None:  # it is still being stopped or recorded
             earlier.stop()
             await asyncio.wait([earlier.task], timeout=AGAIN_S)
-            if job.id in self._tries:
-                return
-        data = await self._rows.data_of(job)
-        mine = replace(job, status="running", worker=self._id, tries=job.tries + 1, started_ms=now_ms())
+        limits, beside = rows.limits, rows.same_limits
+        if job.id in self._tries or job.id in self._pool.left_behind or limits.paused:
+            return True
+        try:
+            if (data := await rows.data_of(job)) is None:
+                raise DataLossError("the row with the job's data is missing")
+        except DataLossError as error:
+            dead = replace(job, failure=failure_of(error)).ended("dead", self._rules.keep_dead_s)
+            if is_moved := await rows.move(job, dead):  # refused if the job was deleted meanwhile
+                outcomes.log_failure(self._rules, dead)
+            return is_moved
+        mine = replace(
+            job,
+            status="running",
+            worker=self._id,
+            worker_name=self._name,
+            tries=job.tries + 1,
+            started_ms=now_ms(),
+            is_shared=self._pool.size > 1 and not outcomes.must_run_alone(job),
+            slot=0,
+            key_slot=0,
+        )
+        if is_counted(limits):
+            if (admitted := await admit(rows, limits, mine)) is None:
+                return True
+            mine, beside = admitted[0], beside + admitted[1]
         looks = self._looks
-        if data is not None and (revision := await self._move_while_alive(job, mine)) and self._has_lease():
+        if (revision := await self._move_while_alive(job, mine, beside)) and self._has_lease():
             mine = replace(mine, revision=revision)
-            each = self._tries[job.id] = _Attempt(AsyncJob(self._rows, self._rules, mine, data))
+            each = self._tries[job.id] = _Attempt(AsyncJob(rows, self._rules, mine, data))
             each.job.token = revision
             each.task = self._spawn(self._run(each, mine))
             each.task.add_done_callback(lambda _: self._forget(job.id))
             if self._looks != looks:  # that look did not know of this job
                 self._spawn(self._retrying(lambda: self._stop_if_taken(each)))
+        return bool(revision)
 
     def _has_lease(self) -> bool:
         """Return False if the lease may have ended, as after a pause of this process."""
@@ -235,9 +325,10 @@ class JobRunner:
         if job is None or job.revision != each.job.token:
             each.stop()
 
-    async def _move_while_alive(self, old: JobRecord, new: JobRecord) -> int:
+    async def _move_while_alive(self, old: JobRecord, new: JobRecord, beside: Change) -> int:
         """Take a job or give it back, unless this worker's lease has ended. Return the revision, or 0."""
-        return await self._rows.commit(self._rows.change(old, new) + Change((where(self._key).exists(),)))
+        alive = Change((where(self._key).exists(), *beside.compares), beside.operations)
+        return await self._rows.commit(self._rows.change(old, new) + alive)
 
     def _forget(self, id: str) -> None:
         del self._tries[id]
@@ -247,11 +338,16 @@ class JobRunner:
     async def _requeue(self) -> None:
         """Put back the jobs that the store lists with this worker, and that don't run here."""
         running = {*self._tries, *self._fatal}  # as of before the read, which then sees how all others ended
-        async for job in self._rows.listed(*self._rows.span("with", self._id)):
+        for job in await self._rows.of(await self._claims(self._id)):
             if job.id not in running:
-                await self._move_while_alive(
-                    job, replace(job, status="waiting", worker=0, tries=job.tries - 1)
-                )
+                back = replace(job, status="waiting", worker=0, tries=job.tries - 1)
+                await self._move_while_alive(job, back, Change())
+
+    async def _claims(self, *worker: int) -> list[Row]:
+        """Return the rows that list the running jobs of a worker, or of all."""
+        rows = self._rows
+        spans = [rows.span(name, *worker) for name in RUNNING]
+        return [row for span in spans async for row in scan(rows.store, *span, keys_only=True)]
 
     async def _requeue_all(self) -> None:
         # A claim that was cut off may still be on its way. It can't come after a later write.
@@ -261,67 +357,64 @@ class JobRunner:
     # ---- running a job
 
     async def _run(self, each: _Attempt, job: JobRecord) -> None:
-        limit = asyncio.timeout(self._rules.timeout_s)
+        limit, outcome = asyncio.timeout(self._rules.timeout_s), None
+
+        async def record_late(result: bytes) -> None:
+            if not limit.expired() and not each.job._knows_of_stop:
+                await self._retrying(partial(self._record_late, job, result, each.job._data))
+
         try:
-            async with limit:
-                result = await self._function(each.job)
-        except SystemExit:  # it may come from a signal's handler, so it must go on
+            with suppress(TimeoutError):
+                async with limit:
+                    outcome = await self._pool.call(each.job, record_late)
+        except SystemExit:  # it comes from a signal's handler, so it must go on
             self._fatal.add(job.id)
             raise
-        except (KeyboardInterrupt, GeneratorExit):
-            raise
-        except BaseException as error:  # noqa: BLE001 - it is recorded
-            # `cancelling` alone says nothing: before Python 3.13, a task group that fails leaves it set.
-            is_cancelled = isinstance(error, asyncio.CancelledError) and each.task.cancelling()
-            if each.job.is_stopped or (is_cancelled and not limit.expired()):
-                return
-            late = Failure(f"it took longer than {self._rules.timeout_s} s")
-            after = self._failed(job, late if limit.expired() else failure_of(error))
-        else:
-            if each.job.is_stopped:
-                return  # it may have left its work half done
-            after = self._done(job, result)
+        if each.job._is_stopped:
+            return  # it may have left its work half done
+        if outcome is None or (limit.expired() and isinstance(outcome, Failure)):
+            outcome = Failure(f"it took longer than {self._rules.timeout_s} s")
         each.job.is_stopped, each.may_interrupt = True, False
-        self._log_failure(after)
-        if after.status == "done" and after.group is None:
+        after = outcomes.after(self._rules, job, outcome)
+        outcomes.log_failure(self._rules, after)
+        if after.status == "done" and not (after.group or job.slot or job.key_slot or self._pool.has_on_end):
             # This end can't change which job is next, so the next claim need not wait for it.
             self._only_to_record.add(job.id)
             self._try_ended.set()
         # Nobody else takes the job of a worker that is alive.
-        await self._retrying(lambda: self._rows.move(job, after))
+        await self._retrying(partial(self._record, job, after, each.job._data))
 
-    def _done(self, job: JobRecord, result: object) -> JobRecord:
+    async def _record(self, job: JobRecord, after: JobRecord, data: bytes) -> None:
+        rows = self._rows
         try:
-            encoded = codec.encode(result, "result")
-            if len(encoded) > RESULT_BYTES_MAX:
-                raise InvalidArgumentError(
-                    f"the result takes {len(encoded):,} bytes; the limit is {RESULT_BYTES_MAX:,}. Write it to"
-                    " store.file(), and return the name"
-                )
-        except InvalidArgumentError as error:
-            return self._failed(job, failure_of(error), is_final=True)  # its work must not be repeated
-        return replace(job.ended("done", self._rules.keep_s), result=encoded, failure=None)
-
-    def _failed(self, job: JobRecord, failure: Failure, *, is_final: bool = False) -> JobRecord:
-        """Return a job as it goes on after a failed try: again later, or dead."""
-        rules, job = self._rules, replace(job, failure=failure)
-        if is_final or job.tries > rules.retries:
-            return job.ended("dead", rules.keep_dead_s)
-        pause_s = min(rules.wait_s * 2.0 ** min(job.tries - 1, 60), max(rules.wait_s, _PAUSE_S_MAX))
-        # Jobs that have failed together should not all come back together.
-        due_ms = now_ms() + int(pause_s * random.uniform(1_000, 1_250)) if pause_s else 0
-        return replace(job, status="waiting", worker=0, due_ms=due_ms)
-
-    def _log_failure(self, job: JobRecord) -> None:
-        if (failure := job.failure) is None:
-            return
-        told = self._rules.name, job.id, job.tries
-        if job.status == "dead":
-            log.error(
-                "queue %r: job %r is dead after try %d: %s", *told, failure.traceback.rstrip() or failure.text
+            is_recorded = await rows.move(job, after)
+        except InvalidArgumentError as error:  # too large for the store
+            after = outcomes.after(
+                self._rules, job, Failure(f"its end can't be stored: {error}", is_final=True)
             )
-        else:
-            log.warning("queue %r: job %r has failed in try %d, and will run again: %s", *told, failure.text)
+            outcomes.log_failure(self._rules, after)
+            is_recorded = await rows.move(job, after)
+        if not is_recorded:
+            now = await rows.stored(job.id)
+            # An earlier write may have lost only its answer.
+            is_recorded = now is not None and replace(now, revision=after.revision) == after
+        if is_recorded:
+            await self._tell_end(after, data)
+        elif after.status == "done":
+            await self._record_late(job, after.result, data)
+
+    async def _record_late(self, job: JobRecord, result: bytes, data: bytes) -> None:
+        """Record the result of a try whose lease was lost, if it still counts."""
+        rows = self._rows
+        while (now := await rows.stored(job.id)) is not None and outcomes.counts_late(job, now, rows.limits):
+            done = outcomes.done_late(self._rules, job, now, result)
+            if await rows.move(now, done, rows.taken_from_worker(now)):
+                await self._tell_end(done, data)
+                return
+
+    async def _tell_end(self, job: JobRecord, data: bytes) -> None:
+        if job.status in ENDED and self._pool.has_on_end:
+            await self._pool.tell_end(AsyncJob(self._rows, self._rules, job, data), self._rules.timeout_s)
 
     # ---- in the background
 
@@ -346,40 +439,60 @@ class JobRunner:
                 " event loop, or the store was out of reach"
             )
         self._finder.workers = workers
-        running = [row async for row in scan(rows.store, *rows.span("with"))]
+        if rows.limits_revision or "limits" in listed:
+            await self._read_limits()
+        running = await self._claims()
         # Look at each claim itself: one that came after these reads is not in them.
         claims = {row.mod_revision for row in running if rows.elements(row.key)[1] == self._id}
         for each in tries:
             if each.job.token not in claims:
                 each.stop()
-        orphans = await rows.of([row for row in running if rows.elements(row.key)[1] not in workers])
+        of_dead = [row for row in running if rows.elements(row.key)[1] not in workers]
+        orphans = await rows.of(of_dead)
         await asyncio.gather(*map(self._put_back, orphans))
+        if len(orphans) < len(of_dead):
+            await rows.repair(row.key for row in of_dead)
 
     async def _put_back(self, job: JobRecord) -> None:
         """Let the job of a dead worker run again at once, unless that was its last try."""
         rows = self._rows
         # The worker may have begun after the list of workers was read. One that is gone never comes back.
         if await rows.store.get(rows.key("workers", job.worker)) is None:
-            after = self._failed(job, Failure("its worker died, or lost its lease"))
-            if await rows.move(job, replace(after, due_ms=0)):  # all workers try
-                self._log_failure(after)
+            after = outcomes.lost(self._rules, job)
+            if await rows.move(job, after):  # all workers try
+                outcomes.log_failure(self._rules, after)
+                if after.status == "dead" and self._pool.has_on_end and (data := await rows.data_of(job)):
+                    self._pool.in_background(self._tell_end(after, data))
+
+    async def _stop_forgotten(self) -> None:
+        while True:
+            await asyncio.sleep(_FORGOTTEN_S)
+            owned = [each for each in self._tries.values() if each.job._record.owner_key_id]
+            await asyncio.gather(*map(self._stop_if_taken, owned))
 
     async def _monitor_lease(self, taking: asyncio.Task[None]) -> None:
         """Stop the runner as soon as the lease may have ended, because it is not renewed after that.
 
-        Jobs of groups are stopped, since the next ones may begin. The others go on: if the whole cluster is
-        out, nobody takes them.
+        Jobs with a group or a limit are stopped, since the next ones may begin. The others go on: if the
+        whole cluster is out, nobody takes them.
         """
         error = await self._lease.wait_ended()
         taking.cancel()
         for each in self._tries.values():
-            if each.job.group is not None:
+            if outcomes.holds_others_back(each.job._record):
                 each.stop()
         await self._until_none_runs(None)
         await self._retrying(self._requeue_all)
         raise error
 
     async def _clear_expired(self) -> None:
+        """Delete expired jobs, and the rows of claims that a program of an earlier release has ended."""
+        rows = self._rows
         while True:
-            await self._rows.clear()
+            await rows.clear()
+            if rows.limits_revision:
+                for name in ("slot", "restricted with"):
+                    held = [row async for row in scan(rows.store, *rows.span(name), keys_only=True)]
+                    if len(await rows.of(held)) < len(held):
+                        await rows.repair(row.key for row in held)
             await asyncio.sleep(self._ttl_s)

@@ -2,31 +2,27 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextvars
 import inspect
-import threading
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from datetime import datetime, timedelta
-from queue import Empty, SimpleQueue
 from typing import Any, ParamSpec, TypeVar
 
 from raftstate._util.sync_wrapper import Run, SyncIterator, SyncWrapper, blocking, opening
-from raftstate.errors import InvalidArgumentError, JobFailedError
+from raftstate.errors import InvalidArgumentError
 from raftstate.models.base.arguments import check_whole
 from raftstate.models.base.follow import Follower
 from raftstate.models.base.sigterm import SyncBlock
 from raftstate.models.queue.job import AsyncJob
-from raftstate.models.queue.queue import GRACE_S, TTL_S, AsyncQueue
-from raftstate.models.queue.rows import Status
+from raftstate.models.queue.pool import Calls
+from raftstate.models.queue.queue import GRACE_S, TTL_S, AsyncQueue, process_pool
+from raftstate.models.queue.record import Status
+from raftstate.models.queue.rows import Listed
+from raftstate.models.queue.threads import ThreadPool
 from raftstate.models.queue.worker import AsyncWorker
 
 P = ParamSpec("P")
 T = TypeVar("T")
-
-_IDLE_S = 5.0
-"""A thread ends after this long without a job."""
 
 
 class Job(SyncWrapper[AsyncJob]):
@@ -44,6 +40,8 @@ class Job(SyncWrapper[AsyncJob]):
     traceback: str | None
     priority: int
     group: str | None
+    owner: str | None
+    key: str | None
     cron: str | None
     created_at: datetime
     due_at: datetime | None
@@ -62,6 +60,8 @@ class Job(SyncWrapper[AsyncJob]):
     result = blocking(AsyncJob.result)
     cancel = blocking(AsyncJob.cancel)
     retry = blocking(AsyncJob.retry)
+    wake = blocking(AsyncJob.wake)
+    attempts = blocking(AsyncJob.attempts)
     delete = blocking(AsyncJob.delete)
     logs = blocking(AsyncJob.logs)
     follow = opening(AsyncJob.follow, Follower)
@@ -81,7 +81,7 @@ class Job(SyncWrapper[AsyncJob]):
 
 
 class Worker(SyncBlock[AsyncWorker]):
-    """Runs jobs on threads, within `with`; see `AsyncWorker`. `Queue.worker` makes it."""
+    """Runs jobs on threads or in processes, within `with`; see `AsyncWorker`. `Queue.worker` makes it."""
 
     def wait(self) -> None:
         """See `AsyncWorker.wait`."""
@@ -96,6 +96,12 @@ class Queue(SyncWrapper[AsyncQueue]):
         self.name = inner.name
 
     stats = blocking(AsyncQueue.stats)
+    retry_all = blocking(AsyncQueue.retry_all)
+    cancel_all = blocking(AsyncQueue.cancel_all)
+    limits = blocking(AsyncQueue.limits)
+    set_limits = blocking(AsyncQueue.set_limits)
+    pause = blocking(AsyncQueue.pause)
+    resume = blocking(AsyncQueue.resume)
 
     def add(
         self,
@@ -107,11 +113,24 @@ class Queue(SyncWrapper[AsyncQueue]):
         group: str | None = None,
         cron: str | None = None,
         zone: str = "UTC",
+        owner: str | None = None,
+        key: str | None = None,
+        replace: bool = False,
         timeout: float | None = None,
     ) -> Job:
         """Add a job; see `AsyncQueue.add`."""
         adding = self._async.add(
-            data, id=id, delay=delay, priority=priority, group=group, cron=cron, zone=zone, timeout=timeout
+            data,
+            id=id,
+            delay=delay,
+            priority=priority,
+            group=group,
+            cron=cron,
+            zone=zone,
+            owner=owner,
+            key=key,
+            replace=replace,
+            timeout=timeout,
         )
         return Job(self._run(adding), self._run)
 
@@ -120,9 +139,11 @@ class Queue(SyncWrapper[AsyncQueue]):
         found = self._run(self._async.job(id, timeout=timeout))
         return None if found is None else Job(found, self._run)
 
-    def jobs(self, *, status: Status | None = None, timeout: float | None = None) -> Iterator[Job]:
+    def jobs(
+        self, *, status: Listed | None = None, owner: str | None = None, timeout: float | None = None
+    ) -> Iterator[Job]:
         """Return the jobs, as an iterator; see `AsyncQueue.jobs`."""
-        jobs = SyncIterator(self._async.jobs(status=status, timeout=timeout), self._run)
+        jobs = SyncIterator(self._async.jobs(status=status, owner=owner, timeout=timeout), self._run)
         return (Job(job, self._run) for job in jobs)
 
     def worker(
@@ -130,36 +151,58 @@ class Queue(SyncWrapper[AsyncQueue]):
         function: Callable[[Job], object],
         *,
         threads: int = 1,
+        processes: int | None = None,
+        renew_after: int | None = None,
         ttl: float = TTL_S,
         grace: float = GRACE_S,
         until_empty: bool = False,
+        on_start: Callable[[], object] | None = None,
+        on_stop: Callable[[], object] | None = None,
+        on_end: Callable[[Job], object] | None = None,
     ) -> Worker:
         """Return a worker that runs jobs in the background, within `with`. See `work`."""
-        _require_plain(function)
         check_whole(threads, "threads", 1)
-        pool, context = _Threads(), contextvars.copy_context()
-
-        async def call(job: AsyncJob) -> object:
-            return await pool.call(lambda: context.copy().run(function, Job(job, self._run)))
-
-        inner = self._async.worker(call, tasks=threads, ttl=ttl, grace=grace, until_empty=until_empty)
-        return Worker(inner, self._run)
+        calls = Calls(function, on_start, on_stop, on_end).checked()
+        pool = process_pool(calls, processes, renew_after, "threads" if threads != 1 else None)
+        if pool is None:
+            for each in (function, on_start, on_stop, on_end):
+                if each is not None:
+                    _require_plain(each)
+            pool = ThreadPool(calls, threads, lambda job: Job(job, self._run), contextvars.copy_context())
+        return Worker(self._async._worker(pool, ttl, grace, until_empty), self._run)
 
     def work(
         self,
         function: Callable[[Job], object],
         *,
         threads: int = 1,
+        processes: int | None = None,
+        renew_after: int | None = None,
         ttl: float = TTL_S,
         grace: float = GRACE_S,
         until_empty: bool = False,
+        on_start: Callable[[], object] | None = None,
+        on_stop: Callable[[], object] | None = None,
+        on_end: Callable[[Job], object] | None = None,
     ) -> None:
         """Run jobs until Ctrl-C or SIGTERM; see `AsyncQueue.work`. `threads`: how many run at once.
 
         A thread can't be interrupted. If its job is cancelled or takes too long, it runs on beside the
-        others, and what it returns is ignored; see `AsyncJob.is_stopped`.
+        others, and what it returns is ignored; see `AsyncJob.is_stopped`. Up to twice `threads` may run on
+        like that. Further ones take the places of new jobs. `processes` has no such trouble.
         """
-        with self.worker(function, threads=threads, ttl=ttl, grace=grace, until_empty=until_empty) as worker:
+        with self.worker(
+            function,
+            threads=threads,
+            processes=processes,
+            renew_after=renew_after,
+            ttl=ttl,
+            grace=grace,
+            until_empty=until_empty,
+            on_start=on_start,
+            on_stop=on_stop,
+            on_end=on_end,
+        ) as worker:
             worker.wait()
 
 
@@ -172,50 +215,3 @@ def _require_plain(function: Callable[..., object]) -> None:
             " `raftstate.connect_async` take coroutine functions",
             field="function",
         )
-
-
-class _Threads:
-    """Calls functions on threads, as many as are needed. A thread that hangs does not keep the process alive,
-    unlike those of `concurrent.futures`.
-    """
-
-    def __init__(self) -> None:
-        self._calls: SimpleQueue[Callable[[], None]] = SimpleQueue()
-        self._idle = threading.Semaphore(0)
-
-    async def call(self, function: Callable[[], object]) -> object:
-        """Return what a function returns; raise what it raises."""
-        loop = asyncio.get_running_loop()
-        ended: asyncio.Future[tuple[object, BaseException | None]] = loop.create_future()
-
-        def tell(result: object, error: BaseException | None) -> None:
-            if not ended.done():
-                ended.set_result((result, error))
-
-        def run() -> None:
-            result, error = None, None
-            try:
-                result = function()
-            except BaseException as raised:  # noqa: BLE001 - raised again below
-                error = raised
-            self._idle.release()
-            with suppress(RuntimeError):  # the loop is closed, so nobody waits
-                loop.call_soon_threadsafe(tell, result, error)
-
-        if not self._idle.acquire(blocking=False):
-            threading.Thread(target=self._serve, name="job", daemon=True).start()
-        self._calls.put(run)
-        result, error = await ended
-        if error is None:
-            return result
-        if isinstance(error, Exception) and not isinstance(error, StopIteration):
-            raise error
-        raise JobFailedError(f"the function raised {error!r}") from error  # SystemExit would end the loop
-
-    def _serve(self) -> None:
-        while True:
-            try:
-                self._calls.get(timeout=_IDLE_S)()
-            except Empty:
-                if self._idle.acquire(blocking=False):  # otherwise a call counts on this thread
-                    return

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from types import TracebackType
 from typing import Self
 
 from raftstate.errors import FailedPreconditionError, LeaseNotFoundError
 from raftstate.models.base.sigterm import Sigterm
-from raftstate.models.queue.runner import AGAIN_S, OUTAGES, JobRunner, log
+from raftstate.models.queue.pool import Pool
+from raftstate.models.queue.rows import log
+from raftstate.models.queue.runner import AGAIN_S, OUTAGES, JobRunner
 
 
 class AsyncWorker:
@@ -20,15 +22,25 @@ class AsyncWorker:
 
     Args:
         name: the queue's name.
+        prepare: stores the queue's limits.
+        pool: runs the jobs.
         new_runner: returns the work under a new lease.
         grace_s: how long jobs may still run when the worker ends, in seconds.
         until_empty: end when no job waits or runs.
     """
 
     def __init__(
-        self, name: str, new_runner: Callable[[], JobRunner], grace_s: float, until_empty: bool
+        self,
+        name: str,
+        prepare: Callable[[], Awaitable[None]],
+        pool: Pool,
+        new_runner: Callable[[], JobRunner],
+        grace_s: float,
+        until_empty: bool,
     ) -> None:
         self._name = name
+        self._prepare = prepare
+        self._pool = pool
         self._new_runner = new_runner
         self._grace_s = grace_s
         self._until_empty = until_empty
@@ -44,10 +56,12 @@ class AsyncWorker:
         self._sigterm.begin(asyncio.current_task())
         try:
             # No retries: a wrong URL or a missing right should show at once.
+            await self._prepare()
+            await self._pool.start()
             await runner.begin(self._until_empty)
         except BaseException:
             async with self._sigterm.closing_task():
-                await runner.end(0)
+                await self._end(runner, 0)
                 raise
         self._task = asyncio.create_task(self._work(runner), name="raftstate-worker")
         return self
@@ -61,10 +75,16 @@ class AsyncWorker:
             task, self._task = self._task, None
             task.cancel()
             await asyncio.wait([task])
-            await self._runner.end(self._grace_s)
+            await self._end(self._runner, self._grace_s)
             failure = None if task.cancelled() else task.exception()
             if failure is not None and error is None and not self._is_told:
                 raise failure
+
+    async def _end(self, runner: JobRunner, grace_s: float) -> None:
+        try:
+            await runner.end(grace_s)
+        finally:
+            await self._pool.close()
 
     async def wait(self) -> None:
         """Wait until the worker ends by itself: with `until_empty`, or by an error that waiting can't fix,

@@ -14,7 +14,8 @@ from raftstate.models import AsyncJob, QueueStats
 from raftstate.models.base.filters import time_of
 from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import unpack
-from raftstate.models.queue.rows import ENDED, JobRows, Status
+from raftstate.models.queue.record import ENDED, Status
+from raftstate.models.queue.rows import JobRows
 from raftstate.ui.logins import Visitor
 from raftstate.ui.spans import Span, span_of
 from raftstate.ui.views import lists

@@ -9,7 +9,7 @@ import pytest
 import raftstate
 from raftstate.models import AsyncJob
 from raftstate.models.queue.finder import OTHERS_S, OWN_FIRST_S, JobFinder
-from raftstate.models.queue.rows import JobRecord
+from raftstate.models.queue.record import JobRecord
 from tests.models.queue import queues
 from tests.models.queue.queues import Clock
 

@@ -170,7 +170,7 @@ async def test_any_failure_costs_a_try(
     assert (job.status, job.error.partition(":")[0]) == ("dead", error)
 
 
-def test_a_task_that_ends_the_program_loses_its_try_and_one_worker_logs_that(
+def test_a_task_in_which_a_signal_ends_the_program_loses_its_try_and_one_worker_logs_that(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def work(run: Callable[[AsyncJob], object], workers: int) -> AsyncJob:
@@ -182,8 +182,12 @@ def test_a_task_that_ends_the_program_loses_its_try_and_one_worker_logs_that(
             await asyncio.gather(*(queue.work(run, ttl=600, until_empty=True) for _ in range(workers)))
             return await queue.job("a")
 
-    with pytest.raises(SystemExit):
-        asyncio.run(work(lambda _: sys.exit(3), 1))
+    before = signal.signal(signal.SIGUSR1, lambda *_: sys.exit(3))
+    try:
+        with pytest.raises(SystemExit):
+            asyncio.run(work(lambda _: signal.raise_signal(signal.SIGUSR1), 1))
+    finally:
+        signal.signal(signal.SIGUSR1, before)
     assert asyncio.run(work(echo, 3)).status == "dead"
     told = [each.message for each in caplog.records if "job 'a'" in each.message]
     assert told == ["queue 'q': job 'a' is dead after try 1: its worker died, or lost its lease"]

@@ -14,6 +14,7 @@ from tests.proofs.mutants import (
     lmdb_and_disk,
     log_and_vote,
     membership,
+    models,
 )
 from tests.proofs.mutants.mutant import Mutant
 
@@ -27,6 +28,7 @@ MUTANTS: tuple[Mutant, ...] = tuple(
             *lmdb_and_disk.MUTANTS,
             *design.MUTANTS,
             *first_start.MUTANTS,
+            *models.MUTANTS,
         ),
         key=lambda mutant: mutant.case,
     )

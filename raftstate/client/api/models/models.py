@@ -233,11 +233,17 @@ class ModelCalls(AgentCalls, FileCalls, MemoryCalls):
         timeout: float | timedelta | None = None,
         keep: float | timedelta = 86_400,
         keep_dead: float | timedelta = 30 * 86_400,
+        limit: int | None = None,
+        rate: tuple[int, float | timedelta] | None = None,
+        limit_per_key: int | None = None,
+        rate_per_key: tuple[int, float | timedelta] | None = None,
+        fair: bool | None = None,
     ) -> AsyncQueue:
         """Return a queue of jobs. Nothing is sent yet, and the queue need not exist.
 
-        The arguments after the name are not stored. Each worker follows its own. Times are seconds, or a
-        `timedelta`.
+        The arguments from `retries` to `keep_dead` are not stored. Each worker follows its own. The limits
+        after them hold for all workers together: the first `add` or worker of this object stores those that
+        are not None. Times are seconds, or a `timedelta`.
 
         Args:
             name: the queue's name, 1 to 70 bytes.
@@ -246,6 +252,11 @@ class ModelCalls(AgentCalls, FileCalls, MemoryCalls):
             timeout: seconds after which a try counts as failed; None: no limit.
             keep: seconds for which a job that is done or cancelled stays, with its id and its result.
             keep_dead: the same for a dead job.
+            limit: how many jobs may run at once.
+            rate: how many jobs may begin in a period, such as (100, 60).
+            limit_per_key: a `limit` for each key or owner; see `AsyncQueue.add`. It implies `fair`.
+            rate_per_key: a `rate` for each key or owner. It implies `fair`.
+            fair: let keys and owners take turns. Priorities then hold only within each.
 
         Returns:
             See `raftstate.models.AsyncQueue`.
@@ -263,6 +274,11 @@ class ModelCalls(AgentCalls, FileCalls, MemoryCalls):
             timeout=timeout,
             keep=keep,
             keep_dead=keep_dead,
+            limit=limit,
+            rate=rate,
+            limit_per_key=limit_per_key,
+            rate_per_key=rate_per_key,
+            fair=fair,
         )
 
 

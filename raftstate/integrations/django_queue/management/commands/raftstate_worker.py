@@ -23,6 +23,8 @@ class Command(BaseCommand):
         parser.add_argument("--backend", default="default", help="its name in the setting TASKS")
         parser.add_argument("--queue", default="default", help="the queue's name")
         parser.add_argument("--threads", type=int, default=1, help="how many tasks run at once")
+        parser.add_argument("--processes", type=int, help="run tasks in so many child processes instead")
+        parser.add_argument("--renew-after", type=int, help="replace a child process after so many tasks")
         parser.add_argument("--ttl", type=float, default=TTL_S, help="seconds until others notice its death")
         parser.add_argument("--grace", type=float, default=GRACE_S, help="seconds for tasks after SIGTERM")
         parser.add_argument("--until-empty", action="store_true", help="end when no task waits or runs")
@@ -36,7 +38,10 @@ class Command(BaseCommand):
         if backend.queues and name not in backend.queues:
             raise CommandError(f"TASKS[{alias!r}] has the QUEUES {sorted(backend.queues)}, not {name!r}")
         self.stderr.write(f"working on queue {name!r}; interrupt to stop", style_func=str)
-        how = {each: options[each] for each in ("threads", "ttl", "grace", "until_empty")}
+        how = {
+            each: options[each]
+            for each in ("threads", "processes", "renew_after", "ttl", "grace", "until_empty")
+        }
         try:
             with suppress(KeyboardInterrupt):
                 backend.queue(name).work(backend.run, **how)

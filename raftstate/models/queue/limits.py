@@ -1,0 +1,142 @@
+"""The limits of a queue, which hold for all its workers together.
+
+A job that runs under a `limit` holds a numbered slot. The slot is one of the job's list rows, so every end of
+a try frees it in the same transaction, and no clock is involved.
+
+A `rate` has one row with the recent starts, which each claim compares and writes.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from itertools import count, islice
+from typing import TYPE_CHECKING
+
+import msgspec
+from msgspec.structs import replace
+
+from raftstate.models.base.change import Change, unmoved
+from raftstate.models.base.records import now_ms
+from raftstate.models.base.scan import scan
+from raftstate.models.base.store import Row
+from raftstate.models.codec.codec import decode_row
+from raftstate.models.queue.record import WHOLE_QUEUE, JobRecord
+from raftstate.protocol.compare import where
+from raftstate.protocol.operations import Put
+
+if TYPE_CHECKING:
+    from raftstate.models.queue.rows import JobRows
+
+_BUCKETS = 50
+"""Starts within this part of a period share an entry, so the row is small for any rate."""
+_MARGIN = 1.02
+"""A function begins a moment after its claim, so a start counts for a little more than a period."""
+
+Starts = list[tuple[int, int]]
+"""Until when starts count, in ms since 1970, and how many they are."""
+
+
+class QueueLimits(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What is stored for all workers of a queue; see `AsyncClient.queue`. A rate is a count and seconds."""
+
+    limit: int | None = None
+    rate: tuple[int, float] | None = None
+    limit_per_key: int | None = None
+    rate_per_key: tuple[int, float] | None = None
+    fair: bool = False
+    paused: bool = False
+
+
+NO_LIMITS = QueueLimits()
+
+
+def is_counted(limits: QueueLimits) -> bool:
+    """Return whether claims take slots or count as starts."""
+    return bool(limits.limit or limits.rate or limits.limit_per_key or limits.rate_per_key)
+
+
+def takes_turns(limits: QueueLimits) -> bool:
+    """Return whether keys take turns. With limits for each key they must, or a full key would block all."""
+    return bool(limits.fair or limits.limit_per_key or limits.rate_per_key)
+
+
+def starts_in(row: Row | None) -> Starts:
+    """Return the starts in a rate's row that still count."""
+    stored: Starts = [] if row is None else decode_row(row.value, Starts, "the starts of a queue")
+    now = now_ms()
+    return [each for each in stored if each[0] > now]
+
+
+class Usage:
+    """How much of its limits the whole queue or one key has used, as of `read`."""
+
+    def __init__(self, rows: JobRows, limits: QueueLimits, key_hash: bytes) -> None:
+        self._rows = rows
+        self._key_hash = key_hash
+        is_whole = key_hash == WHOLE_QUEUE
+        self._limit = limits.limit if is_whole else limits.limit_per_key
+        self._rate = limits.rate if is_whole else limits.rate_per_key
+        self._held: set[object] = set()
+        self._rate_row: Row | None = None
+        self._starts: Starts = []
+
+    async def read(self) -> Usage:
+        """Read it from the store, and return this object."""
+        rows = self._rows
+        if self._limit:
+            slots = scan(rows.store, *rows.span("slot", self._key_hash), keys_only=True)
+            self._held = {rows.elements(row.key)[2] async for row in slots}
+        if self._rate:
+            self._rate_row = await rows.store.get(rows.key("starts", self._key_hash))
+            self._starts = starts_in(self._rate_row)
+        return self
+
+    @property
+    def room(self) -> float:
+        """How many jobs may begin."""
+        return min(self._limit - len(self._held) if self._limit else math.inf, self._starts_left)
+
+    @property
+    def _starts_left(self) -> float:
+        return self._rate[0] - sum(number for _, number in self._starts) if self._rate else math.inf
+
+    @property
+    def wait_s(self) -> float:
+        """When a rate that is used up may allow the next start; infinite: it is not used up."""
+        return math.inf if self._starts_left > 0 else (min(self._starts)[0] - now_ms()) / 1_000
+
+    def take(self, pick: int) -> tuple[int, Change]:
+        """Return a free slot, or 0, and the change that counts a start. `pick` chooses among the slots."""
+        rows, slot, change = self._rows, 0, Change()
+        if self._limit:
+            # After a limit was lowered, higher slots are still held. So not every free slot may be taken.
+            free: Iterator[int] = (each for each in count(1) if each not in self._held)
+            slot = next(islice(free, pick % (self._limit - len(self._held)), None))
+            start, end = rows.span("slot", self._key_hash, slot)
+            change += Change((where(start, range_end=end).missing(),))
+        if self._rate:
+            key = rows.key("starts", self._key_hash)
+            put = Put(key, msgspec.msgpack.encode(_with_start(self._starts, self._rate[1])))
+            change += Change((unmoved(key, self._rate_row),), (put,))
+        return slot, change
+
+
+def _with_start(starts: Starts, period_s: float) -> Starts:
+    bucket_ms = max(1, int(period_s * 1_000 / _BUCKETS))
+    until_ms = math.ceil((now_ms() + period_s * 1_000 * _MARGIN) / bucket_ms) * bucket_ms
+    counts = dict(starts)
+    counts[until_ms] = counts.get(until_ms, 0) + 1
+    return list(counts.items())
+
+
+async def admit(rows: JobRows, limits: QueueLimits, job: JobRecord) -> tuple[JobRecord, Change] | None:
+    """Return a job with its slots, and what its claim must compare and write. None: there is no room."""
+    hashes = [WHOLE_QUEUE, job.key_hash] if job.key_hash else [WHOLE_QUEUE]
+    usages = [await Usage(rows, limits, each).read() for each in hashes]
+    if any(usage.room <= 0 for usage in usages):
+        return None
+    slots, changes = zip(*(usage.take(job.queued_us) for usage in usages), strict=True)
+    key_slot = slots[1] if job.key_hash else 0
+    job = replace(job, is_restricted=True, slot=slots[0], key_slot=key_slot, started_ms=now_ms())
+    return job, sum(changes, Change())

@@ -1,0 +1,93 @@
+"""Decides how a job goes on after a try.
+
+When a worker dies, nobody knows which of its jobs was the cause, and mostly none was. So a try that may have
+run beside others is excused, and uses up no retry. A job that was excused twice runs alone in its worker.
+From then on a death is its own.
+"""
+
+from __future__ import annotations
+
+import random
+
+from msgspec.structs import replace
+
+from raftstate.models.base.records import now_ms
+from raftstate.models.queue.failures import Failure
+from raftstate.models.queue.job import Rules
+from raftstate.models.queue.limits import QueueLimits, is_counted
+from raftstate.models.queue.record import JobRecord
+from raftstate.models.queue.rows import log
+
+_PAUSE_S_MAX = 3_600.0
+_EXCUSED_MAX = 2
+"""After one death, all jobs of a large worker would run one by one, although a lost machine was the cause."""
+
+
+def must_run_alone(job: JobRecord) -> bool:
+    """Return whether a job may be what kills its workers."""
+    return job.excused >= _EXCUSED_MAX
+
+
+def holds_others_back(job: JobRecord) -> bool:
+    """Return whether other jobs wait for the end of this try."""
+    return job.group is not None or bool(job.slot or job.key_slot)
+
+
+def after(rules: Rules, job: JobRecord, outcome: bytes | Failure) -> JobRecord:
+    """Return a job as it goes on after a try has returned or failed: done, again later, or dead."""
+    if isinstance(outcome, bytes):
+        return replace(job.ended("done", rules.keep_s), result=outcome, failure=None)
+    job, counted = job.noted("failed", outcome), job.tries - job.excused
+    if outcome.is_final or counted > rules.retries:
+        return job.ended("dead", rules.keep_dead_s)
+    pause_s = min(rules.wait_s * 2.0 ** min(counted - 1, 60), max(rules.wait_s, _PAUSE_S_MAX))
+    # Jobs that have failed together should not all come back together.
+    due_ms = now_ms() + int(pause_s * random.uniform(1_000, 1_250)) if pause_s else 0
+    return replace(job, status="waiting", worker=0, due_ms=due_ms, was_due_ms=0)
+
+
+def lost(rules: Rules, job: JobRecord) -> JobRecord:
+    """Return a job as it goes on after its worker has died: again at once, or dead."""
+    job = job.noted("lost", Failure("its worker died, or lost its lease"))
+    if job.is_shared and rules.retries:  # without retries, a job must never begin twice
+        job = replace(job, excused=job.excused + 1)
+    elif job.tries - job.excused > rules.retries:
+        return job.ended("dead", rules.keep_dead_s)
+    return replace(job, status="waiting", worker=0, due_ms=0)
+
+
+def counts_late(mine: JobRecord, now: JobRecord, limits: QueueLimits) -> bool:
+    """Return whether the result of a try that was stopped may still be recorded.
+
+    Args:
+        mine: the job as that try claimed it.
+        now: the job as it is stored.
+        limits: those of the queue.
+    """
+    if holds_others_back(mine) or is_counted(limits) or not now.is_under_way:
+        return False
+    if now.queued_us != mine.queued_us:  # it was retried by hand, or replaced
+        return False
+    started_at = mine.history[-1].started_at
+    since = [each for each in now.attempts if each.started_at == started_at or each.number > mine.tries]
+    return now.revision == mine.revision or (bool(since) and all(each.outcome == "lost" for each in since))
+
+
+def done_late(rules: Rules, mine: JobRecord, now: JobRecord, result: bytes) -> JobRecord:
+    """Return a job as the result of an earlier try ends it; see `counts_late`."""
+    if now.status == "running" and now.revision != mine.revision:
+        now = now.noted("cancelled")
+    return after(rules, replace(now, started_ms=mine.started_ms, worker_name=mine.worker_name), result)
+
+
+def log_failure(rules: Rules, job: JobRecord) -> None:
+    """Log why the last try of a job has failed, if it has."""
+    if (failure := job.failure) is None:
+        return
+    told = rules.name, job.id, job.tries
+    if job.status == "dead":
+        log.error(
+            "queue %r: job %.200r is dead after try %d: %s", *told, failure.traceback.rstrip() or failure.text
+        )
+    else:
+        log.warning("queue %r: job %.200r has failed in try %d, and will run again: %s", *told, failure.text)

@@ -1,0 +1,169 @@
+"""Pools call the function of a worker. This module has their base, and the pool of asyncio tasks.
+
+A pool lasts as long as its worker, through all its leases.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import signal
+import traceback
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Coroutine
+from typing import Any, NamedTuple
+
+from raftstate.errors import FailedPreconditionError, InvalidArgumentError
+from raftstate.models.queue.failures import Failure, encoded_result, raised
+from raftstate.models.queue.job import AsyncJob
+from raftstate.models.queue.rows import log
+from raftstate.protocol.sealed import acting_for
+
+STOP_S = 5.0
+"""How long a worker that ends waits for `on_stop`."""
+
+Late = Callable[[bytes], Coroutine[Any, Any, None]]
+"""Gets the result of a call that was cancelled, and has returned nevertheless."""
+
+
+class Calls(NamedTuple):
+    """The function of a worker, and its hooks; see `AsyncQueue.work`."""
+
+    function: Callable[[Any], object]
+    on_start: Callable[[], object] | None
+    on_stop: Callable[[], object] | None
+    on_end: Callable[[Any], object] | None
+
+    def checked(self) -> Calls:
+        """Return this object. Raises InvalidArgumentError."""
+        for field, each in self._asdict().items():
+            if not callable(each) and (each is not None or field == "function"):
+                raise InvalidArgumentError(f"{field} must be callable, got {each!r:.80}", field=field)
+        return self
+
+    def for_job(self, job: Any, has_ended: bool) -> object:
+        """Call the function with a job, or `on_end` with one that has ended."""
+        return self.on_end(job) if has_ended and self.on_end else self.function(job)
+
+
+class Pool(ABC):
+    """Calls a worker's function for up to `size` jobs at once."""
+
+    def __init__(self, calls: Calls, size: int) -> None:
+        self._calls = calls
+        self._background: set[asyncio.Task[None]] = set()
+        self.size = size
+        self.has_on_end = calls.on_end is not None
+        self.left_behind: list[str] = []
+        """The ids of jobs whose calls were cancelled, and still run."""
+        self.error: Exception | None = None
+        """Why the pool can't go on."""
+        self.on_change: Callable[[], None] = lambda: None
+        """Is called when there is new room, or an `error`."""
+
+    @property
+    @abstractmethod
+    def idle(self) -> int:
+        """How many calls could begin at once."""
+
+    @abstractmethod
+    async def start(self) -> None:
+        """Get ready for calls. Call `close` afterwards, even if this fails."""
+
+    @abstractmethod
+    async def call(self, job: AsyncJob, late: Late | None, *, has_ended: bool = False) -> bytes | Failure:
+        """Return the encoded result of `Calls.for_job`, or why there is none."""
+
+    @abstractmethod
+    async def _stop(self) -> None: ...
+
+    async def close(self) -> None:
+        """Wait a while for what runs in the background, and end the threads or processes."""
+        try:
+            if self._background:
+                await asyncio.wait(self._background, timeout=STOP_S)
+        finally:
+            for task in self._background:
+                task.cancel()
+            await self._stop()
+
+    async def tell_end(self, job: AsyncJob, timeout_s: float | None) -> None:
+        """Call `on_end`. The job is recorded, so a failure is only logged."""
+        try:
+            async with asyncio.timeout(timeout_s):
+                outcome = await self.call(job, None, has_ended=True)
+        except TimeoutError:
+            outcome = Failure(f"it took longer than {timeout_s} s")
+        if isinstance(outcome, Failure) and not outcome.is_final:  # final: it has returned no plain data
+            log.error("on_end has failed for %r: %s", job, outcome.traceback.rstrip() or outcome.text)
+
+    def in_background(self, work: Coroutine[Any, Any, None]) -> None:
+        """Do work that may outlast a lease. Its error ends the worker."""
+        task = asyncio.create_task(work, name="raftstate-worker")
+        self._background.add(task)
+        task.add_done_callback(self._ended)
+
+    def _ended(self, task: asyncio.Task[None]) -> None:
+        self._background.discard(task)
+        if not task.cancelled() and isinstance(error := task.exception(), Exception):
+            self._fail(error)
+
+    def _fail(self, error: Exception) -> None:
+        self.error = self.error or error
+        self.on_change()
+
+
+def cannot_start(what: str, failure: Failure) -> FailedPreconditionError:
+    """Return the error for a thread or a process that has failed before its first job."""
+    error = FailedPreconditionError(f"{what} can't start: {failure.text}")
+    if failure.traceback:
+        error.add_note(failure.traceback.rstrip())
+    return error
+
+
+class TaskPool(Pool):
+    """Calls the function in the task of each job."""
+
+    _has_started = False
+
+    @property
+    def idle(self) -> int:
+        """See `Pool.idle`."""
+        return self.size
+
+    async def start(self) -> None:
+        """See `Pool.start`."""
+        if self._calls.on_start is not None:
+            await _awaited(self._calls.on_start())
+        self._has_started = True
+
+    async def _stop(self) -> None:
+        if self._has_started and self._calls.on_stop is not None:
+            await _awaited(self._calls.on_stop())
+
+    async def call(self, job: AsyncJob, late: Late | None, *, has_ended: bool = False) -> bytes | Failure:
+        """See `Pool.call`."""
+        acting_for.set(job._record.sealed_for)
+        try:
+            return encoded_result(await _awaited(self._calls.for_job(job, has_ended)))
+        except (KeyboardInterrupt, GeneratorExit):
+            raise
+        except BaseException as error:
+            # `cancelling` alone says nothing: before Python 3.13, a task group that fails leaves it set.
+            task = asyncio.current_task()
+            is_cancelled = isinstance(error, asyncio.CancelledError) and task and task.cancelling()
+            if is_cancelled or (isinstance(error, SystemExit) and _is_from_signal(error)):
+                raise
+            return raised(error)
+
+
+async def _awaited(result: object) -> object:
+    # A plain function has done its work by now. It must not be done again for that reason.
+    return await result if inspect.isawaitable(result) else result
+
+
+def _is_from_signal(error: SystemExit) -> bool:
+    """Return whether a signal's handler has raised this. It runs within whatever code was interrupted."""
+    handlers = [signal.getsignal(number) for number in signal.valid_signals()]
+    codes = {getattr(getattr(each, "func", each), "__code__", None) for each in handlers}
+    return any(frame.f_code in codes for frame, _ in traceback.walk_tb(error.__traceback__))

@@ -1,0 +1,273 @@
+"""The pool of a worker with child processes; `child` is their program.
+
+The parent holds the lease and the claims, so no job can cost the lease. Each child is a fresh interpreter in
+a process group of its own: Ctrl-C reaches only the parent, and a kill also ends what the job has started.
+
+Parent and child send each other pickles over a socket. The parent sends the `Setup`, and then one `Order` at
+a time. The child answers each with bytes or a `Failure`. Before that, it may send a `Request` and wait for
+its answer: so `job.log` and `job.step` need no connection of their own.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import pickle
+import signal
+import socket
+import struct
+import subprocess
+import sys
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+from raftstate._util import job_process
+from raftstate._util.inherited import leave_to_parent
+from raftstate.errors import FailedPreconditionError, InvalidArgumentError, RaftstateError
+from raftstate.models.base.middleware import send
+from raftstate.models.base.store import Store
+from raftstate.models.queue.failures import Failure
+from raftstate.models.queue.job import AsyncJob, Rules
+from raftstate.models.queue.pool import STOP_S, Calls, Late, Pool, cannot_start
+from raftstate.models.queue.record import JobRecord
+from raftstate.models.queue.rows import log
+
+LENGTH = struct.Struct("!I")
+"""Stands before each pickle."""
+_PROGRAM = "from raftstate.models.queue.child import main; main()"
+_POLL_S, _AGAIN_S = 0.005, 1.0
+
+
+class Setup(NamedTuple):
+    """What a child loads. `main`: for `multiprocessing.spawn.prepare`. `calls`: a pickle of each."""
+
+    main: dict[str, Any]
+    calls: list[bytes]
+
+
+class Order(NamedTuple):
+    """A job for a child; see `Pool.call`."""
+
+    rules: Rules
+    record: JobRecord
+    data: bytes
+    token: int
+    has_ended: bool
+
+
+class Request(NamedTuple):
+    """A child's call to the store: "get", "range" or "send"."""
+
+    method: str
+    args: tuple[Any, ...]
+    named: dict[str, Any]
+
+
+def framed(message: object) -> bytes:
+    """Return a message as it is sent."""
+    raw = pickle.dumps(message)
+    return LENGTH.pack(len(raw)) + raw
+
+
+def _setup(calls: Calls) -> Setup:
+    pickles = []
+    for field, each in calls._asdict().items():
+        try:
+            pickles.append(pickle.dumps(each))
+        except (pickle.PicklingError, AttributeError, TypeError) as error:
+            raise InvalidArgumentError(
+                f"child processes can't import {each!r:.80}; define it at the top of a module ({error})",
+                field=field,
+            ) from None
+    main: dict[str, Any] = {"sys_path": list(sys.path), "sys_argv": list(sys.argv)}
+    if any(b"__main__" in each for each in pickles):  # only then does the program run again in each child
+        module = sys.modules["__main__"]
+        if module.__spec__ is not None:
+            main["init_main_from_name"] = module.__spec__.name
+        elif path := getattr(module, "__file__", None):
+            main["init_main_from_path"] = os.path.abspath(path)
+    return Setup(main, pickles)
+
+
+class _Child:
+    """A child process. It dies when its stdin is closed, so also with this process."""
+
+    _reader: asyncio.StreamReader
+    _writer: asyncio.StreamWriter | None = None
+
+    def __init__(self) -> None:
+        self._socket, theirs = socket.socketpair()
+        with theirs:
+            self._process = subprocess.Popen(
+                [sys.executable, "-P", "-c", _PROGRAM, str(theirs.fileno())],
+                stdin=subprocess.PIPE,
+                pass_fds=[theirs.fileno()],
+                env={**os.environ, "PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path))},
+                start_new_session=True,
+            )
+        assert self._process.stdin is not None
+        self._lifeline = self._process.stdin
+        leave_to_parent(self._lifeline)
+        self.calls = 0
+        self.is_gone = False
+        self.outcome: asyncio.Future[bytes | Failure] = asyncio.get_running_loop().create_future()
+        """That of its start, and then of its present order."""
+        self.store: Store | None = None
+
+    async def serve(self, setup: Setup) -> None:
+        """Answer the child, until it closes its socket."""
+        self._reader, self._writer = await asyncio.open_connection(sock=self._socket)
+        self.send(setup)
+        with suppress(asyncio.IncompleteReadError, ConnectionError):
+            while True:
+                (length,) = LENGTH.unpack(await self._reader.readexactly(LENGTH.size))
+                message = pickle.loads(await self._reader.readexactly(length))
+                if isinstance(message, Request):
+                    self.send(await self._answer(message))
+                elif not self.outcome.done():
+                    self.outcome.set_result(message)
+
+    async def _answer(self, request: Request) -> object:
+        assert self.store is not None
+        try:
+            if request.method == "send":
+                return await send(self.store, *request.args)
+            return await getattr(self.store, request.method)(*request.args, **request.named)
+        except RaftstateError as error:
+            return error
+
+    def send(self, message: object) -> None:
+        """Send a message. None tells the child to end."""
+        if self._writer is not None and not self._writer.is_closing():
+            self._writer.write(framed(message))
+
+    def kill(self) -> None:
+        """Kill the child, and all processes that it has started."""
+        if sys.platform != "win32" and self._process.returncode is None:
+            with suppress(ProcessLookupError, PermissionError):  # macOS refuses a group that has ended
+                os.killpg(self._process.pid, signal.SIGKILL)
+
+    async def reap(self) -> int:
+        """Kill the child unless it has ended, and return its exit code."""
+        self.kill()
+        self._lifeline.close()
+        (self._writer or self._socket).close()
+        while (code := self._process.poll()) is None:  # noqa: ASYNC110 - works on any loop and thread
+            await asyncio.sleep(_POLL_S)
+        return code
+
+
+def _death(code: int) -> Failure:
+    if code >= 0:
+        return Failure(f"its process exited with code {code}")
+    name = next((each.name for each in signal.Signals if each == -code), f"signal {-code}")
+    return Failure(f"its process was killed by {name}" + ", perhaps for lack of memory" * (name == "SIGKILL"))
+
+
+class ProcessPool(Pool):
+    """Calls the function in `size` child processes. `renew_after`: replace each after so many jobs."""
+
+    def __init__(self, calls: Calls, size: int, renew_after: int | None) -> None:
+        super().__init__(calls, size)
+        if os.name == "nt":
+            raise FailedPreconditionError(
+                "`processes` needs Linux or macOS; on Windows, start several workers"
+            )
+        if job_process.is_loading:
+            raise FailedPreconditionError(
+                "a child of the worker has imported the program, which starts a worker again; start it under"
+                ' `if __name__ == "__main__":`'
+            )
+        self._setup = _setup(calls)
+        self._renew_after = renew_after
+        self._idle: list[_Child] = []
+        self._changed = asyncio.Event()
+        self._keepers: list[asyncio.Task[None]] = []
+        self._is_closed = False
+
+    @property
+    def idle(self) -> int:
+        """See `Pool.idle`."""
+        return len(self._idle)
+
+    async def start(self) -> None:
+        """See `Pool.start`."""
+        self._keepers = [asyncio.create_task(self._keep(), name="raftstate-worker") for _ in range(self.size)]
+        await self._until_idle(self.size)
+
+    async def _until_idle(self, count: int) -> None:
+        while self.idle < count:
+            if self.error is not None:
+                raise self.error
+            self._changed.clear()
+            await self._changed.wait()
+
+    async def _keep(self) -> None:
+        """Keep one place filled with a child."""
+        has_worked = False
+        while not self._is_closed:
+            try:
+                failure = await self._live(_Child())
+            except OSError as error:
+                failure = Failure(str(error))
+            if failure is None:
+                has_worked = True
+            elif has_worked and not failure.traceback:  # a lack of memory may pass; an exception won't
+                log.warning("a child process of the worker can't start, and is tried again: %s", failure.text)
+                await asyncio.sleep(_AGAIN_S)
+            else:
+                self._fail(cannot_start("a child process of the worker", failure))
+                self._changed.set()
+                return
+
+    async def _live(self, child: _Child) -> Failure | None:
+        """Serve a child until it ends. Return why it did not start; None: it did."""
+        started = child.outcome
+        started.add_done_callback(lambda _: self._release(child) if started.result() == b"" else None)
+        try:
+            await child.serve(self._setup)
+        finally:
+            child.is_gone = True
+            if child in self._idle:
+                self._idle.remove(child)
+            death = _death(await child.reap())
+            if not child.outcome.done():
+                child.outcome.set_result(death)
+        outcome = started.result()
+        return outcome if isinstance(outcome, Failure) else None
+
+    def _release(self, child: _Child) -> None:
+        if self._is_closed or child.calls == self._renew_after:
+            child.send(None)
+            asyncio.get_running_loop().call_later(STOP_S, child.kill)
+        elif not child.is_gone:
+            self._idle.append(child)
+            self._changed.set()
+            self.on_change()
+
+    async def call(self, job: AsyncJob, late: Late | None, *, has_ended: bool = False) -> bytes | Failure:
+        """See `Pool.call`."""
+        await self._until_idle(1)
+        child = self._idle.pop()
+        child.calls += not has_ended
+        child.store, child.outcome = job._rows.store, asyncio.get_running_loop().create_future()
+        child.send(Order(job._rules, job._record, job._data, job.token, has_ended))
+        try:
+            outcome = await child.outcome
+        except asyncio.CancelledError:
+            child.kill()
+            raise
+        self._release(child)
+        return outcome
+
+    async def _stop(self) -> None:
+        self._is_closed = True
+        while self._idle:
+            self._release(self._idle.pop())
+        if self._keepers:
+            try:
+                await asyncio.wait(self._keepers, timeout=STOP_S)
+            finally:
+                for keeper in self._keepers:
+                    keeper.cancel()
+            await asyncio.wait(self._keepers)

@@ -1,0 +1,197 @@
+"""The record of a job, and the lists in which it stands; `rows` has the layout."""
+
+from __future__ import annotations
+
+import hashlib
+import time
+from datetime import datetime
+from typing import Literal
+
+import msgspec
+from msgspec.structs import replace
+
+from raftstate.models.base.arguments import owner_component
+from raftstate.models.base.filters import time_of
+from raftstate.models.base.records import ListRow, Record, id_component, now_ms
+from raftstate.models.base.store import Store
+from raftstate.models.base.tuples import Element, pack
+from raftstate.models.queue.failures import Failure
+from raftstate.protocol.sealed import Owner
+
+Status = Literal["scheduled", "waiting", "running", "done", "dead", "cancelled"]
+ENDED: tuple[Status, ...] = ("done", "dead", "cancelled")
+Outcome = Literal["running", "done", "failed", "lost", "cancelled"]
+
+WHOLE_QUEUE = b""
+"""Stands where the hash of a key would, in the rows that count for the whole queue."""
+_ATTEMPTS_KEPT, _ATTEMPT_ERROR_MAX = 20, 300
+"""The history is a part of the record, which is written again at each step."""
+
+
+class Attempt(msgspec.Struct, frozen=True):
+    """A try of a job.
+
+    `number`: counts from 1, and begins again after a retry by hand. `worker`: its process and machine.
+    `outcome`: "running", "done", "failed", "cancelled", or "lost" if its worker died. `error`: the first 300
+    characters of the reason.
+    """
+
+    number: int
+    worker: str
+    started_at: datetime
+    ended_at: datetime | None
+    outcome: Outcome
+    error: str | None
+
+
+class JobRecord(Record, frozen=True, omit_defaults=True):
+    """A job. Times are since 1970. Earlier releases drop the fields after `failure` when they write it."""
+
+    status: Status = "waiting"
+    data: bytes | None = None
+    """None: they have a row of their own."""
+    created_ms: int = 0
+    queued_us: int = 0
+    """Orders the jobs of one priority."""
+    due_ms: int = 0
+    """0: at once."""
+    priority: int = 0
+    group: str | None = None
+    turn: int = 0
+    """Orders the jobs of a group; 0: it is this job's turn."""
+    cron: str | None = None
+    zone: str = "UTC"
+    tries: int = 0
+    worker: int = 0
+    """The id of its lease, while the job runs."""
+    started_ms: int = 0
+    ended_ms: int = 0
+    result: bytes = b""
+    failure: Failure | None = None
+    """That of the last try that has failed."""
+    was_due_ms: int = 0
+    """Its `due_ms`, once it has joined the jobs that may run."""
+    worker_name: str = ""
+    attempts: tuple[Attempt, ...] = ()
+    """The last tries, except one that runs or is done. `history` adds that."""
+    is_shared: bool = False
+    """Whether other jobs may run beside this try."""
+    excused: int = 0
+    """How many tries were lost with a worker that ran other jobs, too. They use up no retries."""
+    is_restricted: bool = False
+    """Whether it stands in lists that workers of earlier releases don't read."""
+    owner: str | None = None
+    owner_hash: bytes = b""
+    owner_key_id: bytes = b""
+    """The owner's encryption key; empty: the job is stored in clear."""
+    key: str | None = None
+    slot: int = 0
+    """Its place within the queue's `limit` while it runs, from 1."""
+    key_slot: int = 0
+    """The same within `limit_per_key`."""
+
+    @property
+    def is_under_way(self) -> bool:
+        """Whether it waits or runs. Only then is it a part of its group."""
+        return self.status in ("waiting", "running")
+
+    @property
+    def sealed_for(self) -> Owner | None:
+        """The owner of its rows, bound to the key. So no write gives a forgotten owner a new key."""
+        return Owner(self.owner, self.owner_key_id) if self.owner and self.owner_key_id else None
+
+    @property
+    def key_hash(self) -> bytes:
+        """What limits and fair shares count it under; empty: it has neither a key nor an owner."""
+        return self.owner_hash if self.key is None else _hashed("key", id_component(self.key, "job", "key"))
+
+    @property
+    def order(self) -> tuple[bool, int, int]:
+        """Sorts schedules first, and then jobs by their urgency."""
+        return self.cron is None, -self.priority, self.queued_us
+
+    @property
+    def history(self) -> tuple[Attempt, ...]:
+        """Its last tries, the oldest first."""
+        if self.status == "running":
+            return self._with_attempt("running", None, None)
+        return self._with_attempt("done", self.ended_ms, None) if self.status == "done" else self.attempts
+
+    def _with_attempt(self, outcome: Outcome, ended_ms: int | None, error: str | None) -> tuple[Attempt, ...]:
+        ended_at = None if ended_ms is None else time_of(ended_ms)
+        last = Attempt(self.tries, self.worker_name, time_of(self.started_ms), ended_at, outcome, error)
+        return (*self.attempts, last)[-_ATTEMPTS_KEPT:]
+
+    def noted(self, outcome: Outcome, failure: Failure | None = None) -> JobRecord:
+        """Return the job with its present try in the history."""
+        attempts = self._with_attempt(
+            outcome, now_ms(), failure.text[:_ATTEMPT_ERROR_MAX] if failure else None
+        )
+        return replace(self, attempts=attempts, failure=failure or self.failure)
+
+    def ended(self, status: Status, keep_s: float) -> JobRecord:
+        """Return the job as it ends now."""
+        now = now_ms()
+        return replace(self, status=status, worker=0, turn=0, ended_ms=now, until_ms=now + int(keep_s * 1e3))
+
+    def made_ready(self) -> JobRecord:
+        """Return a delayed job as it joins those that may run. A retry keeps its place among them."""
+        queued = self.queued_us if self.tries else min(self.due_ms, now_ms()) * 1_000
+        return replace(self, due_ms=0, was_due_ms=min(self.due_ms, now_ms()), queued_us=queued)
+
+
+def lists_of(job: JobRecord) -> tuple[ListRow, ...]:
+    """Return the rows of all lists in which a job stands."""
+    waiting = "restricted" if job.is_restricted else "waiting"
+    rows: tuple[ListRow, ...]
+    if job.status == "running":
+        rows = (("restricted with" if job.is_restricted else "with", job.worker),)
+        rows += (("slot", WHOLE_QUEUE, job.slot),) if job.slot else ()
+        rows += (("slot", job.key_hash, job.key_slot),) if job.key_slot else ()
+    elif job.status == "scheduled":
+        rows = ((waiting, "cron", job.due_ms),)
+    elif job.status != "waiting":
+        rows = (("ended", job.status, -job.until_ms),)
+    elif job.turn and job.group is not None:
+        rows = (("waiting turn", group_component(job.group), job.turn),)
+    elif job.due_ms:
+        rows = ((waiting, "later", job.due_ms),)
+    else:
+        rows = ((waiting, "now", -job.priority, job.queued_us),)
+        rows += (("restricted by key", job.key_hash, *rows[0][2:]),) if job.is_restricted else ()
+    return (*rows, ("owner", job.owner_hash, job.created_ms)) if job.owner_hash else rows
+
+
+def group_component(group: str) -> Element:
+    """Return a group as it appears in keys. Raises InvalidArgumentError."""
+    return id_component(group, "job", "group")
+
+
+def owner_hash(store: Store, owner: str) -> bytes:
+    """Return what stands for an owner in the keys of a queue; see `owner_component`."""
+    return _hashed("owner", owner_component(owner, "job", store))
+
+
+def _hashed(*elements: Element) -> bytes:
+    return hashlib.blake2b(pack(elements), digest_size=16).digest()
+
+
+async def with_owner(store: Store, job: JobRecord, owner: str, timeout: float | None) -> JobRecord:
+    """Return a job as it belongs to an owner, who gets a key if the store is encrypted."""
+    owner_component(owner, "job")
+    key_id, encryption = b"", store.encryption
+    if encryption is not None and await encryption.phase(timeout) != "announced":
+        bound = await encryption.owner(owner, timeout)
+        assert isinstance(bound, Owner)
+        key_id = bound.key_id
+    return replace(job, owner=str(owner), owner_hash=owner_hash(store, owner), owner_key_id=key_id)
+
+
+_last_us = 0
+
+
+def queued_us() -> int:
+    """Return the time in us, later than at the last call: jobs of one process keep their order."""
+    global _last_us
+    _last_us = max(_last_us + 1, time.time_ns() // 1_000)
+    return _last_us

@@ -1,0 +1,78 @@
+"""The figures of a queue. The number of reads has a bound, whatever the queue holds."""
+
+from __future__ import annotations
+
+import asyncio
+import statistics
+from typing import cast
+
+import msgspec
+
+from raftstate.models.base.records import now_ms
+from raftstate.models.queue.rows import WAITING, JobRows, Listed
+
+_COUNTED: tuple[Listed, ...] = ("waiting", "delayed", "running", "done", "dead", "cancelled", "scheduled")
+_MEAN_OF = 100
+_PAGES, _PAGE_ROWS = 10, 50
+"""How much is read to find the oldest job. Each page reaches at least one further priority."""
+
+
+class QueueStats(msgspec.Struct, frozen=True):
+    """The figures of a queue. They are read one after the other, so a job that moves may count twice.
+
+    `waiting`: jobs that wait for a worker or for their turn. `delayed`: those that are not due yet, retries
+    included. `done`, `dead`, `cancelled`: those that are still kept. `oldest_s`: for how long a job that
+    could run has waited at most; with more than 10 priorities, the lowest may be left out. `mean_s`: the mean
+    time of the last try, over the last 100 jobs that are done.
+    """
+
+    waiting: int
+    delayed: int
+    running: int
+    done: int
+    dead: int
+    cancelled: int
+    schedules: int
+    workers: int
+    oldest_s: float
+    mean_s: float | None
+
+
+async def stats_of(rows: JobRows, timeout: float | None) -> QueueStats:
+    """Return the figures of a queue."""
+
+    async def count(spans: list[tuple[bytes, bytes]]) -> int:
+        reads = (rows.store.range(*span, limit=1, keys_only=True, timeout=timeout) for span in spans)
+        return sum(page.count for page in await asyncio.gather(*reads))
+
+    spans = {status: rows.spans_of(status) for status in _COUNTED}
+    not_due = {end: start for start, end in spans["delayed"]}
+    spans["waiting"] = [(start, not_due.get(end, end)) for start, end in spans["waiting"]]
+    alive = rows.key("workers", 0), rows.span("workers")[1]  # numbers sort after names
+    counts = await asyncio.gather(*map(count, [*spans.values(), [alive]]))
+    waiting, delayed, running, done, dead, cancelled, schedules, workers = counts
+    last = await rows.store.range(*rows.kept("done"), limit=_MEAN_OF, skip_count=True, timeout=timeout)
+    took_s = [(job.ended_ms - job.started_ms) / 1_000 for job in await rows.of(last.kvs, timeout=timeout)]
+    since_ms = min(await asyncio.gather(*(_oldest_ms(rows, name, timeout) for name in WAITING)))
+    return QueueStats(
+        *(waiting, delayed, running, done, dead, cancelled, schedules, workers),
+        oldest_s=(now_ms() - since_ms) / 1_000 if waiting or schedules else 0.0,
+        mean_s=statistics.fmean(took_s) if took_s else None,
+    )
+
+
+async def _oldest_ms(rows: JobRows, name: str, timeout: float | None) -> int:
+    """Look at the first schedule, the first delayed job, and the first job of each priority."""
+    since_ms, (start, end) = now_ms(), rows.span(name)
+    for _ in range(2 + _PAGES):
+        page = await rows.store.range(
+            start, end, limit=_PAGE_ROWS, keys_only=True, skip_count=True, timeout=timeout
+        )
+        for row in page.kvs:
+            names = rows.elements(row.key)
+            is_timed, time = names[1] != "now", cast(int, names[-2])
+            since_ms = min(since_ms, time if is_timed else time // 1_000)
+        if not page.more:
+            break
+        start = rows.span(*names[: 2 if is_timed else 3])[1]
+    return since_ms
