@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
+from itertools import groupby
+from operator import attrgetter
 
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.key_file_writer import has_had_keys
@@ -13,12 +16,15 @@ from raftstate.admin.backup.reader import Selection, read_parts
 from raftstate.client import AsyncClient, Put, where
 from raftstate.encryption.key_rows import KEYS, SWEPT
 from raftstate.encryption.sealing import ID, is_sealed
-from raftstate.errors import NeededKeyMissingError, PermissionDeniedError
+from raftstate.errors import InvalidArgumentError, NeededKeyMissingError, PermissionDeniedError
+from raftstate.models.base.tuples import Element, pack, unpack
 from raftstate.protocol import wrapped_keys
 from raftstate.protocol.backup_note import PREFIX
 
 _BATCH_KEYS = 500
 _BATCH_BYTES = 8 << 20
+_WORKFLOWS = (pack(("workflow",)), pack(("graph",)))
+"""Workflows and threads order their steps and checkpoints by the revisions at which they were created."""
 
 
 @dataclass(slots=True)
@@ -68,16 +74,34 @@ async def restore_into(
     done = RestoredKeys()
     await _give_keys(client, selection, prefix, done)
     is_encrypted = await _is_encrypted(client)
-    for part in read_parts(catalog, selection):
-        wanted = [
-            record
-            for record in part.records
-            if record.key.startswith(prefix)
-            and latest.get(record.key, record.mod_revision) == record.mod_revision
-        ]
-        for records in _batches(record for record in wanted if record.version):
-            await _write(client, records, done, overwrite=overwrite, is_encrypted=is_encrypted)
+    wanted = (
+        record
+        for part in read_parts(catalog, selection)
+        for record in part.records
+        if record.version
+        and record.key.startswith(prefix)
+        and latest.get(record.key, record.mod_revision) == record.mod_revision
+    )
+    for records in _batches(_workflows_in_order(wanted)):
+        await _write(client, records, done, overwrite=overwrite, is_encrypted=is_encrypted)
     return done
+
+
+def _workflows_in_order(records: Iterable[BackupRecord]) -> Iterator[BackupRecord]:
+    """Yield records, those of a workflow in the order of their creation. A base has them by their keys."""
+    for workflow, same in groupby(records, _workflow_of):
+        ordered: Callable[[Iterable[BackupRecord]], Iterable[BackupRecord]]
+        ordered = iter if workflow is None else partial(sorted, key=attrgetter("create_revision"))
+        yield from ordered(same)
+
+
+def _workflow_of(record: BackupRecord) -> tuple[Element, ...] | None:
+    if not record.key.startswith(_WORKFLOWS):
+        return None
+    try:
+        return unpack(record.key)[:2]
+    except (InvalidArgumentError, IndexError):
+        return None  # a program's own key that only begins alike
 
 
 async def _is_encrypted(client: AsyncClient) -> bool:
