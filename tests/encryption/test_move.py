@@ -166,6 +166,20 @@ def test_a_move_does_not_wait_for_the_job_of_a_dead_worker(plain, store):
     assert store.queue("q").job("j").result() == "secret"
 
 
+@pytest.mark.slow
+def test_jobs_get_their_owner_s_key(plain, store):
+    for id in "ab":
+        plain.queue("q").add(id * 2_000, id=id, owner="ann", group="g")
+    _init(store)
+    _move(store)
+    queue = store.queue("q")
+    queue.add(id="c", owner="ann", group="g")
+    assert [job.id for job in queue.jobs(owner="ann")] == ["a", "b", "c"]
+    store.forget("ann")
+    rows = queue._async._rows
+    assert [rows.elements(row.key) for row in store.range(*rows.span()).kvs] == [("workers", "limits")]
+
+
 def test_a_value_that_arrives_while_an_empty_store_gets_its_keys_stays_readable(plain, store, monkeypatch):
     is_empty = store._async.encryption.is_empty
 

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
+import sys
 from collections.abc import Iterator
 from datetime import timedelta
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -118,3 +122,41 @@ def test_only_tasks_are_called_and_mistakes_are_named(store: raftstate.Client) -
     for option, says in (("--queue=mail", "has the QUEUES"), ("--backend=other", "must have the BACKEND")):
         with pytest.raises(CommandError, match=says):
             call_command("raftstate_worker", option)
+
+
+SITE = """
+INSTALLED_APPS = ["raftstate.integrations.django_queue"]
+RAFTSTATE = {"URL": "embedded:state", "TIMEOUT": 60}
+TASKS = {"default": {"BACKEND": "raftstate.integrations.django_queue.RaftBackend"}}
+SECRET_KEY = "for tests"
+"""
+SHOP = """
+import os
+from raftstate.integrations.django_queue import base, signals
+
+@base.task
+def work(code):
+    return os._exit(code) if code else "fine"
+
+def tell(task_result, **_):
+    print(task_result.args, task_result.status, flush=True)
+
+signals.task_finished.connect(tell)
+"""
+MANAGE = """
+import django, django.core.management
+django.setup()
+import shop
+shop.work.enqueue(7), shop.work.enqueue(0)
+django.core.management.call_command("raftstate_worker", "--processes=1", "--until-empty", "--ttl=60")
+"""
+
+
+@pytest.mark.gate
+@pytest.mark.processes
+def test_tasks_run_in_processes_and_a_crash_is_signalled(tmp_path: Path) -> None:
+    (tmp_path / "my_site.py").write_text(SITE)
+    (tmp_path / "shop.py").write_text(SHOP)
+    environment = os.environ | {"DJANGO_SETTINGS_MODULE": "my_site"}
+    told = subprocess.check_output([sys.executable, "-c", MANAGE], cwd=tmp_path, env=environment, text=True)
+    assert told.splitlines() == ["[7] FAILED", "[0] SUCCESSFUL"]

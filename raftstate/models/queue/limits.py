@@ -8,6 +8,7 @@ A `rate` has one row with the recent starts, which each claim compares and write
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Iterator
 from itertools import count, islice
@@ -16,6 +17,7 @@ from typing import TYPE_CHECKING
 import msgspec
 from msgspec.structs import replace
 
+from raftstate.errors import DataLossError
 from raftstate.models.base.change import Change, unmoved
 from raftstate.models.base.records import now_ms
 from raftstate.models.base.scan import scan
@@ -28,7 +30,9 @@ from raftstate.protocol.operations import Put
 if TYPE_CHECKING:
     from raftstate.models.queue.rows import JobRows
 
-_BUCKETS = 50
+log = logging.getLogger("raftstate.queue")
+
+_BUCKETS = 100
 """Starts within this part of a period share an entry, so the row is small for any rate."""
 _MARGIN = 1.02
 """A function begins a moment after its claim, so a start counts for a little more than a period."""
@@ -63,7 +67,11 @@ def takes_turns(limits: QueueLimits) -> bool:
 
 def starts_in(row: Row | None) -> Starts:
     """Return the starts in a rate's row that still count."""
-    stored: Starts = [] if row is None else decode_row(row.value, Starts, "the starts of a queue")
+    try:
+        stored: Starts = [] if row is None else decode_row(row.value, Starts, "the starts of a queue")
+    except DataLossError as error:
+        log.error("a rate begins to count anew: %s", error)
+        return []
     now = now_ms()
     return [each for each in stored if each[0] > now]
 

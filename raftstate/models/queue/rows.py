@@ -127,8 +127,17 @@ class JobRows(Records[JobRecord]):
         key = self.limits_key
         page = await self.store.range(key, key + b"\x00", limit=1, skip_count=True, timeout=timeout)
         row = page.kvs[0] if page.kvs else None
+        # Answers to concurrent reads can overtake each other. But `together` has no real revisions.
         if page.revision >= self._limits_read_at or self.store.outside is not self.store:
-            self.limits = NO_LIMITS if row is None else decode_row(row.value, QueueLimits, "a queue's limits")
+            try:
+                self.limits = (
+                    NO_LIMITS if row is None else decode_row(row.value, QueueLimits, "a queue's limits")
+                )
+            except DataLossError as error:
+                log.error(
+                    "queue %r counts as paused; resume it, and set its limits again: %s", self.name, error
+                )
+                self.limits = QueueLimits(paused=True)
             self.limits_revision, self._limits_read_at = row.mod_revision if row else 0, page.revision
             self.same_limits = Change((unmoved(key, row),))
         return self.limits
@@ -335,10 +344,14 @@ class JobRows(Records[JobRecord]):
         return cleared
 
     async def _clear_limits(self, timeout: float | None) -> None:
-        """Delete starts that no longer count, and the row of the limits if nothing needs it."""
+        """Delete claims and starts that no longer count, and the row of the limits if nothing needs it."""
         limits, same = await self.read_limits(timeout), self.same_limits
         if not self.limits_revision:
             return
+        for name in ("slot", "restricted with"):  # a program of an earlier release may have ended their jobs
+            held = [row async for row in scan(self.store, *self.span(name), keys_only=True, timeout=timeout)]
+            if len(await self.of(held, timeout=timeout)) < len(held):
+                await self.repair(row.key for row in held)
         are_left = False
         async for row in scan(self.store, *self.span("starts"), timeout=timeout):
             delete = Change((unmoved(row.key, row),), (Delete(row.key),))

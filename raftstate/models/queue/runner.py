@@ -14,7 +14,7 @@ import asyncio
 import os
 import socket
 from collections import Counter
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -43,7 +43,8 @@ from raftstate.models.queue.finder import JobFinder
 from raftstate.models.queue.job import AsyncJob, Rules
 from raftstate.models.queue.limits import admit, is_counted
 from raftstate.models.queue.pool import Pool
-from raftstate.models.queue.record import ENDED, JobRecord, lists_of
+from raftstate.models.queue.record import JobRecord, lists_of
+from raftstate.models.queue.recorder import Recorder
 from raftstate.models.queue.rows import RUNNING, JobRows, log
 from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Put
@@ -78,6 +79,13 @@ class _Attempt:
             self.task.cancel()
 
 
+def _stop_unless_among(tries: Iterable[_Attempt], claims: list[Row]) -> None:
+    tokens = {row.mod_revision for row in claims}
+    for each in tries:
+        if each.job.token not in tokens:
+            each.stop()
+
+
 class JobRunner:
     """Works on a queue until it is ended, or its lease is.
 
@@ -92,6 +100,7 @@ class JobRunner:
         self._rows = rows
         self._rules = rules
         self._pool = pool
+        self._recorder = Recorder(rows, rules, pool)
         self._name = f"process {os.getpid()} on {socket.gethostname()}"
         self._refusals: Counter[tuple[str, int]] = Counter()
         """How often the claim of a job was refused, by its id and revision."""
@@ -320,10 +329,8 @@ class JobRunner:
             return False
         return True
 
-    async def _stop_if_taken(self, each: _Attempt) -> None:
-        job = await self._rows.stored(each.job.id)
-        if job is None or job.revision != each.job.token:
-            each.stop()
+    async def _stop_if_taken(self, *tries: _Attempt) -> None:
+        _stop_unless_among(tries, await self._claims(self._id))
 
     async def _move_while_alive(self, old: JobRecord, new: JobRecord, beside: Change) -> int:
         """Take a job or give it back, unless this worker's lease has ended. Return the revision, or 0."""
@@ -361,7 +368,7 @@ class JobRunner:
 
         async def record_late(result: bytes) -> None:
             if not limit.expired() and not each.job._knows_of_stop:
-                await self._retrying(partial(self._record_late, job, result, each.job._data))
+                await self._retrying(partial(self._recorder.record_late, job, result, each.job._data))
 
         try:
             with suppress(TimeoutError):
@@ -382,39 +389,7 @@ class JobRunner:
             self._only_to_record.add(job.id)
             self._try_ended.set()
         # Nobody else takes the job of a worker that is alive.
-        await self._retrying(partial(self._record, job, after, each.job._data))
-
-    async def _record(self, job: JobRecord, after: JobRecord, data: bytes) -> None:
-        rows = self._rows
-        try:
-            is_recorded = await rows.move(job, after)
-        except InvalidArgumentError as error:  # too large for the store
-            after = outcomes.after(
-                self._rules, job, Failure(f"its end can't be stored: {error}", is_final=True)
-            )
-            outcomes.log_failure(self._rules, after)
-            is_recorded = await rows.move(job, after)
-        if not is_recorded:
-            now = await rows.stored(job.id)
-            # An earlier write may have lost only its answer.
-            is_recorded = now is not None and replace(now, revision=after.revision) == after
-        if is_recorded:
-            await self._tell_end(after, data)
-        elif after.status == "done":
-            await self._record_late(job, after.result, data)
-
-    async def _record_late(self, job: JobRecord, result: bytes, data: bytes) -> None:
-        """Record the result of a try whose lease was lost, if it still counts."""
-        rows = self._rows
-        while (now := await rows.stored(job.id)) is not None and outcomes.counts_late(job, now, rows.limits):
-            done = outcomes.done_late(self._rules, job, now, result)
-            if await rows.move(now, done, rows.taken_from_worker(now)):
-                await self._tell_end(done, data)
-                return
-
-    async def _tell_end(self, job: JobRecord, data: bytes) -> None:
-        if job.status in ENDED and self._pool.has_on_end:
-            await self._pool.tell_end(AsyncJob(self._rows, self._rules, job, data), self._rules.timeout_s)
+        await self._retrying(partial(self._recorder.record, job, after, each.job._data))
 
     # ---- in the background
 
@@ -443,10 +418,7 @@ class JobRunner:
             await self._read_limits()
         running = await self._claims()
         # Look at each claim itself: one that came after these reads is not in them.
-        claims = {row.mod_revision for row in running if rows.elements(row.key)[1] == self._id}
-        for each in tries:
-            if each.job.token not in claims:
-                each.stop()
+        _stop_unless_among(tries, [row for row in running if rows.elements(row.key)[1] == self._id])
         of_dead = [row for row in running if rows.elements(row.key)[1] not in workers]
         orphans = await rows.of(of_dead)
         await asyncio.gather(*map(self._put_back, orphans))
@@ -462,13 +434,13 @@ class JobRunner:
             if await rows.move(job, after):  # all workers try
                 outcomes.log_failure(self._rules, after)
                 if after.status == "dead" and self._pool.has_on_end and (data := await rows.data_of(job)):
-                    self._pool.in_background(self._tell_end(after, data))
+                    self._pool.in_background(self._recorder.tell_end(after, data))
 
     async def _stop_forgotten(self) -> None:
         while True:
             await asyncio.sleep(_FORGOTTEN_S)
-            owned = [each for each in self._tries.values() if each.job._record.owner_key_id]
-            await asyncio.gather(*map(self._stop_if_taken, owned))
+            if owned := [each for each in self._tries.values() if each.job._record.owner_key_id]:
+                await self._stop_if_taken(*owned)
 
     async def _monitor_lease(self, taking: asyncio.Task[None]) -> None:
         """Stop the runner as soon as the lease may have ended, because it is not renewed after that.
@@ -486,13 +458,6 @@ class JobRunner:
         raise error
 
     async def _clear_expired(self) -> None:
-        """Delete expired jobs, and the rows of claims that a program of an earlier release has ended."""
-        rows = self._rows
         while True:
-            await rows.clear()
-            if rows.limits_revision:
-                for name in ("slot", "restricted with"):
-                    held = [row async for row in scan(rows.store, *rows.span(name), keys_only=True)]
-                    if len(await rows.of(held)) < len(held):
-                        await rows.repair(row.key for row in held)
+            await self._rows.clear()
             await asyncio.sleep(self._ttl_s)

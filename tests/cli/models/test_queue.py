@@ -98,3 +98,19 @@ def test_mistakes_are_named(run: Run) -> None:
     ):
         result = run("queue", *arguments)
         assert (result.code, says in result.err) == (code, True), result
+
+
+@pytest.mark.gate
+@pytest.mark.usefixtures("_worked")
+def test_limits_pauses_and_changes_in_bulk(run: Run) -> None:
+    assert run("queue", "limits", "send", "--limit", 3, "--rate", "10/60").code == 0
+    assert run("queue", "pause", "send").code == 0
+    [limits] = lines(run, "limits", "send", "--fair")
+    assert (limits["limit"], limits["rate"], limits["fair"], limits["paused"]) == (3, [10, 60], True, True)
+    assert run("queue", "resume", "send").code == 0
+    assert not any(lines(run, "limits", "send", "--clear")[0].values())
+    assert run("queue", "limits", "send", "--rate", "often").code == 2
+    assert [job["id"] for job in lines(run, "show", "send", "--status", "delayed")] == ["later"]
+    assert lines(run, "wake", "send", "later") == [{"woken": ["later"]}]
+    assert lines(run, "cancel", "send", "--status", "waiting") == [{"count": 1}]
+    assert [each["outcome"] for each in lines(run, "show", "send", "bad")[0]["attempts"]] == ["failed"]

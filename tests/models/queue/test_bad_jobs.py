@@ -14,7 +14,7 @@ from msgspec.structs import replace
 import raftstate
 from raftstate.models import AsyncJob, Job
 from raftstate.models.queue import outcomes
-from raftstate.models.queue.runner import JobRunner
+from raftstate.models.queue.recorder import Recorder
 from tests.models.queue import queues
 from tests.models.queue.queues import Clock, echo
 from tests.models.queue.test_queue import order_of
@@ -81,9 +81,7 @@ async def test_a_late_result_counts_unless_the_job_has_moved_on(
             await job.retry()
         if since == "failure":
             await queue._rows.move(second, outcomes.after(queue._rules, second, outcomes.Failure("no")))
-        await JobRunner(queue._rows, queue._rules, queue.worker(echo)._pool, 1)._record_late(
-            mine, b"\x01", b""
-        )
+        await Recorder(queue._rows, queue._rules, queue.worker(echo)._pool).record_late(mine, b"\x01", b"")
         await job.refresh()
     assert (job.status == "done") == (since == "nothing")
 
