@@ -86,10 +86,11 @@ coverage: $(VENV)/.dev  ## Show that the tests of the core reach every branch of
 	  --ignore tests/server/raft/test_random_schedules.py --ignore tests/proofs/transcripts/test_transcripts.py
 	@$(BIN)/coverage report
 
-chaos: $(VENV)/.dev  ## Cut off, kill and pause real nodes under load, for some four minutes; the reports are in out/.
+chaos: $(VENV)/.dev  ## Cut off, kill and pause real nodes under load, for some five minutes; the reports are in out/.
 	@$(PY) -m chaos run split-brain --seconds 60 --out out/split-brain
 	@$(PY) -m chaos run everything --seconds 60 --out out/everything
 	@$(PY) -m chaos run folder --seconds 30 --out out/folder
+	@$(PY) -m chaos run models --seconds 30 --out out/models
 
 # An older pip would install pysyncobj without the checksums of its files, which a test compares.
 $(VENV)/.peers: $(VENV)/.dev

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import html
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
+from typing import Protocol
 
 import msgspec
 
@@ -13,10 +14,11 @@ from chaos.folder.play import play
 from chaos.folder.verdict import Verdict, judge
 
 HELP = "kill one of eight processes that share a folder, every second"
+WORDS = {True: "VALID", False: "NOT VALID", None: "UNKNOWN"}
 _PAGE = """<!doctype html>
-<html lang="en"><meta charset="utf-8"><title>raftstate chaos: folder</title>
-<h1>Eight processes on one folder</h1>
-<p><code>python -m chaos run folder --seed {seed} --seconds {seconds:g}</code></p>
+<html lang="en"><meta charset="utf-8"><title>raftstate chaos: {scenario}</title>
+<h1>{title}</h1>
+<p><code>python -m chaos run {scenario} --seed {seed} --seconds {seconds:g}</code></p>
 <pre>{summary}</pre>
 <p><a href="verdict.json">verdict.json</a>, <a href="notes.jsonl">notes.jsonl</a></p>
 </html>
@@ -28,18 +30,37 @@ def run(out: Path, *, seed: int, seconds: float, tell: Callable[[str], None]) ->
     with tempfile.TemporaryDirectory(prefix="raftstate-chaos-") as folder:
         found = play(Path(folder), seed=seed, seconds=seconds, tell=tell)
     verdict = judge(found)
+    return write_results(
+        out, "Eight processes on one folder", seconds, verdict, found.notes, summary(verdict)
+    )
+
+
+class Judged(Protocol):
+    """What the verdicts of the scenarios with notes have in common."""
+
+    scenario: str
+    seed: int
+    valid: bool | None
+
+
+def write_results(
+    out: Path, title: str, seconds: float, verdict: Judged, notes: Sequence[object], text: str
+) -> int:
+    """Write a verdict, its notes and a page with its `text` to the folder `out`. Return the exit code."""
     (out / "verdict.json").write_bytes(msgspec.json.format(msgspec.json.encode(verdict)) + b"\n")
-    (out / "notes.jsonl").write_bytes(msgspec.json.Encoder().encode_lines(found.notes))
-    page = _PAGE.format(seed=seed, seconds=seconds, summary=html.escape(summary(verdict)))
+    (out / "notes.jsonl").write_bytes(msgspec.json.Encoder().encode_lines(notes))
+    page = _PAGE.format(
+        scenario=verdict.scenario, title=title, seed=verdict.seed, seconds=seconds, summary=html.escape(text)
+    )
     (out / "report.html").write_text(page, encoding="utf-8")
-    print(summary(verdict))
+    print(text)
     print(f"report: {out / 'report.html'}")
     return {True: 0, False: 1, None: 2}[verdict.valid]
 
 
 def summary(verdict: Verdict) -> str:
     """Return the verdict as a few lines of text."""
-    word = {True: "VALID", False: "NOT VALID", None: "UNKNOWN"}[verdict.valid]
+    word = WORDS[verdict.valid]
     waits = verdict.unavailable_ms
     lines = [
         f"{word}: {verdict.acknowledged:,} acknowledged writes, {verdict.lost} lost,"

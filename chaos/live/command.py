@@ -22,6 +22,7 @@ from chaos.live.released import released_command
 from chaos.live.report import render
 from chaos.live.scenarios import SCENARIOS, Scenario
 from chaos.live.verdict import Run, Verdict, judge
+from chaos.models import command as models
 from cluster.docker import DockerNodes
 from cluster.image import build
 from cluster.interface import Cluster
@@ -36,8 +37,12 @@ hour.
 """
 HELP = "run real nodes under faults, and judge what their clients saw; exit 0: valid, 1: not, 2: unknown"
 LIST_HELP = "list the scenarios"
-ABOUT = {name: scenario.help for name, scenario in SCENARIOS.items()} | {"folder": shared_folder.HELP}
-"""All scenarios. `folder` has no cluster, so it has a load and a verdict of its own."""
+_WITH_NOTES = {"folder": shared_folder, "models": models}
+"""These scenarios have a store, a load and a verdict of their own."""
+ABOUT: dict[str, str] = {name: each.help for name, each in SCENARIOS.items()} | {
+    name: each.HELP for name, each in _WITH_NOTES.items()
+}
+"""All scenarios."""
 
 
 def add_list_arguments(parser: argparse.ArgumentParser) -> None:
@@ -78,16 +83,18 @@ def _why_no_ledger(file: Path | None) -> str:
     return ""
 
 
-def _why_not_on_a_folder(options: argparse.Namespace) -> str:
+def _why_not_with_notes(options: argparse.Namespace) -> str:
     for_clusters = options.ledger or options.cluster != "local" or options.nodes != NODES_DEFAULT
     if options.scenario == "folder" and for_clusters:
         return "the scenario folder has no cluster: leave out --cluster, --nodes and --ledger"
+    if options.scenario == "models" and for_clusters:
+        return "the scenario models runs three local nodes: leave out --cluster, --nodes and --ledger"
     return ""
 
 
 def run(options: argparse.Namespace) -> int:
     """Run a scenario, judge it, and write the report. Return the exit code."""
-    wrong = _why_not_on_a_folder(options) or why_not_written(options.ledger) or _why_no_ledger(options.ledger)
+    wrong = _why_not_with_notes(options) or why_not_written(options.ledger) or _why_no_ledger(options.ledger)
     if options.seconds > SECONDS_MAX:
         wrong = f"--seconds: at most {SECONDS_MAX}, because nodes only keep their history for an hour"
     if wrong:
@@ -97,8 +104,8 @@ def run(options: argparse.Namespace) -> int:
     seed = secrets.randbelow(1_000_000) if options.seed is None else options.seed
     print(f"{options.scenario}, seed {seed}", flush=True)
     options.out.mkdir(parents=True, exist_ok=True)
-    if options.scenario == "folder":
-        return shared_folder.run(options.out, seed=seed, seconds=options.seconds, tell=_tell)
+    if (own := _WITH_NOTES.get(options.scenario)) is not None:
+        return int(own.run(options.out, seed=seed, seconds=options.seconds, tell=_tell))
     try:
         with tempfile.TemporaryDirectory(prefix="raftstate-chaos-") as folder:
             cluster = _make_cluster(Path(folder), SCENARIOS[options.scenario], options)

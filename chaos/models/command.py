@@ -1,0 +1,35 @@
+"""Runs the scenario for `python -m chaos run`, and writes its results."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Callable
+from pathlib import Path
+
+from chaos.folder.command import WORDS, write_results
+from chaos.models.play import play
+from chaos.models.verdict import Verdict, judge
+
+HELP = "kill leaders and programs that run jobs, chats, sessions and forgets on an encrypted store"
+
+
+def run(out: Path, *, seed: int, seconds: float, tell: Callable[[str], None]) -> int:
+    """Run and judge the scenario, and write the results to the folder `out`. Return the exit code."""
+    with tempfile.TemporaryDirectory(prefix="raftstate-chaos-") as folder:
+        found = play(Path(folder), seed=seed, seconds=seconds, tell=tell)
+    verdict = judge(found)
+    return write_results(out, "The models under kills", seconds, verdict, found.notes, summary(verdict))
+
+
+def summary(verdict: Verdict) -> str:
+    """Return the verdict as a few lines of text."""
+    lines = [
+        f"{WORDS[verdict.valid]}: {verdict.acknowledged:,} acknowledged logins, questions and forgets,"
+        f" {verdict.lost} lost, {verdict.duplicated} duplicated, {verdict.violations} violations,"
+        f" {verdict.errors} errors",
+        *verdict.reasons,
+        "faults: " + ", ".join(f"{count['installed']} x {kind}" for kind, count in verdict.faults.items()),
+        f"{verdict.jobs:,} jobs are kept; {verdict.jobs_repeated} of them took more than one try",
+        f"{verdict.forgotten:,} people were forgotten",
+    ]
+    return "\n  ".join(lines)

@@ -1,0 +1,97 @@
+"""Runs the members on three nodes, kills both, and reads the store at the end."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import random
+import subprocess
+import sys
+import time
+from collections import Counter
+from collections.abc import Callable
+from pathlib import Path
+
+import msgspec
+
+import raftstate
+from chaos.live.released import ROOT
+from chaos.models.member import KEYS, TIMEOUT_S, TTL_S, Member, Note
+from chaos.models.verdict import Person, Run, StoredJob
+from raftstate.supervisor import LocalCluster
+
+MEMBERS = 4
+_PAUSE_S = 2.0
+
+
+def play(folder: Path, *, seed: int, seconds: float, tell: Callable[[str], None]) -> Run:
+    """Kill a member or the leader every two seconds, in turns, and replace it."""
+    draw, numbers, run = random.Random(seed), itertools.count(), Run(seed, Counter())
+    members: list[subprocess.Popen[bytes]] = []
+
+    def start() -> None:
+        number = str(next(numbers))
+        arguments = cluster.url, number, str(seed), str(folder / f"{number}.jsonl")
+        with (folder / "members.log").open("ab") as log:
+            command = [sys.executable, "-m", "chaos.models.member", *arguments]
+            members.append(subprocess.Popen(command, stdin=subprocess.PIPE, stderr=log, cwd=ROOT))
+
+    def end(member: subprocess.Popen[bytes], expected: int) -> None:
+        member.communicate(timeout=4 * TIMEOUT_S)
+        members.remove(member)
+        if member.returncode != expected:
+            last = (folder / "members.log").read_text(errors="replace").strip().splitlines()[-1:]
+            run.errors.append(f"a member ended with exit code {member.returncode}: {''.join(last)}")
+
+    with LocalCluster(folder / "nodes", port=0) as cluster:
+        try:
+            for _ in range(MEMBERS):
+                start()
+            end_s = time.monotonic() + seconds
+            for fault in itertools.cycle(("kill a member", "kill the leader")):
+                time.sleep(_PAUSE_S)
+                if time.monotonic() > end_s:
+                    break
+                if fault == "kill a member":
+                    (victim := draw.choice(members)).kill()
+                    end(victim, -9)
+                    start()
+                else:
+                    cluster.kill(leader := cluster.wait_for_leader())
+                    cluster.restart(leader)
+                run.faults[fault] += 1
+                tell(fault)
+            while members:
+                end(members[0], 0)
+        finally:
+            for member in members:
+                member.kill()
+                member.communicate()
+        try:
+            asyncio.run(_read_store(cluster.url, folder, run))
+        except (raftstate.RaftstateError, TimeoutError) as error:
+            run.errors.append(f"working off the jobs, and reading the store: {error!r}")
+    return run
+
+
+def _notes(folder: Path) -> list[Note]:
+    # The part after the last newline is empty, or was being written at a kill.
+    lines = (line for file in folder.glob("*.jsonl") for line in file.read_bytes().split(b"\n")[:-1])
+    return [msgspec.json.decode(line, type=Note) for line in lines]
+
+
+async def _read_store(url: str, folder: Path, run: Run) -> None:
+    async with raftstate.connect_async(url, timeout=TIMEOUT_S, keys=KEYS) as store:
+        with (folder / "last.jsonl").open("ab", buffering=0) as notes:
+            last = Member(store, notes, "last")
+            async with asyncio.timeout(4 * TIMEOUT_S):
+                await last.queue.work(last.answer, ttl=TTL_S, until_empty=True)
+        run.notes = _notes(folder)
+        for name in {note.person for note in run.notes}:
+            messages = await store.conversation(name).messages()
+            jobs = [
+                StoredJob(job.data, await job.result() if job.status == "done" else None, job.tries)
+                async for job in last.queue.jobs(owner=name)
+            ]
+            sessions = [str(session.get("name")) async for session in store.sessions(owner=name)]
+            run.stored[name] = Person([str(each.content) for each in messages], jobs, sessions)
