@@ -66,7 +66,8 @@ def failure_of(error: BaseException) -> Failure:
     except InvalidArgumentError:
         arguments = b""
     is_small = len(arguments) <= _ARGUMENTS_BYTES_MAX
-    return Failure(text, trace, kind.__module__, kind.__qualname__, arguments if is_small else b"")
+    module = "__main__" if kind.__module__ == "__mp_main__" else kind.__module__  # its name in a child
+    return Failure(text, trace, module, kind.__qualname__, arguments if is_small else b"")
 
 
 def _from_the_function(trace: TracebackType | None) -> TracebackType | None:

@@ -39,6 +39,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Iterable, Sequence
 from datetime import UTC, datetime
+from functools import lru_cache
 from typing import Literal
 
 import msgspec
@@ -50,7 +51,7 @@ from raftstate.models.base.middleware import send
 from raftstate.models.base.records import Records, id_component, now_ms
 from raftstate.models.base.scan import PART_KEYS, scan
 from raftstate.models.base.store import Row, Store
-from raftstate.models.base.tuples import Element
+from raftstate.models.base.tuples import Element, pack
 from raftstate.models.codec.codec import decode_row
 from raftstate.models.queue import cron
 from raftstate.models.queue.limits import NO_LIMITS, QueueLimits, starts_in
@@ -71,6 +72,7 @@ INLINE_BYTES_MAX = 1_000
 JOBS_AT_ONCE = 25
 """Jobs that are changed in one transaction. Each takes up to four operations, and an etcd allows 120."""
 _COPIED = (*WAITING, "restricted by key")
+_packed = lru_cache(maxsize=256)(pack)
 
 
 class JobRows(Records[JobRecord]):
@@ -86,6 +88,10 @@ class JobRows(Records[JobRecord]):
         self.limits_revision = 0
         self.same_limits = Change((unmoved(self.limits_key, None),))
         self._limits_read_at = 0
+
+    def key(self, *elements: Element) -> bytes:
+        """See `Records.key`. Each step of a job names the same few lists, so their prefixes are cached."""
+        return self._place + _packed(elements[:2]) + pack(elements[2:])
 
     def key_in(self, id: str, *elements: Element) -> bytes:
         """Return the key of a row that belongs to a job."""
@@ -108,7 +114,8 @@ class JobRows(Records[JobRecord]):
 
     def change(self, old: JobRecord | None, new: JobRecord | None) -> Change:
         """See `Records.change`."""
-        return super().change(old, new).owned_by(new.sealed_for if new else None)
+        change = super().change(old, new)
+        return change.owned_by(new.sealed_for) if new is not None and new.owner_key_id else change
 
     async def commit(self, change: Change, timeout: float | None = None) -> int:
         """Apply a change, and return its revision; 0: it was refused, or its job's owner is forgotten."""
@@ -352,6 +359,8 @@ class JobRows(Records[JobRecord]):
             held = [row async for row in scan(self.store, *self.span(name), keys_only=True, timeout=timeout)]
             if len(await self.of(held, timeout=timeout)) < len(held):
                 await self.repair(row.key for row in held)
+        if not (await self.page(*self.span("restricted", "now"), 1)).kvs:  # then these are stale, or new
+            await self.repair(row.key for row in (await self.page(*self.span("restricted by key"), 100)).kvs)
         are_left = False
         async for row in scan(self.store, *self.span("starts"), timeout=timeout):
             delete = Change((unmoved(row.key, row),), (Delete(row.key),))

@@ -130,12 +130,13 @@ class JobRunner:
         await self._lease.__aenter__()
         self._id = self._lease.id
         self._key = self._rows.key("workers", self._id)
+        self._is_alive = where(self._key).exists()
         self._finder = JobFinder(self._rows, self._id)
         self._pool.on_change = self._wake
         await self._sign()
         await self._read_limits()
         self._taking = self._spawn(self._retrying(lambda: self._take_jobs(until_empty)))
-        for work in (self._follow_workers, self._clear_expired, self._stop_forgotten):
+        for work in (self._follow_workers, self._tidy_up, self._stop_forgotten):
             self._spawn(self._retrying(work))
         self._spawn(self._monitor_lease(self._taking))
 
@@ -334,7 +335,7 @@ class JobRunner:
 
     async def _move_while_alive(self, old: JobRecord, new: JobRecord, beside: Change) -> int:
         """Take a job or give it back, unless this worker's lease has ended. Return the revision, or 0."""
-        alive = Change((where(self._key).exists(), *beside.compares), beside.operations)
+        alive = Change((self._is_alive, *beside.compares), beside.operations)
         return await self._rows.commit(self._rows.change(old, new) + alive)
 
     def _forget(self, id: str) -> None:
@@ -457,7 +458,8 @@ class JobRunner:
         await self._retrying(self._requeue_all)
         raise error
 
-    async def _clear_expired(self) -> None:
+    async def _tidy_up(self) -> None:
         while True:
             await self._rows.clear()
             await asyncio.sleep(self._ttl_s)
+            await self._check_workers()  # a restore brings claims of dead workers back, and tells nobody

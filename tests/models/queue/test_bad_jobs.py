@@ -13,7 +13,9 @@ from msgspec.structs import replace
 
 import raftstate
 from raftstate.models import AsyncJob, Job
+from raftstate.models.base.change import Change
 from raftstate.models.queue import outcomes
+from raftstate.models.queue.record import JobRecord
 from raftstate.models.queue.recorder import Recorder
 from tests.models.queue import queues
 from tests.models.queue.queues import Clock, echo
@@ -137,6 +139,34 @@ async def test_no_row_ends_a_worker(
         assert sum(says in message for message in caplog.messages) == 1
     with pytest.raises(raftstate.InvalidArgumentError, match="the job's id has 50,001 characters"):
         await queue.add(id="x" * 50_001)
+
+
+async def test_a_worker_that_can_t_claim_a_job_says_so_and_goes_on(
+    store: raftstate.AsyncClient, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    queue, refused = store.queue("q"), []
+    await queue.add(id="refused")
+    job, commit = await queue.add(), queue._rows.commit
+
+    async def refuse(change: Change, timeout: float | None = None) -> int:
+        if any(b"refused" in each.key for each in change.operations):
+            refused.append(change)
+            return 0
+        return await commit(change, timeout)
+
+    monkeypatch.setattr(queue._rows, "commit", refuse)
+    async with queue.worker(echo, tasks=1):
+        await job.result()
+    assert (len(refused), "can't take job 'refused'" in caplog.text) == (5, True)
+
+
+async def test_a_claim_that_a_restore_has_brought_back_is_taken_over(store: raftstate.AsyncClient) -> None:
+    queue = store.queue("q")
+    async with queue.worker(echo, ttl=0.05):  # the fixture's leases last longer
+        await (await queue.add()).result()
+        restored = JobRecord("a", status="running", data=b"\x01", worker=77, tries=1)
+        await queue._rows.commit(queue._rows.change(None, restored))
+        assert await (await queue.job("a")).result() == 1
 
 
 def test_threads_have_a_bound_and_hooks(tmp_path: Path) -> None:
