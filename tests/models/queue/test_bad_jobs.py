@@ -34,7 +34,11 @@ async def test_only_a_death_that_is_a_job_s_own_uses_up_its_tries(store: raftsta
     queue = store.queue("q", retries=1)
     poison, healthy = await queue.add(id="poison"), await queue.add(id="healthy")
 
+    both = asyncio.Barrier(2)
+
     async def run(job: AsyncJob) -> None:
+        if job._record.is_shared:
+            await both.wait()
         if job.id == "poison":
             await end_leases(store)
         if job.id == "poison" or job._record.is_shared:
@@ -104,6 +108,7 @@ async def test_sys_exit_fails_its_job_unless_a_signal_s_handler_has_called_it(
         signal.signal(signal.SIGUSR1, before)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("limit", [None, 2])
 async def test_jobs_run_in_order_after_their_rows_were_written_again(
     store: raftstate.AsyncClient, clock: Clock, limit: int | None
@@ -196,6 +201,8 @@ def test_threads_have_a_bound_and_hooks(tmp_path: Path) -> None:
 
 def test_a_thread_s_result_counts_after_its_lease_was_lost(tmp_path: Path) -> None:
     def run(job: Job) -> int:
+        if job.tries > 1:  # it has begun before the first result was recorded
+            return -job.result()
         client.lease(id=client.leases()[0].id).revoke()
         while job.status == "running":
             job.refresh()
