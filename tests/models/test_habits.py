@@ -92,6 +92,13 @@ MODELS = {
         lambda store, name, owner: store.delete_file(name, owner=owner),
         lambda store, **filters: (each.name for each in store.files(**filters)),
     ),
+    "queue": Model(
+        lambda store, name, owner, **keep: store.queue("q", **keep).add(SECRET, id=name, owner=owner),
+        lambda store, name, owner: store.queue("q").job(name).data,
+        lambda store, name, owner: store.queue("q").job(name).delete(),
+        lambda store, **filters: (each.id for each in store.queue("q").jobs(**filters)),
+        has_names=False,
+    ),
     "web_session": Model(
         write_session,
         session_of,
@@ -117,7 +124,12 @@ def url(tmp_path, monkeypatch):
 
 def test_each_model_is_here():
     folders = {path.parent.name for path in Path(raftstate.__file__).parent.glob("models/*/__init__.py")}
-    assert folders - {"base", "codec", "maintenance", "queue"} == MODELS.keys()
+    assert folders - {"base", "codec", "maintenance"} == MODELS.keys()
+
+
+def left_in(store):
+    """Return all keys but that of a queue's limits, which are nobody's."""
+    return [row.key for row in store.scan() if not row.key.endswith(b"limits\x00")]
 
 
 def next_millisecond():
@@ -186,7 +198,7 @@ def test_owners_that_were_named_in_clear_are_forgotten_after_a_move_to_encryptio
                 plain.forget("ann", plain=True)
             assert [*store.workflows(owner="ann")] == ["a", "fork"]
             store.forget("ann")
-            assert [row.key for row in store.scan()] == []
+            assert left_in(store) == []
 
 
 def test_forgetting_in_clear_leaves_no_row_and_says_what_stays(url, caplog):
@@ -194,7 +206,7 @@ def test_forgetting_in_clear_leaves_no_row_and_says_what_stays(url, caplog):
         for model in MODELS.values():
             model.write(store, "a", "ann")
         assert store.forget("ann", plain=True).rows == len(MODELS)
-        assert [row.key for row in store.scan()] == []
+        assert left_in(store) == []
     assert "its history and its backups still have them" in caplog.text
 
 

@@ -14,6 +14,7 @@ from raftstate.models.conversation.lists import conversations
 from raftstate.models.files.files import Files
 from raftstate.models.maintenance.upkeep import upkeep
 from raftstate.models.memory.memory import AsyncMemory
+from raftstate.models.queue.queue import AsyncQueue, queues
 from raftstate.models.web_session.rows import SessionRows
 from raftstate.models.workflow.expiry import WorkflowExpiry, owned_workflow
 from raftstate.models.workflow.lists import workflows
@@ -25,6 +26,18 @@ log = logging.getLogger("raftstate.models.forget")
 async def _sessions(store: Store, owner: str, timeout: float | None) -> int:
     rows = SessionRows(store, timeout)
     return sum([await rows.end(each.id) async for each in rows.living(owner)])
+
+
+async def _jobs(store: Store, owner: str, timeout: float | None) -> int:
+    count = 0
+    async for name in queues(store, timeout):
+        queue = AsyncQueue(
+            store, name, retries=0, wait=0, timeout=None, keep=0, keep_dead=0
+        )  # it runs no job
+        async for job in queue.jobs(owner=owner, timeout=timeout):
+            await job.delete(timeout=timeout)
+            count += 1
+    return count
 
 
 async def _workflows(store: Store, owner: str, timeout: float | None) -> int:
@@ -59,6 +72,7 @@ async def _memories(store: Store, owner: str, timeout: float | None) -> int:
 
 _MODELS: tuple[Callable[[Store, str, float | None], Awaitable[int]], ...] = (
     _sessions,  # first, so that the owner makes nothing new meanwhile
+    _jobs,
     _workflows,
     _agents,
     _conversations,

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, nullcontext
-from datetime import timedelta
+from datetime import datetime, timedelta
 from functools import partial
 from secrets import token_hex
 from typing import Any, get_args
@@ -19,6 +19,7 @@ from msgspec import structs
 
 from raftstate.errors import InvalidArgumentError, OutOfRangeError
 from raftstate.models.base.arguments import check_seconds, check_whole
+from raftstate.models.base.filters import Selection
 from raftstate.models.base.records import ID_BYTES_MAX, id_component, now_ms
 from raftstate.models.base.store import Store, load_keys
 from raftstate.models.base.tuples import pack, prefix_range, unpack
@@ -207,7 +208,14 @@ class AsyncQueue:
         return None if data is None else AsyncJob(self._rows, self._rules, record, data)
 
     def jobs(
-        self, *, status: Listed | None = None, owner: str | None = None, timeout: float | None = None
+        self,
+        *,
+        status: Listed | None = None,
+        owner: str | None = None,
+        since: datetime | None = None,
+        until: datetime | None = None,
+        newest_first: bool = False,
+        timeout: float | None = None,
     ) -> AsyncIterator[AsyncJob]:
         """Return the jobs, as an async iterator. It reads a hundred at a time.
 
@@ -216,13 +224,16 @@ class AsyncQueue:
         Args:
             status: only jobs with this status; None: all. "delayed": the waiting jobs that are not due yet.
             owner: only this owner's jobs, the oldest first.
+            since, until: only those that were added from `since` on, and before `until`.
+            newest_first: sort them by that time. This reads all of them first.
             timeout: seconds for each request to the store.
         """
         if status is not None:
             _check_status(status, get_args(Listed))
         if owner is not None:
             _check_name(owner, "owner")
-        return self._jobs(status, owner, timeout)
+        found = self._jobs(status, owner, timeout)
+        return Selection.of(since, until, newest_first).among((job, job.created_at) async for job in found)
 
     async def _jobs(
         self, status: Listed | None, owner: str | None, timeout: float | None

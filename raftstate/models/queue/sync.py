@@ -140,10 +140,20 @@ class Queue(SyncWrapper[AsyncQueue]):
         return None if found is None else Job(found, self._run)
 
     def jobs(
-        self, *, status: Listed | None = None, owner: str | None = None, timeout: float | None = None
+        self,
+        *,
+        status: Listed | None = None,
+        owner: str | None = None,
+        since: datetime | None = None,
+        until: datetime | None = None,
+        newest_first: bool = False,
+        timeout: float | None = None,
     ) -> Iterator[Job]:
         """Return the jobs, as an iterator; see `AsyncQueue.jobs`."""
-        jobs = SyncIterator(self._async.jobs(status=status, owner=owner, timeout=timeout), self._run)
+        found = self._async.jobs(
+            status=status, owner=owner, since=since, until=until, newest_first=newest_first, timeout=timeout
+        )
+        jobs = SyncIterator(found, self._run)
         return (Job(job, self._run) for job in jobs)
 
     def worker(
