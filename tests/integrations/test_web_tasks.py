@@ -160,3 +160,16 @@ def test_tasks_run_in_processes_and_a_crash_is_signalled(tmp_path: Path) -> None
     environment = os.environ | {"DJANGO_SETTINGS_MODULE": "my_site"}
     told = subprocess.check_output([sys.executable, "-c", MANAGE], cwd=tmp_path, env=environment, text=True)
     assert told.splitlines() == ["[7] FAILED", "[0] SUCCESSFUL"]
+
+
+@pytest.mark.usefixtures("store")
+def test_choices_and_lazy_or_rendered_texts_are_plain_arguments() -> None:
+    from django.db.models import TextChoices
+    from django.utils.functional import lazystr
+    from django.utils.safestring import SafeString
+
+    results = [
+        greet.enqueue(each) for each in (TextChoices("Name", "ann").ann, lazystr("ann"), SafeString("ann"))
+    ]
+    work()
+    assert [greet.get_result(each.id).return_value for each in results] == ["hello ann"] * 3

@@ -60,7 +60,8 @@ def token_from(given: str | None) -> Token:
     if told:
         return Token(_checked(told, TOKEN_VARIABLE))
     file = os.environ.get(FILE_VARIABLE, "")
-    token = Token(file=file and str(Path(file).absolute()))  # the program may change its directory
+    # The program may change its directory.
+    token = Token(file=file and str(Path(os.path.expanduser(file)).absolute()))
     token.read()
     return token
 

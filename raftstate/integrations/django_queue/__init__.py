@@ -25,6 +25,7 @@ from django.utils.module_loading import import_string
 import raftstate
 from raftstate.integrations.django_client import client
 from raftstate.models import Worker
+from raftstate.models.codec.subclasses import without_subclasses
 
 if django.VERSION >= (6, 0):
     from django.tasks import base, exceptions, signals
@@ -63,7 +64,7 @@ class RaftBackend(BaseTaskBackend):
     def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
         """See Django's `BaseTaskBackend`."""
         self.validate_task(task)
-        data = {"task": task.module_path, "args": normalize_json(args), "kwargs": normalize_json(kwargs)}
+        data = {"task": task.module_path, "args": _plain(args), "kwargs": _plain(kwargs)}
         job = self.queue(task.queue_name).add(
             data | {"run_after": task.run_after},
             id=f"{task.queue_name}:{token_hex(12)}",
@@ -97,7 +98,7 @@ class RaftBackend(BaseTaskBackend):
     def _run(self, result: Any) -> object:
         signals.task_started.send(type(self), task_result=result)
         context = [base.TaskContext(task_result=result)] if result.task.takes_context else []
-        return normalize_json(result.task.call(*context, *result.args, **result.kwargs))
+        return _plain(result.task.call(*context, *result.args, **result.kwargs))
 
     def _signal_finished(self, job: raftstate.Job) -> None:
         """Tell the end of a task as it was recorded. Django logs the errors of receivers."""
@@ -175,6 +176,11 @@ def _in_child(alias: str, method: str, job: raftstate.Job) -> object:
 
 def _close_connections() -> None:
     connections.close_all()
+
+
+def _plain(value: object) -> Any:
+    """Return a value as Django's own back ends store it. `normalize_json` leaves subclasses."""
+    return without_subclasses(normalize_json(without_subclasses(value)))
 
 
 def _with_value(result: Any, value: object) -> Any:

@@ -11,7 +11,9 @@ conversation. `questions` and `notes` have the other rows.
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable
+from datetime import timedelta
 from typing import Any
 
 import msgspec
@@ -31,12 +33,14 @@ from raftstate.models.codec import codec
 from raftstate.models.codec.codec import decode_row
 from raftstate.models.codec.datetimes import real_datetime
 from raftstate.models.conversation.answers import CLAIM_S, AsyncAnswer
-from raftstate.models.conversation.context import Context, estimate_tokens
+from raftstate.models.conversation.context import Context
 from raftstate.models.conversation.follow import follow
 from raftstate.models.conversation.index import ConversationIndex, Label, component
 from raftstate.models.conversation.messages import Message, Version, check_schema, message_of, versions_of
 from raftstate.models.conversation.notes import Summary
 from raftstate.models.conversation.questions import ConversationQuestions
+from raftstate.models.conversation.tokens import estimate_tokens
+from raftstate.protocol.limits import as_seconds
 from raftstate.protocol.operations import Put
 
 PAGE = 100
@@ -44,6 +48,8 @@ _EDITS_WITH_HEAD_MAX = 3
 """How often an edit tries to write the head and the index row, too. Each message moves them, so the edit of a
 busy conversation would be refused for ever.
 """
+
+log = logging.getLogger("raftstate.models.conversation")
 
 
 class AsyncConversation(ConversationQuestions):
@@ -136,7 +142,12 @@ class AsyncConversation(ConversationQuestions):
         return Version(real_datetime(self._now()), encoded, len(self._migrations or ()), by)
 
     def answer(
-        self, question: str, *, by: str | None = None, ttl: float = CLAIM_S, timeout: float | None = None
+        self,
+        question: str,
+        *,
+        by: str | None = None,
+        ttl: float | timedelta = CLAIM_S,
+        timeout: float | None = None,
     ) -> AsyncAnswer:
         """Answer a pending message part by part, so that followers see the answer grow.
 
@@ -158,7 +169,7 @@ class AsyncConversation(ConversationQuestions):
         """
         self._key_of_pending(question)
         self._version(None, by)
-        return AsyncAnswer(self, question, by, ttl, timeout)
+        return AsyncAnswer(self, question, by, as_seconds(ttl), timeout)
 
     def follow(self, *, after: str | int | None = None) -> AsyncFollower:
         """Return the conversation's messages, and then each change as it happens. It need not exist yet.
@@ -315,6 +326,8 @@ class AsyncConversation(ConversationQuestions):
         *,
         answers: str | list[str] | None = None,
         count: Callable[[Any], int] = estimate_tokens,
+        strict: bool = False,
+        as_items: bool = False,
         timeout: float | None = None,
     ) -> list[Any]:
         """Return the contents of the last messages that fit into a model's context, in order. System messages
@@ -330,11 +343,17 @@ class AsyncConversation(ConversationQuestions):
             answers: the pending messages that the model is to answer, as for `append`. Other pending messages
                 are left out, so that each gets one answer. None: all are in.
             count: returns the number of tokens in a message's content. The default is a quarter of its
-                characters, plus 1,600 for each image.
+                characters, plus 1,600 for an image, 2,000 for a sound or video, and 3,000 for a PDF's page.
+            strict: raise an error in place of the warning that no message fits.
+            as_items: return items of OpenAI's Responses API. That also happens if the messages show that they
+                are meant for it.
             timeout: seconds for each request to the store.
 
         Returns:
-            The contents. The list is empty if not even the last message fits.
+            The contents. If not even the last message fits, the list is empty, and a warning is logged.
+
+        Raises:
+            OutOfRangeError: with `strict`, not even the last message fits.
         """
         check_whole(max_tokens, "max_tokens", 0)
         asked = None if answers is None else {answers} if isinstance(answers, str) else {*answers}
@@ -351,11 +370,21 @@ class AsyncConversation(ConversationQuestions):
                     self._waiting(revision, timeout), self._notes(head).summary(head.length, timeout)
                 )
                 context = Context(
-                    self._log, head, waiting, asked, max_tokens, count, self._migrations, timeout
+                    self._log, head, waiting, asked, max_tokens, count, self._migrations, timeout, as_items
                 )
-                return await context.choose(summary)
+                chosen = await context.choose(summary)
+                break
             except (ConflictError, OutOfRangeError):
                 continue  # erased meanwhile
+        if not chosen:
+            problem = (
+                f"the context of {self._what} is empty: its last message does not fit into {max_tokens:,}"
+                " tokens with the system messages and its tool call, or says nothing. Allow more tokens"
+            )
+            if strict:
+                raise OutOfRangeError(problem, field="max_tokens")
+            log.warning("%s", problem)
+        return chosen
 
     async def fork(
         self,
@@ -423,17 +452,21 @@ class AsyncConversation(ConversationQuestions):
         Returns:
             The names of other conversations that still contain some of the messages.
         """
+        sharing = await self.delete(forks=forks, timeout=timeout)
+        # Erasing any key erases the history of all keys. Nobody writes this one.
+        await self._store.erase(pack(("conversation erased",)), timeout=timeout)
+        return sharing
+
+    async def delete(self, *, forks: bool = False, timeout: float | None = None) -> list[str]:
+        """Delete all messages as `erase` does, but leave the store's history, which has them for a while."""
+        await self._head(timeout)  # another owner's is refused
         while forks and (labels := await self._log.forks(timeout=timeout)):
             for name in _names(labels):
                 # This conversation records what is left to do. So a repeated call finishes it, even if the
                 # fork is no longer known.
                 await ConversationIndex(self._store, name).end(self._log, timeout)
-        await self._head(timeout)  # another owner's is refused
         await self._index.copy().end(None, timeout)
-        sharing = _names(await self._log.clean(timeout=timeout))
-        # Erasing any key erases the history of all keys. Nobody writes this one.
-        await self._store.erase(pack(("conversation erased",)), timeout=timeout)
-        return sharing
+        return _names(await self._log.clean(timeout=timeout))
 
     def _begin(self) -> tuple[Any, ...]:
         """Return the operations that add a new conversation to the lists."""

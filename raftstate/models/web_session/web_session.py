@@ -92,7 +92,8 @@ class AsyncWebSession(_Session):
     """A visitor's session: a dict that `async with` reads at its start, and saves at its end unless the block
     raises. `AsyncClient.session` makes it. Each request needs one of its own.
 
-    Keys are of type str, and values are whatever a checkpoint can hold.
+    Keys are stored as text. Values are whatever a checkpoint can hold; an enum, or a subclass of str, int,
+    dict or list, is stored as its plain value.
     """
 
     async def __aenter__(self) -> Self:
@@ -129,6 +130,10 @@ class AsyncWebSession(_Session):
         """
         return await self._request.end(self)
 
+    async def delete(self) -> bool:
+        """The same as `end`, under the name that all models have."""
+        return await self.end()
+
 
 class WebSession(_Session):
     """A session for threads; see `AsyncWebSession`. `Client.session` makes it."""
@@ -156,6 +161,10 @@ class WebSession(_Session):
     def end(self) -> bool:
         """Log out; see `AsyncWebSession.end`."""
         return self._run(self._request.end(self))
+
+    def delete(self) -> bool:
+        """The same as `end`, under the name that all models have."""
+        return self.end()
 
 
 def session(
