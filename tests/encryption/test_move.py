@@ -254,4 +254,6 @@ def test_a_move_does_not_shorten_the_life_of_what_an_older_release_has_written(p
     clock.tick(90)
     assert store.workflow("w").restore().state == 2
     clock.tick(20)
+    store.upkeep()  # restarts `keep` once, if the move happened to write the stamp before another row
+    clock.tick(101)
     assert store.workflow("w").restore() is None

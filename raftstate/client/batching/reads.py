@@ -176,6 +176,12 @@ class Reads:
                 too_old = _why_too_old(failure)
                 if too_old and if_stale == "fail":
                     raise DeadlineError(f"{address}: {too_old}", field="max_lag_ms") from failure
+                if (
+                    last is not None
+                    and left_s < LATE_S
+                    and failure.status is grpc.StatusCode.DEADLINE_EXCEEDED
+                ):
+                    raise _late(tracker, last, timeout_s) from last  # this attempt had no chance
                 last = failure
                 tracker.note_failure(address, failure.text)
                 if not too_old or if_stale == "forward":
