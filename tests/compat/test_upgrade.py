@@ -13,6 +13,7 @@ import pytest
 
 import raftstate
 from chaos.live.released import released_command
+from raftstate import supervisor
 from raftstate.client import Client
 from raftstate.encryption import managing, migration
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError, UnimplementedError
@@ -31,19 +32,26 @@ def versions(client: Client) -> set[int]:
 @pytest.mark.case(60)
 @pytest.mark.parametrize(("release", "version"), [("591387e", 3), ("316fe7e", 4), ("ec38c40", 5)])
 def test_new_features_work_only_after_the_last_node_is_upgraded(
-    tmp_path: Path, release: str, version: int
+    tmp_path: Path, release: str, version: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     try:
         released = released_command(tmp_path / "released", release)
     except FailedPreconditionError as error:
         pytest.skip(error.message)  # a copy without the git history
+    upgraded = SERVE_COMMAND
+    if release == "591387e":  # it refuses a file with this setting
+        write = supervisor.write_node_file
+        monkeypatch.setattr(
+            supervisor, "write_node_file", lambda *args, listen_streams, **named: write(*args, **named)
+        )
+        upgraded = ("env", "RAFTSTATE_LISTEN_STREAMS=127.0.0.1:0", *SERVE_COMMAND)
     cluster = LocalCluster(tmp_path / "cluster", command=released, port=0)
     with cluster, raftstate.connect(cluster.url, timeout=30) as client:
         client.put("k", b"old")
         wait_until(lambda: versions(client) == {version})  # a new cluster begins with an older one
         for name in ("n1", "n2"):
             cluster.kill(name)
-            cluster.restart(name, command=SERVE_COMMAND)
+            cluster.restart(name, command=upgraded)
             client.put("k", name.encode())
         assert versions(client) == {version}
         if version == 3:
@@ -64,7 +72,7 @@ def test_new_features_work_only_after_the_last_node_is_upgraded(
             with_keys.put("k", b"still in clear")
 
         cluster.kill("n3")
-        cluster.restart("n3", command=SERVE_COMMAND)
+        cluster.restart("n3", command=upgraded)
         deadline = time.monotonic() + 60
         while versions(client) != {MACHINE_VERSION}:
             assert time.monotonic() < deadline
@@ -79,7 +87,7 @@ def test_new_features_work_only_after_the_last_node_is_upgraded(
             FailedPreconditionError, match=r"newer raftstate \(format 3, this one knows [12]\)"
         ):
             cluster.restart("n3", command=released)
-        cluster.restart("n3", command=SERVE_COMMAND)
+        cluster.restart("n3", command=upgraded)
         client.put("k", b"newer")
 
 
