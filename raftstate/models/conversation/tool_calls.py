@@ -19,6 +19,8 @@ NO_RESULT = "There is no result: the call was interrupted."
 LEFT_OUT = "Earlier messages, if there were any, are left out."
 _THOUGHTS = ("reasoning", "reasoning_content", "reasoning_details", "thinking", "redacted_thinking")
 """Fields and blocks that are no answer by themselves."""
+_OF_LITELLM = ("thinking_blocks", "provider_specific_fields")
+_SERVER_CALLS = ("server_tool_use", "mcp_tool_use")
 
 
 class _Calls:
@@ -57,6 +59,7 @@ def repair(messages: list[Any]) -> list[Any]:
     If the assistant would speak first, a short user message is added at the beginning, because some providers
     require that.
     """
+    messages = _with_whole_server_calls(messages)
     parts = [_take_apart(_with_valid_calls(kept)) for each in messages for kept in without_empty(each)]
     kept: list[tuple[Any, _Calls]] = []
     waiting: dict[str, _Calls] = {}
@@ -73,6 +76,37 @@ def repair(messages: list[Any]) -> list[Any]:
     if repaired and field_of(repaired[0], "role") == "assistant":
         repaired.insert(0, {"role": "user", "content": LEFT_OUT})
     return repaired
+
+
+def _with_whole_server_calls(messages: list[Any]) -> list[Any]:
+    """Leave out half of a call that Anthropic runs itself. Its result may come in a later message of the
+    turn, so the last turn keeps its open calls.
+    """
+    calls: set[str] = set()
+    results: set[str] = set()
+    last_turn: set[str] = set()
+    for message in messages:
+        if field_of(message, "role") == "user" and not blocks_in(message, "tool_result"):
+            last_turn = set()
+        for block in _as_blocks(field_of(message, "content")):
+            if (id := _server_call_of(block)) is not None:
+                (calls if block["type"] in _SERVER_CALLS else results).add(id)
+                last_turn.add(id)
+    halves = (calls - results - last_turn) | (results - calls)
+    return [
+        {**each, "content": [block for block in blocks if _server_call_of(block) not in halves]}
+        if halves and isinstance(blocks := field_of(each, "content"), list)
+        else each
+        for each in messages
+    ]
+
+
+def _server_call_of(block: Any) -> str | None:
+    """Return the id of the provider's own call that a block makes or answers; None: it does neither."""
+    kind = field_of(block, "type")
+    is_result = isinstance(kind, str) and kind.endswith("_tool_result")
+    id = block.get("id") if kind in _SERVER_CALLS else block.get("tool_use_id") if is_result else None
+    return id if isinstance(id, str) else None
 
 
 def is_instruction(message: Any) -> bool:
@@ -100,7 +134,7 @@ def without_empty(message: Any) -> list[Any]:
     has_more = any(
         value
         for field, value in message.items()
-        if field not in ("role", "content", "type", "id", "status", "name", "phase", *_THOUGHTS)
+        if field not in ("role", "content", "type", "id", "status", "name", "phase", *_THOUGHTS, *_OF_LITELLM)
     )
     if not is_blank and any(field_of(block, "type") not in _THOUGHTS for block in _as_blocks(content)):
         return [message]

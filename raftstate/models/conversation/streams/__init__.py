@@ -14,7 +14,7 @@ from typing import Any
 
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.conversation.streams import anthropic, langchain
-from raftstate.models.conversation.streams.chunks import Assembler, get
+from raftstate.models.conversation.streams.chunks import Assembler, get, well_formed
 from raftstate.models.conversation.streams.completions import Completion
 from raftstate.models.conversation.streams.responses import Response
 
@@ -29,13 +29,15 @@ class Streamed:
         self._before = self._after = ""
         """The text that the program has written itself, before the first chunk and after it."""
         self._failure: str | None = None
+        self._half = ""
+        """Servers in JavaScript may end a chunk in the middle of an emoji."""
 
     def add(self, chunk: Any) -> str:
         """Take the next chunk, and return the text that it adds. Raises InvalidArgumentError."""
         if chunk is None or isinstance(chunk, str):
             return self._own(chunk or "")
         if isinstance(chunk, tuple) and len(chunk) == 2 and get(chunk[0], "content") is not None:
-            return self._own(langchain.text_of(chunk[0]))  # of LangGraph, which runs the tools itself
+            return self._own(self._whole(langchain.text_of(chunk[0])))  # LangGraph runs the tools itself
         kind = get(chunk, "type")
         kind = kind if isinstance(kind, str) else ""
         if kind == "messages":
@@ -48,7 +50,7 @@ class Streamed:
         if (form := _form_of(kind, chunk)) is not None:
             if form not in self._assemblers:
                 self._assemblers[form] = form()
-            return self._assemblers[form].add(kind, chunk)
+            return self._whole(self._assemblers[form].add(kind, chunk))
         if kind in _HEARTBEATS or (
             self._assemblers and (kind or get(chunk, "usage") or get(chunk, "object"))
         ):
@@ -72,8 +74,15 @@ class Streamed:
                     "the stream has ended before its last event, so the answer is cut off. Ask again, or"
                     " store what there is with finish(content)"
                 )
-            message |= assembler.fields(text, self._before, self._after)
+            message |= well_formed(assembler.fields(text, self._before, self._after))
         return message
+
+    def _whole(self, text: str) -> str:
+        """Return the whole characters of a chunk's text, and keep half of one for the next."""
+        text = self._half + text
+        self._half = text[-1] if "\ud800" <= text[-1:] <= "\udbff" else ""
+        whole: str = well_formed(text.removesuffix(self._half))
+        return whole
 
     def _own(self, text: str) -> str:
         if self._assemblers:

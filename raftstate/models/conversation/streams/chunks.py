@@ -51,6 +51,17 @@ def plain(value: Any) -> Any:
     return plain(vars(value)) if hasattr(value, "__dict__") and not isinstance(value, str) else value
 
 
+def well_formed(value: Any) -> Any:
+    """Return plain data with the halves of UTF-16's pairs joined, and U+FFFD for a half that is alone."""
+    if isinstance(value, dict):
+        return {field: well_formed(each) for field, each in value.items()}
+    if isinstance(value, list):
+        return [*map(well_formed, value)]
+    if isinstance(value, str) and not value.isascii():
+        return value.encode("utf-16", "surrogatepass").decode("utf-16", "replace")
+    return value
+
+
 def merge(whole: dict[str, Any], delta: dict[str, Any]) -> None:
     """Add the fields of a delta to what came before it."""
     for field, more in delta.items():
@@ -79,7 +90,9 @@ def extend(entries: list[Any], more: list[Any]) -> None:
     """Add the entries of a delta to a list."""
     for entry in more:
         if entries and _continues(entries[-1], entry):
-            merge(entries[-1], entry)
+            # LiteLLM repeats all the thoughts of a block with its signature.
+            repeats = entry.get("signature") and entry.get("thinking") == entries[-1].get("thinking")
+            merge(entries[-1], entry | {"thinking": None} if repeats else entry)
         else:
             entries.append(entry)
 

@@ -2,70 +2,22 @@
 
 from __future__ import annotations
 
-import json
 from typing import Any
 
 from raftstate.errors import InvalidArgumentError
+from raftstate.models.conversation.streams.calls import Calls
 from raftstate.models.conversation.streams.chunks import (
     Assembler,
     content_of,
     extend,
     get,
-    half_call,
     merge,
-    parsed_input,
     plain,
     text_block,
 )
 
 _OF_THE_CHUNK = ("role", "index", "channel", "token_id", "token_ids")
 """These fields of a delta describe the chunk, not the message."""
-
-
-class Calls:
-    """The tool calls of a message."""
-
-    def __init__(self) -> None:
-        self._calls: list[dict[str, Any]] = []
-        self._last: dict[int | None, dict[str, Any]] = {}
-        """The last call for each index. Some providers give all calls the same index, or none."""
-
-    def add(self, delta: dict[str, Any]) -> None:
-        """Take a part of a call."""
-        index, id, name = delta.pop("index", None), delta.get("id"), get(delta, "function", "name")
-        if isinstance(arguments := get(delta, "function", "arguments"), dict):
-            delta["function"]["arguments"] = json.dumps(arguments)
-        call = self._last.get(index)
-        if call is None or (name and (call["id"] not in ("", id) if id else index is None)):
-            call = self._last[index] = {"id": ""}
-            self._calls.append(call)
-        merge(call, delta)
-
-    def fields(self, text: str, *, has_ended: bool, is_cut: bool = False) -> dict[str, Any]:
-        """Return the fields of a message with these calls. Raises InvalidArgumentError.
-
-        `has_ended`: the model has finished its calls, so broken arguments are its own mistake, of which the
-        program may tell it. `is_cut`: the model was stopped.
-        """
-        calls = []
-        for call in self._calls:
-            if "custom" in call:
-                if is_cut:
-                    raise half_call()
-                calls.append({**call, "type": "custom"})
-                continue
-            function = {"name": "", "arguments": ""} | call.get("function", {})
-            if is_cut and not function["arguments"] and call is self._calls[-1]:
-                raise half_call()
-            function["arguments"] = function["arguments"] or "{}"
-            if is_cut or not has_ended:
-                parsed_input(function["arguments"])
-            calls.append({"id": "", "type": "", **call} | {"type": "function", "function": function})
-        return {"content": text or None, "tool_calls": calls} if calls else {}
-
-    def next_stream(self) -> None:
-        """Note that indexes begin again."""
-        self._last.clear()
 
 
 class Completion(Assembler):

@@ -6,6 +6,7 @@ import json
 from typing import Any
 
 from raftstate.models.conversation.streams.anthropic import with_input
+from raftstate.models.conversation.streams.calls import Calls
 from raftstate.models.conversation.streams.chunks import (
     Assembler,
     content_of,
@@ -15,7 +16,6 @@ from raftstate.models.conversation.streams.chunks import (
     plain,
     text_block,
 )
-from raftstate.models.conversation.streams.completions import Calls
 
 ANSWERS = frozenset({"AIMessageChunk", "ai"})
 _CALLS = ("tool_use", "function_call", "tool_call", "tool_call_chunk", "tool_calls")

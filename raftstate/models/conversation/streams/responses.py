@@ -9,8 +9,8 @@ from __future__ import annotations
 from typing import Any
 
 from raftstate.models.conversation.items import ITEMS
+from raftstate.models.conversation.streams.calls import Calls
 from raftstate.models.conversation.streams.chunks import Assembler, get, half_call, plain
-from raftstate.models.conversation.streams.completions import Calls
 
 _ENDS = ("response.completed", "response.incomplete", "response.done")
 _OF_A_PLAIN_CALL = frozenset({"type", "id", "status", "call_id", "name", "arguments"})

@@ -1,0 +1,117 @@
+"""Puts tool calls together from their parts, in the form of chat completions.
+
+OpenAI gives each call an index, and sends its id and name once. Other servers give all calls the same index
+or none, repeat or change the id, repeat the name, and send the arguments twice.
+"""
+
+from __future__ import annotations
+
+import json
+from itertools import pairwise
+from typing import Any
+
+from raftstate.models.conversation.streams.chunks import half_call, merge, parsed_input
+
+
+class _Call:
+    def __init__(self) -> None:
+        self.id = self.name = ""
+        self.parts: list[str] = []
+        """Of the arguments."""
+        self.others: dict[str, Any] = {}
+
+    def arguments(self) -> str:
+        """Return the parts joined. If that is no JSON, leave out what the server has sent in excess."""
+        parts, joined = self.parts, "".join(self.parts)
+        if len(parts) < 2 or _is_json(joined):
+            return joined
+        before = joined.removesuffix(parts[-1])
+        if parts[-1] in ("{}", before) and _is_json(before):
+            return before
+        if all(later.startswith(earlier) for earlier, later in pairwise(parts)):
+            return parts[-1]
+        return joined.removeprefix("{}")
+
+    def goes_on_with(self, id: str, name: str, part: str, *, has_index: bool) -> bool:
+        """Return whether a delta that has a name belongs to this call."""
+        is_other = bool(id) and self.id not in ("", id)
+        if name != self.name:  # the name may come late, or in parts
+            return not is_other and (not self.name or bool(self.id and has_index and not self.parts))
+        if part.lstrip()[:1] not in ("", "{"):
+            return not (is_other and (not self.parts or _is_json(self.arguments())))
+        if is_other or not (self.id or has_index):
+            return False
+        so_far = self.arguments()
+        return not _is_json(so_far) or (bool(self.id) and (so_far == "{}" or part in ("", "{}", so_far)))
+
+
+class Calls:
+    """The tool calls of a message."""
+
+    def __init__(self) -> None:
+        self._calls: list[_Call] = []
+        self._last: dict[int | None, _Call] = {}
+        """The last call for each index."""
+
+    def add(self, delta: dict[str, Any]) -> None:
+        """Take a part of a call."""
+        index, id = delta.pop("index", None), delta.pop("id", None) or ""
+        function = delta.get("function") or {}
+        name, part = function.pop("name", None) or "", function.pop("arguments", None) or ""
+        part = part if isinstance(part, str) else json.dumps(part)
+        call = self._last.get(index)
+        if not name:
+            call = self._meant(call, id, part)
+        elif call is not None and not call.goes_on_with(id, name, part, has_index=index is not None):
+            call = None
+        if call is None:
+            call = self._last[index] = _Call()
+            self._calls.append(call)
+        call.id = call.id or id
+        call.name = name if name.startswith(call.name) else call.name + name
+        call.parts += [part] if part else []
+        merge(call.others, delta)
+
+    def _meant(self, at_index: _Call | None, id: str, part: str) -> _Call | None:
+        """Return the call that a delta without a name continues."""
+        if id and (at_index is None or at_index.id != id):
+            return next((each for each in reversed(self._calls) if each.id == id), at_index)
+        if at_index is None and part and self._calls:
+            last = self._calls[-1]
+            return None if part[0] == "{" and _is_json(last.arguments()) else last
+        return at_index
+
+    def fields(self, text: str, *, has_ended: bool, is_cut: bool = False) -> dict[str, Any]:
+        """Return the fields of a message with these calls. Raises InvalidArgumentError.
+
+        `has_ended`: the model has finished its calls, so broken arguments are its own mistake, of which the
+        program may tell it. `is_cut`: the model was stopped.
+        """
+        calls = []
+        for call in self._calls:
+            if "custom" in call.others:
+                if is_cut:
+                    raise half_call()
+                calls.append({"id": call.id, **call.others, "type": "custom"})
+                continue
+            arguments = "".join(call.parts) if is_cut else call.arguments()
+            if is_cut and not arguments and call is self._calls[-1]:
+                raise half_call()
+            function = {"name": call.name, "arguments": arguments or "{}"} | call.others.get("function", {})
+            if is_cut or not has_ended:
+                parsed_input(function["arguments"])
+            whole = {"id": call.id, "type": "", **call.others}
+            calls.append(whole | {"type": "function", "function": function})
+        return {"content": text or None, "tool_calls": calls} if calls else {}
+
+    def next_stream(self) -> None:
+        """Note that indexes begin again."""
+        self._last.clear()
+
+
+def _is_json(text: str) -> bool:
+    try:
+        json.loads(text)
+    except (ValueError, RecursionError):
+        return False
+    return True
