@@ -30,6 +30,7 @@ _MANY_MARKS = re.compile(r"(?:[^\w\x00-\x7f]|[\uff9e\uff9f]){64}")
 _PLAIN_LETTERS = str.maketrans({"ø": "o", "ł": "l", "đ": "d", "\u0131": "i", "æ": "ae", "œ": "oe"})
 _ENDING = re.compile("(?<=...)(?:ing|ed|es|e|(?<!s)s)$")
 _ATTACHED = re.compile("[وف]?(?:[بكل]?(?:ال)?|لل)|ו?(?:כ?ש)?[בכלמ]?ה?")  # noqa: RUF001 - these are no Latin letters
+_ARTICLES = ("ال", "ה")
 _ATTACHED_MAX = 4
 _STEM_LETTERS = 5
 _SIMILAR_WEIGHT = 0.5
@@ -71,8 +72,8 @@ def stems_of(word: str) -> set[str]:
     """
     if not "\u05d0" <= word[0] <= "\u064a":
         return {stem_of(word)}
-    # After the Arabic article, two letters can be a word.
-    cuts = (at for at in range(_ATTACHED_MAX + 1) if len(word) - at >= (2 if word[:at].endswith("ال") else 3))
+    # After an article, two letters can be a word.
+    cuts = (at for at in range(_ATTACHED_MAX + 1) if len(word) - at >= 3 - word[:at].endswith(_ARTICLES))
     return {stem_of(word), *(stem_of(word[at:]) for at in cuts if _ATTACHED.fullmatch(word[:at]))}
 
 

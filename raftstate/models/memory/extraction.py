@@ -19,8 +19,17 @@ EXAMPLE = [{"text": "has a dog"}, {"text": "prefers calls", "kind": "preference"
 """What the prompt shows."""
 
 _TAGS = "think|thinking|thought|thoughts|reasoning|reflection|analysis|scratchpad"
-_THOUGHT_BEGINS = re.compile(rf"<(?:\w+:)?(?:{_TAGS})>|\[THINK\]|◁think▷|<\|channel\|>analysis", re.I)
-_THOUGHT_ENDS = re.compile(rf"</(?:\w+:)?(?:{_TAGS})>|\[/THINK\]|◁/think▷|<\|channel\|>final", re.I)
+_MARKS = {
+    "[THINK]": "[/THINK]",
+    "◁think▷": "◁/think▷",
+    "<|channel|>analysis": "<|channel|>final",
+    "<|channel>thought": "<channel|>",
+    "<|begin_of_thought|>": "<|end_of_thought|>",
+    "<|START_THINKING|>": "<|END_THINKING|>",
+}
+"""What else begins and ends the thoughts of a model."""
+_THOUGHT_BEGINS = re.compile("|".join([rf"<(?:\w+:)?(?:{_TAGS})>", *map(re.escape, _MARKS)]), re.I)
+_THOUGHT_ENDS = re.compile("|".join([rf"</(?:\w+:)?(?:{_TAGS})>", *map(re.escape, _MARKS.values())]), re.I)
 _OPENS = re.compile(r"""\[\s*[{"'\]]|\[\s*\Z|\{\s*["']""")
 _BLOCKS = ("text", "output_text", "thinking", "redacted_thinking", "reasoning")
 
@@ -62,6 +71,10 @@ def _facts(data: Any) -> list[ExtractedFact]:
     if isinstance(data, dict) and "text" not in data:  # a model in JSON mode must answer with an object
         lists = [value for value in data.values() if isinstance(value, list)]
         data = lists[0] if len(lists) == 1 and "error" not in data else data
+    if isinstance(data, list) and all(each in data for each in EXAMPLE):  # small models copy it
+        data = [each for each in data if each not in EXAMPLE]
+        if not data:
+            raise ValueError("that is the example of the prompt")
     try:
         facts = msgspec.convert(data, list[str | ExtractedFact], strict=False)
     except msgspec.ValidationError as error:
@@ -85,9 +98,12 @@ def _chosen(answer: str) -> list[ExtractedFact]:
     *others, last = (data for rank, data in found if rank == best)
     if isinstance(last, ValueError):
         raise last
-    if any(each != last for each in others):
+    facts = _facts(last)
+    # To take an empty list by mistake would skip the messages for good.
+    rivals = others if facts else [data for _, data in found if not isinstance(data, ValueError)] + others
+    if any(each != last for each in rivals):
         raise ValueError("it has several lists")
-    return _facts(last)
+    return facts
 
 
 def _candidates(answer: str) -> Iterator[tuple[int, Any]]:

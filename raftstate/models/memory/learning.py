@@ -19,7 +19,7 @@ from raftstate.models.base.records import ListRow, id_component
 from raftstate.models.codec.codec import decode_row
 from raftstate.models.conversation.items import without_items
 from raftstate.models.conversation.messages import Message
-from raftstate.models.conversation.tool_calls import is_instruction
+from raftstate.models.conversation.tool_calls import field_of, is_instruction
 from raftstate.models.memory.extraction import EXAMPLE, ExtractedFact, facts_in
 from raftstate.models.memory.item import FACT, Opened, record_of
 from raftstate.models.memory.rows import MemoryRecord, MemoryRows
@@ -142,6 +142,9 @@ def _line(content: object) -> str:
         case {"role": str(role), "content": list(blocks)}:  # the data of images would fill the prompt
             texts = [each.get("text") if isinstance(each, dict) else each for each in blocks]
             return f"{role}: {' '.join(each for each in texts if isinstance(each, str))}"
+        case {"role": str(role), "tool_calls": list(calls)}:  # without thoughts and signatures
+            called = [field_of(each, "function") or each for each in calls]
+            content = {"role": role, "tool_calls": called}
     return msgspec.json.encode(content, enc_hook=str).decode()
 
 

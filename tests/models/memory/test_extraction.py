@@ -9,6 +9,9 @@ import pytest
 from raftstate import InvalidArgumentError
 from raftstate.models.memory.bm25 import WordIndex
 from raftstate.models.memory.extraction import EXAMPLE, facts_in
+from tests.models.queue import queues
+
+store, clock = queues.store, queues.clock
 
 FINAL, DRAFT = '[{"text": "likes tea"}]', '[{"text": "has a dog"}]'
 
@@ -23,6 +26,9 @@ FINAL, DRAFT = '[{"text": "likes tea"}]', '[{"text": "has a dog"}]'
         f"{json.dumps(EXAMPLE)}\n{FINAL}",
         f"Sure! {FINAL} Anything else?",
         f'{{"facts": {FINAL}}}',
+        json.dumps([*EXAMPLE, "likes tea"]),
+        f"<|channel>thought\n{DRAFT}\n<channel|>{FINAL}",
+        f"<|begin_of_thought|>\n{DRAFT}\n<|end_of_thought|>\n{FINAL}",
         [{"type": "thinking", "thinking": DRAFT}, {"type": "text", "text": FINAL}],
     ],
 )
@@ -39,6 +45,10 @@ def test_the_answer_is_taken_and_not_the_first_list(answer):
         'Not [] but:\n[{"text": "likes tea", "tags": []}, {"text": "li',
         "I can't give [] or anything else.",
         "- [ ] likes tea",
+        json.dumps(EXAMPLE),
+        json.dumps({"facts": EXAMPLE}),
+        f"<|channel>thought\n{DRAFT}\n",
+        f"At first I had\n[]\nbut it is {FINAL} after all.",
         '{"error": "busy", "details": []}',
     ],
 )
@@ -54,10 +64,26 @@ def test_there_may_be_nothing_to_remember(answer):
 
 @pytest.mark.parametrize(
     ("query", "text"),
-    [("قهوة", "يحب القهوة"), ("الكتاب", "وبالكتاب"), ("ירושלים", "גר בירושלים"), ("הכלב", "כלב")],
+    [
+        ("قهوة", "يحب القهوة"),
+        ("الكتاب", "وبالكتاب"),
+        ("ירושלים", "גר בירושלים"),
+        ("הכלב", "כלב"),
+        ("דג", "הדג"),
+        ("école", "l'école"),
+    ],
 )
 def test_words_are_found_with_attached_articles(query, text):
     index = WordIndex([("it", text), ("other", "לב شاي")])
     assert index.scores(query, 5).keys() == {"it"}
     index.remove("it", text)
     assert index.scores(query, 5) == {}
+
+
+async def test_the_prompt_has_a_tool_call_without_its_thoughts_and_signatures(store):
+    call = {"id": "c1", "function": {"name": "order_tea"}, "extra_content": {"thought_signature": "unseen"}}
+    chat, prompts = store.conversation("c"), []
+    await chat.append({"role": "assistant", "content": None, "tool_calls": [call], "reasoning": "unseen"})
+    await store.memory("ann").learn_from(chat, lambda prompt: prompts.append(prompt) or "[]")
+    assert "order_tea" in prompts[0]
+    assert "unseen" not in prompts[0]
