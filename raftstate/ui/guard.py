@@ -134,13 +134,16 @@ class Guard:
         secret = await self._visitors.log_in(token)
         self._visitors.log_out(request.cookies.get(self._cookie, ""))
         # A proxy says so. A caller that lies here only keeps its own cookie from being sent.
-        is_https = "https" in (request.url.scheme, request.headers.get("x-forwarded-proto"))
-        response.set_cookie(self._cookie, secret, LOGIN_S, secure=is_https, httponly=True, samesite="strict")
+        outermost = request.headers.get("x-forwarded-proto", "").partition(",")[0].strip().lower()
+        is_https, path = "https" in (request.url.scheme, outermost), base_path.get() or "/"
+        response.set_cookie(
+            self._cookie, secret, LOGIN_S, path=path, secure=is_https, httponly=True, samesite="strict"
+        )
 
     def log_out(self, request: Request, response: Response) -> None:
         """End a browser's login."""
         self._visitors.log_out(request.cookies.get(self._cookie, ""))
-        response.delete_cookie(self._cookie, httponly=True, samesite="strict")
+        response.delete_cookie(self._cookie, base_path.get() or "/", httponly=True, samesite="strict")
 
 
 def _bearer(request: Request) -> str | None:

@@ -211,3 +211,11 @@ def test_behind_a_proxy_all_addresses_stay_under_its_path(server, tokens):
     for name, path in shop.pages(bearing(server, tokens["alice"])).items():
         page = bearing(proxied, tokens["alice"]).ask(path).text
         assert re.findall(r'(?:href|src|action|data-live)="(/(?!ops/)[^"]*)', page) == [], name
+
+
+def test_behind_proxies_the_cookie_is_secure_and_stays_under_their_path(server, tokens):
+    proxied = server.having(**{"X-Forwarded-Prefix": "/ops", "X-Forwarded-Proto": "https, http"})
+    assert {"Path=/ops", "Secure"} <= {*log_in(proxied, tokens["alice"]).headers["set-cookie"].split("; ")}
+    browser = logged_in(proxied, tokens["alice"])
+    left = browser.ask("/logout", urlencode({"page_token": page_token(browser)}).encode())
+    assert "Path=/ops" in left.headers["set-cookie"].split("; ")
