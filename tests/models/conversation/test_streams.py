@@ -141,3 +141,10 @@ def test_a_tool_call_without_arguments_has_an_empty_object():
         "tool_calls"
     ]
     assert stored["function"] == {"name": "now", "arguments": "{}"}
+
+
+def test_a_program_may_write_only_the_chunks_that_have_text() -> None:
+    """Some servers name the role in every chunk."""
+    deltas = [{"role": "assistant", "content": text} for text in ("Hel", "lo")]
+    chunks = [{"id": "1", "choices": [{"index": 0, "delta": each, "finish_reason": None}]} for each in deltas]
+    assert content_of(chunks) == {"role": "assistant", "content": "Hello"}

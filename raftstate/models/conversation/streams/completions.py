@@ -29,12 +29,13 @@ class Completion(Assembler):
         self._others: dict[str, Any] = {}
         self._reason: str | None = None
         self._id: str | None = None
+        self._has_begun = False
 
     def add(self, kind: str, chunk: Any) -> str:
         """See `Assembler.add`."""
         choices = get(chunk, "choices")
         if not choices and get(chunk, "usage"):
-            self.is_open = False  # some servers send no reason
+            self.is_open = self._has_begun = False  # some servers send no reason
         choice = next((plain(each) for each in choices if not get(each, "index")), None)
         if choice is None:
             return ""
@@ -45,11 +46,13 @@ class Completion(Assembler):
         # Some servers repeat the role in the chunks that follow the end.
         follows_end = self._reason and (get(chunk, "id") == self._id or get(chunk, "usage"))
         if begins and not follows_end:
-            self.is_open, self._reason = True, None
+            self._has_begun, self._reason = True, None
         self._id = get(chunk, "id")
         text = self._take(delta)
+        # A program may write only the chunks that have text. It then passes over the end, too.
+        self.is_open = self.is_open or (self._has_begun and not text)
         if reason := choice.get("finish_reason"):
-            self.is_open, self._reason = False, reason
+            self.is_open, self._has_begun, self._reason = False, False, reason
             self._calls.next_stream()
         return text
 
