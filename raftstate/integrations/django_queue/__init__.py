@@ -18,7 +18,7 @@ from typing import Any
 import django
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
-from django.db import close_old_connections, connections
+from django.db import close_old_connections, connections, reset_queries
 from django.utils import timezone
 from django.utils.module_loading import import_string
 
@@ -89,7 +89,8 @@ class RaftBackend(BaseTaskBackend):
 
     def run(self, job: raftstate.Job) -> object:
         """Run the task of a job, and return its result. This is the function for a worker."""
-        close_old_connections()  # as around a request
+        reset_queries()  # as at a request's start: with DEBUG, Django keeps them
+        close_old_connections()
         try:
             return self._run(self._result(job, self._task(job)))
         finally:

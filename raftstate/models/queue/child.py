@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import io
 import multiprocessing.spawn
 import os
 import pickle
+import runpy
 import signal
 import socket
 import sys
 import threading
 from collections.abc import Coroutine, Sequence
-from contextlib import suppress
 from contextvars import copy_context
+from types import ModuleType
 from typing import Any, TypeVar
 
 from raftstate._util import job_process
@@ -23,6 +25,7 @@ from raftstate.errors import FailedPreconditionError, RaftstateError
 from raftstate.models.base.change import Change
 from raftstate.models.base.middleware import MiddlewareStore
 from raftstate.models.queue.failures import Failure, encoded_result, failure_of, raised
+from raftstate.models.queue.forks import ForksEnd, flush
 from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.pool import Calls
 from raftstate.models.queue.processes import LENGTH, Order, Request, Setup, framed
@@ -51,6 +54,10 @@ class _Parent:
 
     def receive(self) -> Any:
         return pickle.loads(self._read(LENGTH.unpack(self._read(LENGTH.size))[0]))
+
+    def keep_open(self) -> None:
+        """Let the socket last as long as this process, which the parent kills when the socket ends."""
+        self._socket.detach()
 
     def _read(self, size: int) -> bytearray:
         raw = bytearray()
@@ -113,6 +120,36 @@ def _die_with_parent() -> None:
     threading.Thread(target=wait, name="raftstate-lifeline", daemon=True).start()
 
 
+def _leave_stopping_to_parent() -> None:
+    """Ignore SIGTERM and SIGINT: systemd sends its signal to all processes, and the parent decides how long a
+    job may still run. A job's own processes must not ignore them, or it could not end those.
+    """
+    usual: dict[int, Any] = {signal.SIGTERM: signal.SIG_DFL, signal.SIGINT: signal.default_int_handler}
+    forking = threading.local()
+
+    def ignore(*_: object) -> None:
+        """Unlike SIG_IGN, a handler does not pass to the programs that a job starts."""
+
+    def hold() -> None:  # a fork may get a signal before it has run any code
+        if sys.platform != "win32":
+            forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, usual)
+
+    def release() -> None:
+        if sys.platform != "win32":
+            signal.pthread_sigmask(signal.SIG_SETMASK, forking.mask)
+
+    def begin_fork() -> None:
+        for number, handler in usual.items():
+            if signal.getsignal(number) is ignore:
+                signal.signal(number, handler)
+        release()
+
+    for number in usual:
+        signal.signal(number, ignore)
+    if sys.platform != "win32":
+        os.register_at_fork(before=hold, after_in_parent=release, after_in_child=begin_fork)
+
+
 def _awaited(runner: asyncio.Runner, result: object) -> object:
     return runner.run(result, context=copy_context()) if inspect.iscoroutine(result) else result
 
@@ -120,6 +157,10 @@ def _awaited(runner: asyncio.Runner, result: object) -> object:
 def _load(setup: Setup, runner: asyncio.Runner) -> Calls:
     job_process.is_loading = True
     multiprocessing.spawn.prepare(setup.main)
+    if (name := setup.main.get("init_main_from_name", "")).endswith(".__main__"):  # `prepare` skips these
+        module = ModuleType("__mp_main__")
+        vars(module).update(runpy.run_module(name, run_name=module.__name__, alter_sys=True))
+        sys.modules["__main__"] = sys.modules[module.__name__] = module
     job_process.is_loading = False
     # `on_start` comes first, because the function's module may need what it sets up, as with Django.
     if (on_start := pickle.loads(setup.calls[1])) is not None:
@@ -140,13 +181,14 @@ def _do(order: Order, calls: Calls, parent: _Parent, runner: asyncio.Runner) -> 
     is_async = inspect.iscoroutinefunction(calls.on_end if order.has_ended else calls.function)
     try:
         given = job if is_async else Job(job, _run_here)
-        return encoded_result(_awaited(runner, calls.for_job(given, order.has_ended)))
+        with ForksEnd():
+            return encoded_result(_awaited(runner, calls.for_job(given, order.has_ended)))
     except BaseException as error:  # noqa: BLE001 - it is recorded
         return raised(error)
     finally:
         with parent.lock:
             parent.job = None
-        _flush()
+        flush()
 
 
 def _run_here(coroutine: Coroutine[Any, Any, T], /) -> T:
@@ -154,18 +196,13 @@ def _run_here(coroutine: Coroutine[Any, Any, T], /) -> T:
     return _methods.submit(lambda: asyncio.run(coroutine)).result()
 
 
-def _flush() -> None:
-    for stream in (sys.stdout, sys.stderr):
-        with suppress(OSError, ValueError):  # a job has closed it
-            stream.flush()
-
-
 def main() -> None:
     """Do the parent's orders, until it sends None."""
     job_process.is_child = True
     _die_with_parent()
-    # systemd sends SIGTERM to all processes. The parent decides how long a job may still run.
-    signal.signal(signal.SIGTERM, lambda *_: None)
+    _leave_stopping_to_parent()
+    if isinstance(sys.stdout, io.TextIOWrapper):  # a kill would lose the lines that explain it
+        sys.stdout.reconfigure(line_buffering=True)
     parent = _Parent(int(sys.argv[1]))
     with asyncio.Runner() as runner:
         try:
@@ -176,6 +213,7 @@ def main() -> None:
         parent.send(b"")
         while (order := parent.receive()) is not None:
             parent.send(copy_context().run(_do, order, calls, parent, runner))
+        parent.keep_open()
         if calls.on_stop is not None:
             _awaited(runner, calls.on_stop())
-    _flush()
+    flush()

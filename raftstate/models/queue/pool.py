@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError
 from raftstate.models.queue.failures import Failure, encoded_result, raised
+from raftstate.models.queue.forks import ForksEnd
 from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.rows import log
 from raftstate.protocol.sealed import acting_for
@@ -70,6 +71,9 @@ class Pool(ABC):
     async def start(self) -> None:
         """Get ready for calls. Call `close` afterwards, even if this fails."""
 
+    async def ready(self) -> None:  # noqa: B027 - only processes take long to start
+        """Wait for a child process that starts. That time must not count against the timeout of a call."""
+
     @abstractmethod
     async def call(self, job: AsyncJob, late: Late | None, *, has_ended: bool = False) -> bytes | Failure:
         """Return the encoded result of `Calls.for_job`, or why there is none."""
@@ -89,6 +93,7 @@ class Pool(ABC):
 
     async def tell_end(self, job: AsyncJob, timeout_s: float | None) -> None:
         """Call `on_end`. The job is recorded, so a failure is only logged."""
+        await self.ready()
         try:
             async with asyncio.timeout(timeout_s):
                 outcome = await self.call(job, None, has_ended=True)
@@ -145,7 +150,8 @@ class TaskPool(Pool):
         """See `Pool.call`."""
         acting_for.set(job._record.sealed_for)
         try:
-            return encoded_result(await _awaited(self._calls.for_job(job, has_ended)))
+            with ForksEnd():
+                return encoded_result(await _awaited(self._calls.for_job(job, has_ended)))
         except (KeyboardInterrupt, GeneratorExit):
             raise
         except BaseException as error:

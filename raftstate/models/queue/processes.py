@@ -82,11 +82,17 @@ def _setup(calls: Calls) -> Setup:
     main: dict[str, Any] = {"sys_path": list(sys.path), "sys_argv": list(sys.argv)}
     if any(b"__main__" in each for each in pickles):  # only then does the program run again in each child
         module = sys.modules["__main__"]
-        if module.__spec__ is not None:
+        if module.__spec__ is not None and module.__spec__.name != "__main__":  # not `python FOLDER`
             main["init_main_from_name"] = module.__spec__.name
         elif path := getattr(module, "__file__", None):
             main["init_main_from_path"] = os.path.abspath(path)
     return Setup(main, pickles)
+
+
+def _options() -> list[str]:
+    """Return this interpreter's options, such as -O, -W and -X, except those that ignore PYTHONPATH."""
+    options: list[str] = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]
+    return [each for each in options if each not in ("-E", "-I")]
 
 
 class _Child:
@@ -99,7 +105,7 @@ class _Child:
         self._socket, theirs = socket.socketpair()
         with theirs:
             self._process = subprocess.Popen(
-                [sys.executable, "-P", "-c", _PROGRAM, str(theirs.fileno())],
+                [sys.executable, *_options(), "-P", "-c", _PROGRAM, str(theirs.fileno())],
                 stdin=subprocess.PIPE,
                 pass_fds=[theirs.fileno()],
                 env={**os.environ, "PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path))},
@@ -154,6 +160,11 @@ class _Child:
         (self._writer or self._socket).close()
         while (code := self._process.poll()) is None:  # noqa: ASYNC110 - works on any loop and thread
             await asyncio.sleep(_POLL_S)
+        if sys.platform != "win32":
+            with suppress(ChildProcessError):  # only the first process of a container inherits the others
+                for _ in range(int(STOP_S / _POLL_S)):
+                    if not os.waitpid(-self._process.pid, os.WNOHANG)[0]:  # noqa: ASYNC222 - it does not wait
+                        await asyncio.sleep(_POLL_S)
         return code
 
 
@@ -194,6 +205,10 @@ class ProcessPool(Pool):
         """See `Pool.start`."""
         self._keepers = [asyncio.create_task(self._keep(), name="raftstate-worker") for _ in range(self.size)]
         await self._until_idle(self.size)
+
+    async def ready(self) -> None:
+        """See `Pool.ready`."""
+        await self._until_idle(1)
 
     async def _until_idle(self, count: int) -> None:
         while self.idle < count:
@@ -247,7 +262,7 @@ class ProcessPool(Pool):
 
     async def call(self, job: AsyncJob, late: Late | None, *, has_ended: bool = False) -> bytes | Failure:
         """See `Pool.call`."""
-        await self._until_idle(1)
+        await self.ready()
         child = self._idle.pop()
         child.calls += not has_ended
         child.store, child.outcome = job._rows.store, asyncio.get_running_loop().create_future()

@@ -15,6 +15,7 @@ from functools import partial
 from queue import SimpleQueue
 
 from raftstate.models.queue.failures import Failure, encoded_result, raised
+from raftstate.models.queue.forks import ForksEnd
 from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.pool import STOP_S, Calls, Late, Pool, cannot_start
 from raftstate.models.queue.rows import log
@@ -45,7 +46,8 @@ class _Thread:
     def _serve(self) -> None:
         while (call := self._calls.get()) is not None:
             try:
-                outcome = encoded_result(call[0]())
+                with ForksEnd():
+                    outcome = encoded_result(call[0]())
             except BaseException as error:  # noqa: BLE001 - it is recorded
                 outcome = raised(error)
             with suppress(RuntimeError):  # the loop is closed, so nobody waits
