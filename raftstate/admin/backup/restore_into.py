@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Iterator, Sequence
+import pickle
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from functools import partial
-from itertools import groupby
-from operator import attrgetter
+from tempfile import SpooledTemporaryFile
 
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.key_file_writer import has_had_keys
@@ -17,14 +16,17 @@ from raftstate.client import AsyncClient, Put, where
 from raftstate.encryption.key_rows import KEYS, SWEPT
 from raftstate.encryption.sealing import ID, is_sealed
 from raftstate.errors import InvalidArgumentError, NeededKeyMissingError, PermissionDeniedError
-from raftstate.models.base.tuples import Element, pack, unpack
+from raftstate.models.base.ttl import WRITTEN
+from raftstate.models.base.tuples import pack, unpack
 from raftstate.protocol import wrapped_keys
 from raftstate.protocol.backup_note import PREFIX
 
 _BATCH_KEYS = 500
 _BATCH_BYTES = 8 << 20
-_WORKFLOWS = (pack(("workflow",)), pack(("graph",)))
-"""Workflows and threads order their steps and checkpoints by the revisions at which they were created."""
+_OF_WORKFLOWS = tuple(pack((kind,)) for kind in ("workflow", "workflow events", "log"))
+"""The keys of logs don't tell which of them hold events."""
+_HELD_BYTES = 64 << 20
+"""Further rows that wait for their turn go to a temporary file."""
 
 
 @dataclass(slots=True)
@@ -88,20 +90,34 @@ async def restore_into(
 
 
 def _workflows_in_order(records: Iterable[BackupRecord]) -> Iterator[BackupRecord]:
-    """Yield records, those of a workflow in the order of their creation. A base has them by their keys."""
-    for workflow, same in groupby(records, _workflow_of):
-        ordered: Callable[[Iterable[BackupRecord]], Iterable[BackupRecord]]
-        ordered = iter if workflow is None else partial(sorted, key=attrgetter("create_revision"))
-        yield from ordered(same)
+    """Yield records, those of workflows last, and in the order in which they were written.
+
+    Revisions tell a workflow the order of its steps, which steps and events came before a checkpoint, and
+    whether it has expired. But a base has its rows by their keys, and later parts by their last change.
+    """
+    turns: list[tuple[int, int, int]] = []
+    with SpooledTemporaryFile(_HELD_BYTES) as held:
+        for record in records:
+            if record.key.startswith(_OF_WORKFLOWS):
+                turns.append((*_turn_of(record), held.tell()))
+                pickle.dump(record, held)
+            else:
+                yield record
+        turns.sort()
+        for *_, position in turns:
+            held.seek(position)
+            yield pickle.load(held)
 
 
-def _workflow_of(record: BackupRecord) -> tuple[Element, ...] | None:
-    if not record.key.startswith(_WORKFLOWS):
-        return None
+def _turn_of(record: BackupRecord) -> tuple[int, int]:
+    """Return the revision that counts for a row, and its place among the rows of that transaction."""
     try:
-        return unpack(record.key)[:2]
+        kind = unpack(record.key)[2]
     except (InvalidArgumentError, IndexError):
-        return None  # a program's own key that only begins alike
+        kind = None  # a program's own key that only begins alike
+    if kind in ("step", "entry", "checkpoint"):
+        return record.create_revision, int(kind == "checkpoint")
+    return record.mod_revision, 2 if kind == WRITTEN else 0
 
 
 async def _is_encrypted(client: AsyncClient) -> bool:

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 import raftstate
+from raftstate.models.base import records
+from raftstate.models.base.tuples import pack
 from tests.support.commands import Run
 
 NAMES = ["zebra", "apple", "mango"]
@@ -35,3 +38,100 @@ def test_models_keep_their_order(tmp_path: Path, run: Run) -> None:
         assert [each.text for each in store.memory("ann").recent()] == NAMES[::-1]
         assert [step.name for step in store.workflow("w").steps()] == NAMES
         assert store.workflow("w").restore().state == {"name": "mango"}
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("written", ["before the base", "after it", "on both sides"])
+def test_all_models_are_whole(tmp_path: Path, run: Run, written: str) -> None:
+    def back_up() -> None:
+        assert run("backup", tmp_path / "backup", "--url", first).code == 0
+
+    first, second = (f"embedded:{tmp_path / name}" for name in ("first", "second"))
+    with raftstate.connect(first, timeout=60) as store:
+        store.put("a", b"")
+        if written == "after it":
+            back_up()
+        _write_all(store, "zebra")
+        _write_all(store, "apple")
+        if written == "on both sides":
+            back_up()
+        _write_all(store, "mango")
+        flow = store.workflow("w")
+        for row in store.scan(prefix=pack(("workflow", "w", "step", "zebra"))):
+            store.put(row.key, row.value)  # as a prune or `keys rewrite` does
+        back_up()
+        before, oldest = _seen(store), flow.list()[-1].id
+    assert run("restore", tmp_path / "backup", "--into", second, "--prefix", "").code == 0
+    with raftstate.connect(second, timeout=60) as store:
+        assert _seen(store) == before
+        fork = store.workflow("w").fork("fork", oldest)
+        assert [each.name for each in fork.steps()] == [each.type for each in fork.events.list()] == ["zebra"]
+        _write_all(store, "later")
+
+
+def _write_all(store: raftstate.Client, name: str) -> None:
+    store.conversation("c", owner="ann").append(name, id=name)
+    store.memory("ann").add(name)
+    store.agent("a", states={"on": {"go": "on"}}, owner="ann").send("go", {"name": name})
+    with store.file("f", "a", owner="ann") as file:
+        file.write(name)
+    with store.session() as session:
+        session.log_in("ann")
+        session["name"] = name
+    with store.workflow("w", owner="ann").claim(ttl=600) as work:
+        work.with_options(with_checkpoint=True).step(name, str, name)
+        work.checkpoint(name, events=[{"type": name}])
+
+
+def _seen(store: raftstate.Client) -> list[object]:
+    flow = store.workflow("w", owner="ann")
+    with store.file("f", owner="ann") as file:
+        return [
+            file.read(),
+            [each.content for each in store.conversation("c").messages()],
+            [each.last.content for each in store.recent_conversations("ann")],
+            [each.text for each in store.memory("ann").recent()],
+            [each.text for each in store.memory("ann").search("apple")],
+            [each.sent for each in store.agent("a").history()],
+            [each["name"] for each in store.sessions(owner="ann")],
+            [each.name for each in flow.steps()],
+            [each.id for each in flow.list()],
+            [each.type for each in flow.events.list()],
+        ]
+
+
+@pytest.mark.gate
+def test_a_workflow_still_expires_in_time(tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    first, second = (f"embedded:{tmp_path / name}" for name in ("first", "second"))
+    with raftstate.connect(first, timeout=60) as store:
+        for name in NAMES:
+            store.workflow("w", keep=3_600).checkpoint(name)
+    assert run("backup", tmp_path / "backup", "--url", first).code == 0
+    assert run("restore", tmp_path / "backup", "--into", second, "--prefix", "").code == 0
+    later_ms = records.now_ms() + 7_200_000
+    monkeypatch.setattr(records, "now_ms", lambda: later_ms)
+    with raftstate.connect(second, timeout=60) as store:
+        assert [*store.workflows()] == []
+
+
+@pytest.mark.gate
+def test_a_thread_of_langgraph_goes_on(tmp_path: Path, run: Run) -> None:
+    graphs = pytest.importorskip("langgraph.graph")
+    from raftstate.integrations.langgraph import RaftSaver
+
+    def compiled(store: raftstate.Client) -> Any:
+        graph = graphs.StateGraph(graphs.MessagesState).add_node("answer", lambda _: {"messages": ["yes"]})
+        return graph.set_entry_point("answer").compile(checkpointer=RaftSaver(store))
+
+    config = {"configurable": {"thread_id": "t"}}
+    first, second = (f"embedded:{tmp_path / name}" for name in ("first", "second"))
+    with raftstate.connect(first, timeout=60) as store:
+        for name in NAMES:
+            compiled(store).invoke({"messages": [name]}, config)
+            assert run("backup", tmp_path / "backup", "--url", first).code == 0
+        before = [*compiled(store).get_state_history(config)]
+    assert run("restore", tmp_path / "backup", "--into", second, "--prefix", "").code == 0
+    with raftstate.connect(second, timeout=60) as store:
+        assert [*compiled(store).get_state_history(config)] == before
+        messages = compiled(store).invoke({"messages": ["later"]}, config)["messages"]
+        assert [each.content for each in messages[::2]] == [*NAMES, "later"]
