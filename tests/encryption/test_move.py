@@ -257,3 +257,46 @@ def test_a_move_does_not_shorten_the_life_of_what_an_older_release_has_written(p
     store.upkeep()  # restarts `keep` once, if the move happened to write the stamp before another row
     clock.tick(101)
     assert store.workflow("w").restore() is None
+
+
+@pytest.mark.gate
+def test_jobs_that_run_while_a_store_moves_get_their_owner_s_key(plain, store, raw):
+    def work(job):
+        job.log("secret")
+        return job.step("one", lambda: "secret")
+
+    plain.queue("q").add("secret" * 500, id="a", owner=ANN, group="g")
+    _init(store)
+    store._run(migration._enter(store._async.encryption, "moving"))
+    queue = store.queue("q")
+    queue.work(work, ttl=600, until_empty=True)
+    _move(store)
+    assert [job.result() for job in queue.jobs(owner=ANN)] == ["secret"]
+    store.forget(ANN)
+    assert data_keys(raw) == {queue._async._rows.limits_key}
+
+
+def test_an_owner_s_jobs_and_groups_are_whole_while_a_store_moves(plain, store):
+    plain.queue("q").add(id="a", owner=ANN, group="g")
+    _init(store)
+    store._run(migration._enter(store._async.encryption, "moving"))
+    queue = store.queue("q")
+    with pytest.raises(raftstate.InvalidArgumentError, match="another owner"):
+        queue.add(id="b", owner=BOB, group="g")
+    queue.add(id="b", owner=ANN, group="g")
+    assert [job.id for job in queue.jobs(owner=ANN)] == ["a", "b"]
+    assert queue.job("a").cancel()
+    assert queue.job("a").retry()
+
+
+@pytest.mark.gate
+def test_a_move_ends_although_an_earlier_release_has_left_list_rows_of_a_job(plain, store, raw):
+    def tell(progress):
+        assert progress.passes < 5
+
+    plain.queue("q").add("secret", id="j", owner=ANN)
+    plain.delete(JobRows(plain._async, "q").key_of("j"))  # it knows none of the job's lists
+    _init(store)
+    store._run(migration.move(store._async, tell))
+    store.forget(ANN)
+    assert not [row.key for row in store.scan() if b"secret" in row.value]

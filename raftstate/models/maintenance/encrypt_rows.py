@@ -37,7 +37,7 @@ from raftstate.models.conversation.notes import NOTES
 from raftstate.models.files.files import Files
 from raftstate.models.memory.rows import KIND as MEMORY
 from raftstate.models.memory.rows import MemoryRows, head_of
-from raftstate.models.queue.record import JobRecord, group_component, with_owner
+from raftstate.models.queue.record import JobRecord, group_component, lists_of, with_owner
 from raftstate.models.queue.rows import RUNNING, WAITING, JobRows
 from raftstate.models.web_session.rows import SessionRows
 from raftstate.models.workflow.owner import ABOUT
@@ -86,11 +86,13 @@ class Mover:
             return await self._record_list(self._agents, row)
         if kind == MEMORY and _is_name(names[1]):
             return await self._memory(row, names[1])
-        if kind == "queue" and is_clear:
+        if kind == "queue" and (is_clear or row.owner is None):
+            # During the move, workers seal an owner's older job under the store's key.
             jobs = JobRows(self._store, names[1])
             if names[2] in ("record", *WAITING, "restricted by key"):
-                return await self._job(jobs, row)
-            if names[2] in RUNNING and await self._is_alive(jobs, names[3]):
+                is_due = is_clear or jobs.decode(row.value, 0).owner is not None
+                return await self._job(jobs, row) if is_due else Change()
+            if is_clear and names[2] in RUNNING and await self._is_alive(jobs, names[3]):
                 return None
             if (change := await self._of_owned_job(jobs, row)) is not None:
                 return change
@@ -212,12 +214,14 @@ class Mover:
 
     async def _job(self, rows: JobRows, row: Row) -> Change | None:
         """Write a job together with its copy in a list: workers take the revision of one for the other's."""
-        job = await rows.stored(rows.decode(row.value, 0).id)
+        job, listed = await rows.stored(rows.decode(row.value, 0).id), rows.elements(row.key)[:-1]
+        if listed != ("record",) and (job is None or listed not in lists_of(job)):
+            return Change((unmoved(row.key, row),), (Delete(row.key),))  # see `JobRows.repair`
         if job is None or (job.status == "running" and await self._is_alive(rows, job.worker)):
             return None  # its worker would take the new revision for the loss of the job
         if job.owner is None:
             return rows.change(job, job)
-        owned = await with_owner(self._store, job, job.owner, None)
+        owned = await with_owner(self._store, job, job.sealed_for or job.owner, None)
         kept = rows.change(None, owned).operations  # all its rows, also those that stay in their place
         left = rows.change(job, owned)
         change = Change(
@@ -239,9 +243,10 @@ class Mover:
         """Write the data, a log line or a step of a job for its owner. None: this is no such row."""
         names = rows.elements(row.key)
         found = await self._store.get(rows.key("record", names[1])) if names[0] == "of" else None
-        if found is None or (owner := rows.decode(found.value, 0).owner) is None:
+        if found is None or (job := rows.decode(found.value, 0)).owner is None:
             return None
-        return Change((unmoved(row.key, row),), (Put(row.key, row.value, owner=owner),))
+        put = Put(row.key, row.value, owner=job.sealed_for or job.owner)
+        return Change((unmoved(row.key, row),), (put,))
 
     async def _is_alive(self, rows: JobRows, worker: Element) -> bool:
         return await self._store.get(rows.key("workers", worker)) is not None

@@ -170,7 +170,10 @@ class AsyncJob:
 
     async def refresh(self, *, timeout: float | None = None) -> None:
         """Read the job again. Raises `OutOfRangeError` if it was deleted or has expired."""
-        await self._read(timeout)
+        data = await self._rows.data_of(await self._read(timeout), timeout)
+        if data is not None and data != self._data:  # it was replaced
+            self._data = data
+            self.__dict__.pop("data", None)
 
     async def _read(self, timeout: float | None) -> JobRecord:
         record = await self._rows.get(self.id, timeout=timeout)
@@ -234,7 +237,10 @@ class AsyncJob:
 
     async def cancel(self, *, timeout: float | None = None) -> bool:
         """End a job that waits or runs, or a schedule. Its worker stops it. Return False if it had ended."""
-        while (job := await self._read(timeout)).status not in ENDED:
+        return await self._cancel(lambda job: job.status not in ENDED, timeout)
+
+    async def _cancel(self, is_meant: Callable[[JobRecord], bool], timeout: float | None) -> bool:
+        while is_meant(job := await self._read(timeout)):
             noted = job.noted("cancelled") if job.status == "running" else job
             cancelled = noted.ended("cancelled", self._rules.keep_s)
             if await self._rows.move(job, cancelled, self._rows.taken_from_worker(job), timeout):
@@ -246,7 +252,10 @@ class AsyncJob:
         """Let a job that has ended run again, with all its tries. It keeps its steps, its log and its
         `attempts`, and goes to the end of its group. Return False if it has not ended.
         """
-        while (job := await self._read(timeout)).status in ENDED:
+        return await self._retry(lambda job: job.status in ENDED, timeout)
+
+    async def _retry(self, is_meant: Callable[[JobRecord], bool], timeout: float | None) -> bool:
+        while is_meant(job := await self._read(timeout)):
             if job.cron is not None:
                 raise FailedPreconditionError(f"{self._what} was a schedule; add it again")
             again = replace(job, status="waiting", queued_us=queued_us(), tries=0, result=b"", failure=None)

@@ -21,7 +21,7 @@ from raftstate.errors import InvalidArgumentError, OutOfRangeError
 from raftstate.models.base.arguments import check_seconds, check_whole
 from raftstate.models.base.filters import Selection
 from raftstate.models.base.records import ID_BYTES_MAX, id_component, now_ms
-from raftstate.models.base.store import Store, load_keys
+from raftstate.models.base.store import Store
 from raftstate.models.base.tuples import pack, prefix_range, unpack
 from raftstate.models.codec import codec
 from raftstate.models.queue import adding
@@ -30,7 +30,7 @@ from raftstate.models.queue.job import AsyncJob, Rules
 from raftstate.models.queue.limits import QueueLimits
 from raftstate.models.queue.pool import Calls, Pool, TaskPool
 from raftstate.models.queue.processes import ProcessPool
-from raftstate.models.queue.record import ENDED, JobRecord, Status, owner_hash, queued_us, with_owner
+from raftstate.models.queue.record import ENDED, JobRecord, Status, owner_hashes, queued_us, with_owner
 from raftstate.models.queue.rows import INLINE_BYTES_MAX, JobRows, Listed, log
 from raftstate.models.queue.runner import JobRunner
 from raftstate.models.queue.stats import QueueStats, stats_of
@@ -244,13 +244,10 @@ class AsyncQueue:
                 span for each in ([status] if status else get_args(Status)) for span in rows.spans_of(each)
             ]
         else:
-            await load_keys(rows.store, timeout)
-            spans = [rows.span("owner", owner_hash(rows.store, owner))]
+            spans = [rows.span("owner", each) for each in await owner_hashes(rows.store, owner, timeout)]
         for span in spans:
             async for record in rows.listed(*span, timeout=timeout):
-                is_delayed = record.status == "waiting" and record.due_ms > now_ms()
-                fits = is_delayed if status == "delayed" else status in (None, record.status)
-                if fits and not record.has_expired and (job := await self._opened(record, timeout)):
+                if _fits(status, owner, record) and (job := await self._opened(record, timeout)):
                     yield job
 
     async def retry_all(
@@ -268,7 +265,7 @@ class AsyncQueue:
             job async for job in self.jobs(status=status, owner=owner, timeout=timeout) if job.cron is None
         ]
         jobs.sort(key=lambda job: job._record.queued_us)
-        return await _change_all(jobs, lambda job: job.retry(timeout=timeout))
+        return await _change_all(jobs, lambda job: job._retry(partial(_fits, status, owner), timeout))
 
     async def cancel_all(
         self, *, status: Listed = "waiting", owner: str | None = None, timeout: float | None = None
@@ -283,7 +280,7 @@ class AsyncQueue:
         _check_status(status, ("waiting", "delayed", "running", "scheduled"))
         jobs = [job async for job in self.jobs(status=status, owner=owner, timeout=timeout)]
         # The last come first, or each cancel would let the next job of its group begin.
-        return await _change_all(jobs[::-1], lambda job: job.cancel(timeout=timeout))
+        return await _change_all(jobs[::-1], lambda job: job._cancel(partial(_fits, status, owner), timeout))
 
     async def stats(self, *, timeout: float | None = None) -> QueueStats:
         """Return how many jobs there are of each status, and how long they wait and take."""
@@ -421,6 +418,13 @@ def process_pool(
     if renew_after is not None:
         check_whole(renew_after, "renew_after", 1)
     return ProcessPool(calls, processes, renew_after)
+
+
+def _fits(status: Listed | None, owner: str | None, job: JobRecord) -> bool:
+    """Return whether a job belongs in a list. A change in bulk asks again, since it may have moved on."""
+    is_delayed = job.status == "waiting" and job.due_ms > now_ms()
+    has_status = is_delayed if status == "delayed" else status in (None, job.status)
+    return has_status and owner in (None, job.owner) and not job.has_expired
 
 
 async def _change_all(jobs: list[AsyncJob], change: Callable[[AsyncJob], Awaitable[bool]]) -> int:

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from raftstate.models.base.arguments import owner_component
 from raftstate.models.base.filters import time_of
 from raftstate.models.base.records import ListRow, Record, id_component, now_ms
-from raftstate.models.base.store import Store
+from raftstate.models.base.store import Store, is_moving, load_keys
 from raftstate.models.base.tuples import Element, pack
 from raftstate.models.queue.failures import Failure
 from raftstate.protocol.sealed import Owner
@@ -167,9 +167,16 @@ def group_component(group: str) -> Element:
     return id_component(group, "job", "group")
 
 
-def owner_hash(store: Store, owner: str) -> bytes:
+def owner_hash(store: Store | None, owner: str) -> bytes:
     """Return what stands for an owner in the keys of a queue; see `owner_component`."""
     return _hashed("owner", owner_component(owner, "job", store))
+
+
+async def owner_hashes(store: Store, owner: str, timeout: float | None) -> list[bytes]:
+    """Return all that may stand for an owner. While a store moves to encryption, older jobs have another."""
+    await load_keys(store, timeout)
+    older = [owner_hash(None, owner)] if await is_moving(store, timeout) else []
+    return [*older, owner_hash(store, owner)]
 
 
 def _hashed(*elements: Element) -> bytes:

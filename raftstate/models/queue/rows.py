@@ -55,7 +55,15 @@ from raftstate.models.base.tuples import Element, pack
 from raftstate.models.codec.codec import decode_row
 from raftstate.models.queue import cron
 from raftstate.models.queue.limits import NO_LIMITS, QueueLimits, starts_in
-from raftstate.models.queue.record import ENDED, JobRecord, Status, group_component, lists_of, queued_us
+from raftstate.models.queue.record import (
+    ENDED,
+    JobRecord,
+    Status,
+    group_component,
+    lists_of,
+    owner_hashes,
+    queued_us,
+)
 from raftstate.protocol.compare import Compare, where
 from raftstate.protocol.operations import Delete, Put
 from raftstate.protocol.types import RangeResult
@@ -230,6 +238,9 @@ class JobRows(Records[JobRecord]):
         key, owner = self.key("group", group_component(group)), job.owner_hash.hex().encode()
         row = await self.store.get(key, timeout=timeout)
         turn, _, of_group = (b"0", b"", owner) if row is None else row.value.partition(b" ")
+        if of_group != owner and job.owner is not None:
+            hashes = await owner_hashes(self.store, job.owner, timeout)
+            of_group = owner if of_group in [each.hex().encode() for each in hashes] else of_group
         if of_group != owner:  # a forget would take the job that runs, and the others would wait for ever
             raise InvalidArgumentError(
                 f"group {group!r:.80} has jobs of another owner, or of none; the jobs of a group share their"

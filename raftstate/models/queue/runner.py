@@ -271,7 +271,8 @@ class JobRunner:
         if len(self._refusals) > 1_000:
             self._refusals.clear()
         self._refusals[seen] += 1
-        if self._refusals[seen] >= _REFUSALS_MAX and not is_counted(rows.limits):
+        has_rivals = is_counted(rows.limits) or (job.cron is not None and job.group is not None)
+        if self._refusals[seen] >= _REFUSALS_MAX and not has_rivals:
             self._leave(job, "the store refuses its claim each time")
 
     def _leave(self, job: JobRecord, why: str) -> None:

@@ -3,15 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncIterator
 from datetime import UTC, datetime
+from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
 import raftstate
 from raftstate.models import AsyncJob, AsyncQueue, QueueLimits
+from raftstate.models.base.change import Change
 from raftstate.models.queue.finder import JobFinder
 from raftstate.models.queue.limits import admit
+from raftstate.models.queue.pool import Calls, TaskPool
+from raftstate.models.queue.rows import JobRows
+from raftstate.models.queue.runner import JobRunner
 from tests.models.queue import queues
 from tests.models.queue.queues import Clock, echo
 from tests.models.queue.test_queue import ids, order_of
@@ -169,3 +175,54 @@ async def test_cron_has_nicknames_and_warns_of_six_fields(
 def test_a_wrong_limit_is_named(given: dict[str, object]) -> None:
     with pytest.raises(raftstate.InvalidArgumentError, match=next(iter(given))):
         AsyncQueue(None, "q", retries=0, wait=0, timeout=None, keep=1, keep_dead=1, **given)
+
+
+@pytest.mark.parametrize("change", ["retry_all", "cancel_all"])
+async def test_a_change_in_bulk_spares_a_job_that_has_moved_on_since_it_was_listed(
+    store: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch, change: str
+) -> None:
+    queue, listed = store.queue("q"), AsyncQueue.jobs
+    job = await queue.add(id="a", delay=600)
+    if change == "retry_all":
+        await job.cancel()
+
+    async def overtaken(self: AsyncQueue, **filters: Any) -> AsyncIterator[AsyncJob]:
+        async for each in listed(self, **filters):
+            yield each
+        if await job.retry():
+            await queue.work(echo, until_empty=True)
+        await job.wake()
+
+    monkeypatch.setattr(AsyncQueue, "jobs", overtaken)
+    assert await getattr(queue, change)(status="cancelled" if change == "retry_all" else "delayed") == 0
+
+
+async def test_a_refresh_shows_the_data_that_have_replaced_a_job_s(store: raftstate.AsyncClient) -> None:
+    queue = store.queue("q")
+    job = await queue.add("old", id="a")
+    for data in ("new", "large" * 1_000):
+        assert job.data != data
+        await queue.add(data, id="a", replace=True)
+        await job.refresh()
+        assert job.data == data
+
+
+async def test_a_schedule_is_not_set_aside_because_its_group_is_busy(
+    store: raftstate.AsyncClient, clock: Clock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    queue, prepare, races = store.queue("q"), JobRows.prepare, iter(range(8))
+    await queue.add(id="s", cron="@hourly", group="g")
+    clock.now_s += 3_600
+
+    async def overtaken(rows: JobRows, old: Any, new: Any, timeout: float | None = None) -> Change:
+        change = await prepare(rows, old, new, timeout)
+        if old is None and "@" in new.id and next(races, None) is not None:
+            await queue.add(group="g", delay=600)
+        return change
+
+    monkeypatch.setattr(JobRows, "prepare", overtaken)
+    runner = JobRunner(queue._rows, queue._rules, TaskPool(Calls(echo, None, None, None), 1), 600)
+    runner._finder = JobFinder(queue._rows, 1)
+    for _ in range(9):
+        await runner._take((await anext(queue.jobs(status="scheduled")))._record)
+    assert await queue.job("s@2030-01-07T07:00:00Z") is not None
