@@ -283,7 +283,9 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
             timeout: in seconds, for each request; None: the client's.
 
         Raises:
-            FailedPreconditionError: the client has no keys, or the store still has values in clear.
+            FailedPreconditionError: the client has no keys, or the store still has values in clear. With
+                `plain`: all is deleted but conversations of which others have forks.
+            ConflictError: with `plain`, a program keeps writing for the owner.
             ConfigError: with `plain`, the store is encrypted, and the client has no keys.
             UnimplementedError: the store is an encrypted etcd.
             RaftstateError: otherwise as `put`.

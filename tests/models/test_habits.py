@@ -13,6 +13,8 @@ import pytest
 import raftstate
 from raftstate import ConfigError, InvalidArgumentError
 from raftstate.encryption import keys, managing, migration
+from raftstate.models.base import records
+from raftstate.models.maintenance import forget_plain
 
 MASTER = os.urandom(32)
 KEYS = raftstate.Keyring(lambda name: MASTER, "test")
@@ -222,3 +224,37 @@ def test_durations_are_seconds_or_timedeltas(url, time):
             assert chat.follow().next(time).kind == "message"
         store.election("a", ttl=time)
         store.queue("a", wait=time, timeout=time).add(1, delay=time)
+
+
+def test_forgetting_in_clear_says_when_another_s_fork_would_keep_messages(url):
+    with raftstate.connect(url, timeout=60, keys=False) as store:
+        chat = store.conversation("a", owner="ann")
+        chat.append(SECRET)
+        chat.fork("hers").fork("his", owner="bob")
+        store.memory("ann").add(SECRET)
+        for _ in range(2):
+            with pytest.raises(raftstate.FailedPreconditionError, match="'his'"):
+                store.forget("ann", plain=True)
+        assert (store.memory("ann").count(), store.conversation("his").length()) == (0, 1)
+        store.conversation("his").delete()
+        store.forget("ann", plain=True)
+        assert left_in(store) == []
+
+
+def test_forgetting_in_clear_takes_what_expires_or_is_added_meanwhile(url, monkeypatch):
+    async def meanwhile(client, owner, timeout):
+        if not calls:
+            later_ms = records.now_ms() + 7_200_000
+            monkeypatch.setattr(records, "now_ms", lambda: later_ms)
+            await client.memory(owner).add(SECRET)  # as a job does that still runs
+        calls.append(owner)
+        return 0
+
+    calls, (*others, files, memories) = [], forget_plain._MODELS
+    monkeypatch.setattr(forget_plain, "_MODELS", (*others, memories, meanwhile, files))
+    with raftstate.connect(url, timeout=60, keys=False) as store:
+        store.queue("q").add(SECRET, owner="ann")
+        with store.file("a", "w", owner="ann", keep=3_600) as file:
+            file.write(SECRET)
+        store.forget("ann", plain=True)
+        assert left_in(store) == []

@@ -5,22 +5,29 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable
 
+from raftstate.errors import ConflictError, FailedPreconditionError
 from raftstate.models.agent.agent import agents
 from raftstate.models.base.arguments import owner_component
 from raftstate.models.base.filters import ALL
 from raftstate.models.base.store import Store, refuse_missing_keys
+from raftstate.models.codec.codec import decode_row
 from raftstate.models.conversation.conversation import AsyncConversation
+from raftstate.models.conversation.index import ConversationIndex, Label
 from raftstate.models.conversation.lists import conversations
 from raftstate.models.files.files import Files
 from raftstate.models.maintenance.upkeep import upkeep
 from raftstate.models.memory.memory import AsyncMemory
-from raftstate.models.queue.queue import AsyncQueue, queues
+from raftstate.models.queue.queue import queues
+from raftstate.models.queue.record import owner_hash
+from raftstate.models.queue.rows import JobRows
 from raftstate.models.web_session.rows import SessionRows
 from raftstate.models.workflow.expiry import WorkflowExpiry, owned_workflow
 from raftstate.models.workflow.lists import workflows
 from raftstate.models.workflow.workflow import AsyncWorkflow
 
 log = logging.getLogger("raftstate.models.forget")
+
+_PASSES_MAX = 10
 
 
 async def _sessions(store: Store, owner: str, timeout: float | None) -> int:
@@ -31,12 +38,12 @@ async def _sessions(store: Store, owner: str, timeout: float | None) -> int:
 async def _jobs(store: Store, owner: str, timeout: float | None) -> int:
     count = 0
     async for name in queues(store, timeout):
-        queue = AsyncQueue(
-            store, name, retries=0, wait=0, timeout=None, keep=0, keep_dead=0
-        )  # it runs no job
-        async for job in queue.jobs(owner=owner, timeout=timeout):
-            await job.delete(timeout=timeout)
-            count += 1
+        rows = JobRows(store, name)
+        span = rows.span("owner", owner_hash(store, owner))
+        async for listed in rows.listed(*span, timeout=timeout):
+            while (job := await rows.stored(listed.id, timeout=timeout)) is not None and job.owner == owner:
+                if await rows.move(job, None, rows.taken_from_worker(job), timeout):
+                    count += not job.has_expired
     return count
 
 
@@ -56,9 +63,17 @@ async def _agents(store: Store, owner: str, timeout: float | None) -> int:
 
 async def _conversations(store: Store, owner: str, timeout: float | None) -> int:
     names = [name async for name in conversations(store, owner, False)]
-    for name in names:
+    free = [name for name in names if not await _forks_of_others(store, name, owner, timeout)]
+    for name in free:
         await AsyncConversation(store, name, owner).delete(timeout=timeout)
-    return len(names)
+    return len(free)
+
+
+async def _forks_of_others(store: Store, name: str, owner: str, timeout: float | None) -> list[str]:
+    """Return the forks that would keep the messages of a conversation, and that are not the owner's."""
+    found = await ConversationIndex(store, name).log().forks(timeout=timeout)
+    labels = [decode_row(each, Label, "the name of a conversation") for each in found]
+    return [label.name for label in labels if label.owner != owner]
 
 
 async def _files(store: Store, owner: str, timeout: float | None) -> int:
@@ -87,8 +102,20 @@ async def forget_plain(store: Store, owner: str, timeout: float | None) -> int:
     """
     owner_component(owner, "store")
     await refuse_missing_keys(store, timeout)
-    await upkeep(store, timeout)  # lists leave out what has expired, and its rows would stay
-    count = sum([await delete(store, owner, timeout) for delete in _MODELS])
+    count = 0
+    for _ in range(_PASSES_MAX):  # a schedule, or a job that still ran, may have added something meanwhile
+        count += (found := sum([await delete(store, owner, timeout) for delete in _MODELS]))
+        if not found:
+            break
+    else:
+        raise ConflictError(f"a program keeps writing for {owner!r:.80}; stop that, and forget again")
+    await upkeep(store, timeout)  # the lists have left out what has expired, and its rows would stay
+    async for name in conversations(store, owner, False):
+        if forks := await _forks_of_others(store, name, owner, timeout):
+            raise FailedPreconditionError(
+                f"conversation {name!r:.80} is left, because others have forks with its messages:"
+                f" {forks!r:.200}. Delete those, or delete it to leave them the messages. Then forget again"
+            )
     log.warning(
         "deleted %d things of an owner. This store is not encrypted, so its history and its backups still"
         " have them",
