@@ -366,6 +366,7 @@ class JobRunner:
     # ---- running a job
 
     async def _run(self, each: _Attempt, job: JobRecord) -> None:
+        await self._pool.ready()
         limit, outcome = asyncio.timeout(self._rules.timeout_s), None
 
         async def record_late(result: bytes) -> None:

@@ -12,6 +12,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -173,3 +174,22 @@ def test_the_function_may_be_in_the_main_file_of_a_package(tmp_path: Path, progr
     (tmp_path / "shop").mkdir()
     (tmp_path / "shop" / "__main__.py").write_text(MAIN)
     assert subprocess.check_output([sys.executable, *program], cwd=tmp_path, text=True) == "done\n"
+
+
+def own_pid(_: object) -> Any:
+    return os.getpid()
+
+
+async def test_the_start_of_a_new_child_does_not_count_against_a_job(
+    store: raftstate.AsyncClient, tmp_path: Path
+) -> None:
+    queue = store.queue("q", retries=0, timeout=2)
+    first = await queue.add()
+    on_start = partial(start_slowly_again, tmp_path / "started")
+    async with queue.worker(own_pid, processes=1, on_start=on_start, ttl=600):
+        pid = await first.result()
+        with suppress(ProcessLookupError):  # until the worker has noticed
+            while True:
+                os.kill(pid, signal.SIGKILL)
+                await asyncio.sleep(0.01)
+        assert await (await queue.add()).result() != pid
