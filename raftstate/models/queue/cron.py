@@ -40,8 +40,9 @@ def next_ms(cron: str, zone: str, after_ms: int) -> int:
         return next(each for each in times_ms if each > after_ms)
     except (CronSimError, StopIteration) as error:
         raise InvalidArgumentError(
-            f"cron must have minute, hour, day, month and weekday, such as '0 7 * * 1', or be one of"
-            f" {', '.join(_NICKNAMES)}; got {cron!r:.80}: {str(error).lower() or 'that time never comes'}",
+            "cron must have minute, hour, day, month and weekday (0-7; 1 is Monday), such as '0 7 * * 1',"
+            f" or be one of {', '.join(_NICKNAMES)}; got {cron!r:.80}:"
+            f" {str(error).lower() or 'that time never comes'}",
             field="cron",
         ) from None
 
