@@ -85,6 +85,11 @@ ROWS = (
     Row("queue show mail --status dead", (READ_MAIL,)),
     Row("queue cancel mail first", (READ_MAIL, WRITE_MAIL)),
     Row("queue retry mail first", (READ_MAIL, WRITE_MAIL)),
+    Row("queue wake mail later", (READ_MAIL, WRITE_MAIL)),
+    Row("queue pause mail", (READ_MAIL, WRITE_MAIL)),
+    Row("queue resume mail", (READ_MAIL, WRITE_MAIL)),
+    Row("queue limits mail", (READ_MAIL,)),
+    Row("queue limits mail --limit 5", (READ_MAIL, WRITE_MAIL)),
     Row("queue work builtins:repr --queue mail --ttl 60 --until-empty", (READ_MAIL, WRITE_MAIL)),
     Row("session list", (READ_SESSIONS,)),
     Row("session end --owner ann", (READ_SESSIONS, WRITE_SESSIONS)),
@@ -135,7 +140,7 @@ def test_every_command_that_talks_to_a_cluster_has_a_row() -> None:
     tried = [tuple(shlex.split(row.arguments)) for row in ROWS]
     tried.append(("mcp",))  # it needs an extra; tests/integrations/test_fastmcp_server.py tests its rights
     # These need an encrypted store; tests/system/processes/test_encryption.py tests their rights.
-    tried += [("keys", each) for each in ("init", "add", "list", "rotate", "forget")]
+    tried += [("keys", each) for each in ("init", "add", "list", "rotate", "rewrite", "forget")]
     tried.append(("ui",))  # it runs without any right; tests/ui/test_login.py tests what it shows
     for path in commands(typer.main.get_command(app)):
         assert [words for words in tried if words[: len(path)] == path], f"no row for {' '.join(path)}"
@@ -195,6 +200,7 @@ def fill(root: raftstate.Client, url: str) -> str:
     for name in "ab":
         root.agent(name, states={"on": {"go": "on"}}).send("go")
     root.queue("mail").add("hello", id="first")
+    root.queue("mail").add("hello", id="later", delay=3600)
     with root.session(None) as session:
         session.log_in("ann")
     root.set_role("bob", ["rw k/"])

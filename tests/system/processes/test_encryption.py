@@ -285,6 +285,7 @@ def test_the_rights_in_the_docs_are_enough_and_needed(tmp_path, run, monkeypatch
                 ("keys list", [read]),
                 ("keys add cy", [read, make]),
                 ("keys rotate --to one", [manage]),
+                ("keys rewrite", ["rw", "erase"]),
                 ("keys forget new --no-sweep", [manage, "erase"]),
                 ("keys forget ann", ["rw", "erase"]),
                 ("keys init --move", ["rw", "erase"]),
