@@ -249,6 +249,10 @@ def _arguments(schema: dict[str, Any]) -> dict[str, Any]:
             found[name] |= {"types": [], "choices": choices}
         if "default" in field:
             found[name]["default"] = field["default"]
+        elif name not in schema.get("required", []):
+            # Strict clients refuse a schema with two types, so null isn't listed. The server still takes it:
+            # see `test_the_mcp_server_takes_null_for_optional_arguments`.
+            found[name] |= {"types": [*found[name]["types"], "null"], "default": None}
     return {"arguments": found, "required": schema.get("required", [])}
 
 

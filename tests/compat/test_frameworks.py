@@ -6,6 +6,7 @@ A framework that is not installed is skipped here. `make test-integrations` runs
 from __future__ import annotations
 
 import json
+import sys
 from pathlib import Path
 
 import pytest
@@ -58,3 +59,20 @@ def test_a_program_continues_in_each_kind_of_store(
 def test_the_mcp_server_has_its_tools_with_their_arguments(release: Path) -> None:
     pytest.importorskip("fastmcp", reason="needs the package fastmcp; see docs/development.md")
     check_kept(release.name, json.loads((release / "offer.json").read_text())["mcp"], offer.mcp_tools())
+
+
+@pytest.mark.slow
+async def test_the_mcp_server_takes_null_for_optional_arguments(tmp_path: Path) -> None:
+    fastmcp = pytest.importorskip("fastmcp", reason="needs the package fastmcp; see docs/development.md")
+    arguments = ["-m", "raftstate", "mcp", "--url", f"embedded:{tmp_path}/store"]
+    server = fastmcp.client.StdioTransport(
+        sys.executable, arguments, keep_alive=False, log_file=tmp_path / "log"
+    )
+    async with fastmcp.Client(server) as client:
+        id = (await client.call_tool("remember", {"text": "likes tea", "replaces": None})).data["id"]
+        for tool, given in {
+            "recall": {"query": "tea", "kind": None},
+            "recent": {"kind": None, "before": None},
+            "outcome": {"id": id, "result": "good", "score": None},
+        }.items():
+            assert id in (await client.call_tool(tool, given)).content[0].text, tool

@@ -53,7 +53,7 @@ def test_new_features_work_only_after_the_last_node_is_upgraded(
             cluster.kill(name)
             cluster.restart(name, command=upgraded)
             client.put("k", name.encode())
-        assert versions(client) == {version}
+        wait_until(lambda: versions(client) == {version})  # a restarted node may still replay its log
         if version == 3:
             with pytest.raises(UnimplementedError):
                 client.revision_at(time.time())

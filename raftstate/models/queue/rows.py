@@ -167,11 +167,15 @@ class JobRows(Records[JobRecord]):
 
     # ---- list rows that don't fit their jobs
 
-    async def of(self, rows: Sequence[Row], *, timeout: float | None = None) -> list[JobRecord]:
-        """See `Records.of`. Jobs that can't be read are logged and left out."""
+    async def of(
+        self, rows: Sequence[Row], *, timeout: float | None = None, strict: bool = False
+    ) -> list[JobRecord]:
+        """See `Records.of`. Jobs that can't be read are logged and left out; with `strict`, they raise."""
         try:
             return await super().of(rows, timeout=timeout)
         except DataLossError as error:
+            if strict:
+                raise
             if len(rows) > 1:
                 return [job for row in rows for job in await self.of([row], timeout=timeout)]
             log.error(

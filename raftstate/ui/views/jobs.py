@@ -96,7 +96,7 @@ async def jobs(
     rows, period = JobRows(visitor.store, visitor.client.queue(queue).name), lists.period_of(since, until)
 
     async def shown(row: Row) -> JobLine | None:
-        for job in await rows.of([row]):
+        for job in await rows.of([row], strict=True):
             at = time_of(max(job.created_ms, job.started_ms, job.ended_ms))
             if not job.has_expired and group in ("", job.group) and period.has(at):
                 error = None if job.failure is None else job.failure.text
