@@ -54,7 +54,7 @@ def test_facts_and_decisions_are_found_by_another_program(store: raftstate.Clien
         "- 10 % off (because loyal since 2019; outcome: accepted, score 1)\n- likes green tea"
     )
     assert later.recent(kind="decision") == [made]
-    assert (list(store.memories()), later.count()) == (["ann", "bob"], 2)
+    assert (sorted(store.memories()), later.count()) == (["ann", "bob"], 2)
 
 
 def test_the_same_fact_twice_is_one(store: raftstate.Client) -> None:
