@@ -210,7 +210,8 @@ async def test_optional_arguments_may_be_empty_and_stdout_has_only_the_protocol(
         "import os\nprint('a', end='')\nos.write(1, b'b')\n"
         "def embed(texts):\n    print('c', end='', flush=True)\n    return [[1.0] for _ in texts]\n"
     )
-    async with over_stdio(tmp_path, "--url", url, "--embed", "noisy:embed") as client, asyncio.timeout(60):
+    flags = "--url", url, "--owner", "noisy", "--embed", "noisy:embed"  # other tests may share the cluster
+    async with over_stdio(tmp_path, *flags) as client, asyncio.timeout(60):
         arguments = [
             each for tool in await client.list_tools() for each in tool.input_schema["properties"].values()
         ]
