@@ -94,6 +94,7 @@ def test_the_commands_forget_in_clear_and_rewrite(url, run, monkeypatch):
     with raftstate.connect(url, timeout=30) as store:
         store.conversation("c", owner="ann").append("hers")
         store.put("motto", b"stays")
+        assert "`--plain`" in run("keys", "forget", "ann", "--url", url).err
         assert b"history and backups still" in run("keys", "forget", "ann", "--plain", "--url", url).out
         assert [*store.conversations()] == []
     monkeypatch.setenv("RAFTSTATE_KEYS", new_master_key("a"))

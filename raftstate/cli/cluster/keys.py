@@ -30,6 +30,7 @@ from raftstate.client.connection.engine import engine_of
 from raftstate.encryption import managing, migration
 from raftstate.encryption.client import EncryptingClient
 from raftstate.encryption.keyring import Keyring, new_master_key
+from raftstate.errors import ConfigError
 from raftstate.models.base.arguments import owner_component
 from raftstate.models.base.tuples import pack
 from raftstate.models.memory.rows import KIND as MEMORY
@@ -226,7 +227,11 @@ def forget(
         plain: On a store without encryption, delete the owner's things. History and backups keep them.
     """
     if not plain:
-        Keyring.from_env()  # raises if there are none
+        try:
+            Keyring.from_env()
+        except ConfigError as error:
+            hint = "If the store is not encrypted, `--plain` deletes the owner's things"
+            raise ConfigError(f"{error}. {hint}", field="keys") from None
     with options.client() as client:
         done = client.forget(owner, sweep=not no_sweep, plain=plain)
         fields, keys = msgspec.to_builtins(done), client._async.encryption
