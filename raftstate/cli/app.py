@@ -36,6 +36,7 @@ _COMMANDS = {
     "lease": _Source("data.lease", "app"),
     "lock": _Source("data.lock", "lock"),
     "workflow": _Source("models.workflow", "app"),
+    "thread": _Source("models.thread", "app"),
     "conversation": _Source("models.conversation", "app"),
     "agent": _Source("models.agent", "app"),
     "queue": _Source("models.queue", "app"),

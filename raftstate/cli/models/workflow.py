@@ -23,12 +23,11 @@ from raftstate.cli._shared.periods import SinceOption, UntilOption, period_of
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.client import Client
 from raftstate.errors import (
-    FailedPreconditionError,
     InvalidArgumentError,
     OutOfRangeError,
     PermissionDeniedError,
 )
-from raftstate.integrations.langgraph.rows import CHECKPOINT, span
+from raftstate.integrations.langgraph.inspection import FROM_OUTSIDE, checkpoints_of
 from raftstate.models import Step, Workflow
 from raftstate.models.base.log.rows import OPEN
 
@@ -188,27 +187,21 @@ def timeline(
 
 def _print_thread(client: Client, name: str, limit: int, json: bool) -> None:
     """Print the steps of a LangGraph thread. Raises `OutOfRangeError` if there is none with this name."""
-    start, end = span(name, CHECKPOINT)
     try:
-        found = client.range(start, end, limit=1, keys_only=True, skip_count=True)
-    except PermissionDeniedError:  # the user asked for a workflow, and may read those
+        found = client._run(checkpoints_of(client._async, name, limit=limit))
+    except (PermissionDeniedError, InvalidArgumentError):  # the user asked for a workflow, and may read those
         raise _unknown(name) from None
-    if not found.kvs:
+    if not found:
         raise _unknown(name)
-    try:
-        from raftstate.integrations.langgraph.timeline import steps_of
-    except ModuleNotFoundError as error:
-        raise FailedPreconditionError(
-            f"{name!r} is a thread of LangGraph, which is not installed here: pip install langgraph"
-        ) from error
     table = new_table("time", "step", "then ran", "checkpoint")
-    for step in steps_of(client, name, limit):
+    for each in reversed(found):
+        nodes = [*dict.fromkeys(run.node for run in each.nodes if run.node != FROM_OUTSIDE)]
         if json:
-            row = {"at": step.at.isoformat(), "what": "checkpoint", "name": step.id}
-            print_json({**row, "step": step.number, "nodes": step.nodes})
+            row = {"at": each.at and each.at.isoformat(), "what": "checkpoint", "name": each.id}
+            print_json({**row, "step": each.step or 0, "nodes": nodes})
         else:
-            nodes = cell(", ".join(step.nodes))
-            table.add_row(f"{step.at:{_TIME}}", str(step.number), nodes, step.id)
+            time = f"{each.at:{_TIME}}" if each.at else ""
+            table.add_row(time, str(each.step or 0), cell(", ".join(nodes)), each.id)
     if not json:
         print_table(table)
 

@@ -1,6 +1,6 @@
 """LangGraph's saver, store and cache. They need the extra `langgraph`.
 
-The names load on first use, because `raftstate workflow` reads `rows` without LangGraph.
+The names load on first use, because `inspection` reads threads without LangGraph.
 """
 
 from typing import TYPE_CHECKING

@@ -9,8 +9,6 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from langgraph.checkpoint.serde import types
-
 from raftstate.errors import DataLossError
 from raftstate.integrations.langgraph.reading import Reader
 from raftstate.integrations.langgraph.rows import Content, Namespace, content_of
@@ -23,6 +21,9 @@ def has_deltas(parent: str | None, metadata: Mapping[str, Any], values: Mapping[
     Two kinds do not tell, and count: the first one of a thread that `update_state` has made, and those with
     step -2, which LangGraph stores only for the writes after them.
     """
+    # Imported here, because `inspection` reads histories without LangGraph.
+    from langgraph.checkpoint.serde import types
+
     return (
         "counters_since_delta_snapshot" in metadata
         or any(isinstance(value, getattr(types, "_DeltaSnapshot", ())) for value in values.values())

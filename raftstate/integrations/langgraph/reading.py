@@ -25,8 +25,8 @@ from raftstate.integrations.langgraph.rows import (
     span,
     written_after,
 )
-from raftstate.integrations.langgraph.transcripts import Entries
-from raftstate.integrations.langgraph.transcripts import read as read_transcript
+from raftstate.integrations.langgraph.transcript_rows import Entries
+from raftstate.integrations.langgraph.transcript_rows import read as read_transcript
 from raftstate.integrations.langgraph.values import Chunks, Tree, fill, grow, names_in
 from raftstate.models.base.chain import Link, Loaded, load
 from raftstate.models.base.names import asked, names

@@ -11,14 +11,12 @@ forks off. LangGraph's rules stand on its class `_TranscriptWrite`.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
-import msgspec
 from langgraph.checkpoint import base
 from langgraph.checkpoint.serde import types
 
 import raftstate
-from raftstate.errors import InvalidArgumentError
 from raftstate.integrations.langgraph.rows import (
     TRANSCRIPT,
     Namespace,
@@ -27,14 +25,10 @@ from raftstate.integrations.langgraph.rows import (
     transcript_name,
     write_row,
 )
-from raftstate.integrations.langgraph.values import Splitter, Tree, grow, names_in, pack_leaf, unpack_tree
+from raftstate.integrations.langgraph.transcript_rows import Entries, Part, bad_transcript, read_part
+from raftstate.integrations.langgraph.values import Splitter, names_in, pack_leaf, unpack_tree
 from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Row, Store
-from raftstate.models.base.tuples import unpack
-from raftstate.models.codec.codec import decode_row
-
-Entries = tuple[tuple[str, Tree], ...]
-"""Ids and values of messages."""
 
 
 class Addition(NamedTuple):
@@ -55,13 +49,6 @@ class Addition(NamedTuple):
     pointer: Pointer
     entries: Entries
     fork: Pointer | None
-
-
-class Part(msgspec.Struct, array_like=True, frozen=True, tag=1):
-    """The value of a row: the entries that one checkpoint added. `fork`: stands in the first row."""
-
-    fork: Pointer | None
-    entries: Entries
 
 
 class Plan(NamedTuple):
@@ -88,16 +75,18 @@ def additions_of(values: Mapping[str, Any], new_versions: Mapping[str, Any], ser
             continue
         name = write.transcript_id
         if any(each.pointer[0] == name for each in found):
-            raise _wrong(name, "a checkpoint can write it once, and two channels do")
+            raise bad_transcript(name, "a checkpoint can write it once, and two channels do")
         if write.entries and channel not in new_versions:
-            raise _wrong(name, f"there are new entries, but no new version of channel {channel!r}")
+            raise bad_transcript(name, f"there are new entries, but no new version of channel {channel!r}")
         if (write.parent_transcript_id is None) != (write.fork_seq is None):
-            raise _wrong(name, "parent_transcript_id and fork_seq go together")
+            raise bad_transcript(name, "parent_transcript_id and fork_seq go together")
         positions = [each.seq for each in write.entries]
         if not 0 <= write.base <= write.head or positions != list(range(write.base + 1, write.head + 1)):
-            raise _wrong(name, f"new entries must be {write.base + 1} to {write.head}, got {positions}")
+            raise bad_transcript(
+                name, f"new entries must be {write.base + 1} to {write.head}, got {positions}"
+            )
         if not all(isinstance(each.message_id, str) and each.message_id for each in write.entries):
-            raise _wrong(name, "each entry needs a message_id")
+            raise bad_transcript(name, "each entry needs a message_id")
         fork = None if write.fork_seq is None else (write.parent_transcript_id, write.fork_seq)
         entries = tuple((each.message_id, pack_leaf(each.value, serde)) for each in write.entries)
         pointer = (name, write.head)
@@ -133,19 +122,19 @@ async def plan(
         start, end = place.transcript_span(name)
         is_new = pointed is None and first is None
         if first is not None and each.fork not in (None, first.fork):
-            raise _wrong(name, f"it forks off {first.fork}, not {each.fork}")
+            raise bad_transcript(name, f"it forks off {first.fork}, not {each.fork}")
         if not each.is_written:
             if head != pointed:
                 made.compares.append(await _is_stored(store, place, each.pointer))
             continue
         if is_new:
             if each.fork is not None and heads.get(each.fork[0], -1) < each.fork[1]:
-                raise _wrong(name, f"the checkpoint before has no {each.fork}, where it forks off")
+                raise bad_transcript(name, f"the checkpoint before has no {each.fork}, where it forks off")
             pointed = 0 if each.fork is None else each.fork[1]
         elif pointed is None:
-            raise _wrong(name, "the checkpoint before does not have it, and it is there already")
+            raise bad_transcript(name, "the checkpoint before does not have it, and it is there already")
         if each.base != pointed:
-            raise _wrong(name, f"new entries must follow number {pointed}, got base {each.base}")
+            raise bad_transcript(name, f"new entries must follow number {pointed}, got base {each.base}")
         if not is_new:
             if not each.entries:
                 continue
@@ -182,41 +171,15 @@ async def check_again(
     for each in additions:
         name, _ = each.pointer
         if stored.get(each.channel) != each.pointer:
-            raise _wrong(name, f"the checkpoint is stored already, with {stored.get(each.channel)}")
+            raise bad_transcript(name, f"the checkpoint is stored already, with {stored.get(each.channel)}")
         ids: dict[int, str] = {}
         async for row in scan(store, *place.transcript_span(name)):
-            ids |= {position: message_id for position, (message_id, _) in _read(row)[1].items()}
+            ids |= {position: message_id for position, (message_id, _) in read_part(row)[1].items()}
         for position, (message_id, _) in enumerate(each.entries, each.base + 1):
             if ids.get(position) != message_id:
                 raise base.TranscriptConflictError(
                     f"entry {position} of transcript {name} is another message"
                 )
-
-
-async def read(store: Store, place: Namespace, pointer: Pointer) -> tuple[Entries, bool]:
-    """Return the entries that a pointer stands for, and whether the transcript has later ones.
-
-    Raises InvalidArgumentError when they are not there.
-    """
-    found: dict[int, tuple[str, Tree]] = {}
-    has_later = False
-    following: Pointer | None = pointer
-    while following is not None:
-        name, head = following
-        following = None
-        async for row in scan(store, *place.transcript_span(name)):
-            part, entries = _read(row)
-            following = following or part.fork
-            found |= {position: entry for position, entry in entries.items() if position <= head}
-            if any(position > head for position in entries):
-                has_later = has_later or name == pointer[0]
-                break
-        if following is not None:
-            shared = min(head, following[1])
-            following = (following[0], shared) if shared else None
-    if len(found) != pointer[1]:
-        raise _wrong(pointer[0], f"{pointer[1]} entries are wanted, and {len(found)} are there")
-    return tuple(found[position] for position in sorted(found)), has_later
 
 
 async def unread(store: Store, place: Namespace, pointers: Iterable[Pointer]) -> tuple[list[Row], set[bytes]]:
@@ -230,14 +193,14 @@ async def unread(store: Store, place: Namespace, pointers: Iterable[Pointer]) ->
         name, head = left.pop()
         if needed.get(name, -1) < head and name in rows:
             needed[name] = head
-            fork = _read(rows[name][0])[0].fork
+            fork = read_part(rows[name][0])[0].fork
             if fork is not None:
                 left.append((fork[0], min(head, fork[1])))
     gone: list[Row] = []
     used: set[bytes] = set()
     for name, parts in rows.items():
         for row in parts:
-            _, entries = _read(row)
+            _, entries = read_part(row)
             is_first = row is parts[0]  # it says where the others are
             if name not in needed or (not is_first and min(entries) > needed[name]):
                 gone.append(row)
@@ -262,7 +225,7 @@ def pointers_of(stored: Mapping[str, Pointer]) -> dict[str, Any]:
 
 async def _first(store: Store, place: Namespace, name: str) -> Part | None:
     rows = await store.range(*place.transcript_span(name), limit=1, skip_count=True)
-    return _read(rows.kvs[0])[0] if rows.kvs else None
+    return read_part(rows.kvs[0])[0] if rows.kvs else None
 
 
 async def _is_stored(store: Store, place: Namespace, pointer: Pointer) -> raftstate.Compare:
@@ -270,16 +233,7 @@ async def _is_stored(store: Store, place: Namespace, pointer: Pointer) -> raftst
     _, end = place.transcript_span(pointer[0])
     rows = await store.range(place.transcript_key(*pointer), end, limit=1, keys_only=True, skip_count=True)
     if not rows.kvs:
-        raise _wrong(pointer[0], f"there is no entry {pointer[1]}, and its channel has no new version")
+        raise bad_transcript(
+            pointer[0], f"there is no entry {pointer[1]}, and its channel has no new version"
+        )
     return raftstate.where(rows.kvs[0].key).exists()
-
-
-def _read(row: Row) -> tuple[Part, dict[int, tuple[str, Tree]]]:
-    """Return what a row has, and its entries by their positions. Raises DataLossError."""
-    last = cast(int, unpack(row.key)[-1])
-    part = decode_row(grow(row.value), Part, f"the row of messages up to number {last}")
-    return part, dict(enumerate(part.entries, last - len(part.entries) + 1))
-
-
-def _wrong(name: str, why: str) -> InvalidArgumentError:
-    return InvalidArgumentError(f"transcript {name}: {why}", field="channel_values")

@@ -16,6 +16,7 @@ import raftstate
 from raftstate.cli.app import app
 from raftstate.server.machine.users import OPERATIONS
 from raftstate.supervisor import LocalCluster
+from tests.support import threads
 from tests.support.commands import Run
 
 pytestmark = pytest.mark.gate
@@ -27,6 +28,7 @@ READ_LOGS, WRITE_LOGS = r"r \x07log\x00", r"w \x07log\x00"
 READ_MAIL, WRITE_MAIL = r"r \x07queue\x00\x07mail\x00", r"w \x07queue\x00\x07mail\x00"
 READ_AGENTS, WRITE_AGENTS = r"r \x07agent\x00", r"w \x07agent\x00"
 CHANGE_AGENTS = READ_AGENTS, WRITE_AGENTS, READ_LOGS, WRITE_LOGS
+READ_THREADS = r"r \x07graph\x00"
 READ_QUEUES = r"r \x07queue\x00"
 READ_SESSIONS, WRITE_SESSIONS = r"r \x07web session\x00", r"w \x07web session\x00"
 READ_ANN, WRITE_ANN = r"r \x07memory\x00\x07ann\x00", r"w \x07memory\x00\x07ann\x00"
@@ -68,6 +70,9 @@ ROWS = (
     Row("workflow fork a b", (READ_WORKFLOWS, WRITE_WORKFLOWS, READ_LOGS)),
     Row("workflow prune a --keep 1 --with-tagged", (READ_WORKFLOWS, WRITE_WORKFLOWS)),
     Row("workflow delete a", (READ_WORKFLOWS, WRITE_WORKFLOWS, READ_LOGS, WRITE_LOGS)),
+    Row("thread list", (READ_THREADS,)),
+    Row("thread show t", (READ_THREADS,)),
+    Row("thread history t", (READ_THREADS,)),
     Row("conversation list", (READ_CHATS, READ_LOGS)),
     Row("conversation show c", (READ_CHATS, READ_LOGS)),
     Row("agent list", (READ_AGENTS,)),
@@ -196,6 +201,7 @@ def fill(root: raftstate.Client, url: str) -> str:
     workflow.checkpoint(1, tag="first")
     workflow.checkpoint(2)
     workflow.events.append("started")
+    threads.store(url, "t")
     root.conversation("c").append("hello")
     for name in "ab":
         root.agent(name, states={"on": {"go": "on"}}).send("go")

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import re
+import subprocess
 import sys
 from datetime import UTC, datetime
 from functools import partial
@@ -11,8 +13,8 @@ from pathlib import Path
 import pytest
 
 import raftstate
-from raftstate.integrations.langgraph.rows import Namespace
 from tests.models.older import Clock
+from tests.support import threads
 from tests.support.commands import Run
 
 
@@ -169,16 +171,38 @@ def test_special_characters_in_names_and_messages_are_escaped(run: Run, url: str
     assert run("conversation", "show", "a\nb").out.endswith(b"  two\\nlines \\x1b[31m\n")
 
 
-def test_a_thread_of_langgraph_needs_langgraph_to_be_shown(
-    run: Run, url: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    with raftstate.connect(url) as store:
-        store.put(Namespace("t", "").checkpoint_key("1f1fd22d-0b63-6dda-bfff-09af867da0cc"), b"")
-    monkeypatch.setitem(sys.modules, "langgraph.checkpoint.base", None)
-    monkeypatch.delitem(sys.modules, "raftstate.integrations.langgraph.saver", raising=False)
-    monkeypatch.delitem(sys.modules, "raftstate.integrations.langgraph.timeline", raising=False)
-    told = "raftstate: 't' is a thread of LangGraph, which is not installed here: pip install langgraph\n"
-    assert run("workflow", "timeline", "t") == (1, b"", told)
+def test_a_thread_of_langgraph_is_shown_without_langgraph(run: Run, url: str) -> None:
+    threads.store(url, "t")
+    program = "import sys; sys.modules['langgraph'] = None; from raftstate.cli import main; main()"
+    command = [sys.executable, "-c", program, "thread", "show", "t", "--url", url]
+    lines = subprocess.run(command, capture_output=True, text=True, check=True).stdout.splitlines()
+    assert lines[0].startswith("interrupted, at checkpoint ")
+    assert lines[1:] == [
+        "user: Please refund order 1187.",
+        'assistant: I will look it up. {"tool_calls": [{"name": "look_up", "args": {"order": 1187}}]}',
+        "tool: charged 84.00, listed at 48.00",
+        "refund = 36",
+        'approve asks {"question": "Refund 36 €?"}',
+        "next: approve",
+    ]
+    assert [json.loads(line)["thread_id"] for line in run("thread", "list", "--json").out.splitlines()] == [
+        "t"
+    ]
+    told = run("thread", "history", "t").out.decode()
+    assert re.findall(r" (agent|tools|approve) +(\w+)", told) == [
+        ("agent", "assistant"),
+        ("tools", "tool"),
+        ("tools", "refund"),
+        ("approve", "asks"),
+    ]
+    steps = map(json.loads, run("workflow", "timeline", "t", "--json").out.splitlines())
+    assert [(each["step"], each["nodes"]) for each in steps] == [
+        (0, ["agent"]),
+        (1, ["tools"]),
+        (2, ["approve"]),
+    ]
+    for command in ("show", "history"):
+        assert run("thread", command, "none") == (1, b"", "raftstate: there is no thread 'none'\n")
 
 
 def test_an_unknown_name_is_an_error(run: Run, url: str) -> None:

@@ -30,7 +30,6 @@ from langgraph.types import Command, interrupt
 from typing_extensions import TypedDict
 
 from raftstate.integrations.langgraph import AsyncRaftSaver, RaftSaver, copy_threads
-from raftstate.integrations.langgraph.timeline import steps_of
 from raftstate.models.base.tuples import unpack
 
 
@@ -341,19 +340,6 @@ def test_what_is_kept_can_be_read_after_a_prune_and_nothing_else_is_left(saver: 
     with pytest.raises(raftstate.ConflictError, match=r"has no checkpoint .* run without checkpoint_id"):
         graph.invoke({"said": ["a pruned past"]}, configs[0])
     assert graph.invoke({"said": ["on"]}, thread())["said"] == [*before.values["said"], "on", "23 heard"]
-
-
-def test_the_timeline_of_a_thread_names_its_steps_and_nodes(saver: RaftSaver) -> None:
-    graph_of(saver).invoke({"said": ["hi"]}, thread())
-    [first, second, last] = steps_of(saver.client, "t", 10)
-    assert [(each.number, each.nodes) for each in (first, second, last)] == [
-        (-1, ["__start__"]),
-        (0, ["answer"]),
-        (1, []),
-    ]
-    assert first.at < second.at < last.at
-    assert steps_of(saver.client, "t", 1) == [last]
-    assert steps_of(saver.client, "another", 1) == []
 
 
 def test_runs_can_be_deleted_and_what_came_later_stays_readable(saver: RaftSaver) -> None:

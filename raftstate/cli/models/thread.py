@@ -1,0 +1,131 @@
+"""thread: shows the threads of LangGraph. It needs neither LangGraph nor the graph's code."""
+
+from __future__ import annotations
+
+import json as jsonlib
+from collections.abc import Iterator
+from datetime import datetime
+from typing import Annotated
+
+import typer
+
+from raftstate.cli._shared.common import cell, group, new_table, plain, print_json, print_table, print_text
+from raftstate.cli._shared.remote import ClusterOptions
+from raftstate.integrations.langgraph.inspection import NodeRun, checkpoints_of, messages_of, state_of
+from raftstate.integrations.langgraph.reading import Reader, ThreadSummary
+
+app = group("thread", "Inspect the threads of LangGraph.")
+
+IdArgument = Annotated[str, typer.Argument(help="The thread_id.", show_default=False)]
+NamespaceOption = Annotated[
+    str, typer.Option(help="That of a subgraph, as `show` lists them.", show_default=False)
+]
+_CHANGE_LENGTH_MAX = 120
+
+
+@app.command("list")
+def list_threads(options: ClusterOptions) -> None:
+    """Show the threads, each with the time of its newest checkpoint. With --json, one object per line."""
+
+    async def listed() -> list[ThreadSummary]:
+        return [each async for each in Reader(client._async).summaries()]
+
+    with options.client() as client:
+        found = client._run(listed())
+    table = new_table("thread", "updated")
+    for each in found:
+        if options.json:
+            print_json(plain(each._asdict()))
+        else:
+            table.add_row(cell(each.thread_id), _time(each.updated_at))
+    if table.rows:
+        print_table(table)
+
+
+@app.command()
+def show(
+    options: ClusterOptions,
+    id: IdArgument,
+    checkpoint: Annotated[str, typer.Option(show_default="the newest")] = "",
+    namespace: NamespaceOption = "",
+) -> None:
+    """Show a thread's messages, the rest of its state, and the interrupts that wait for an answer.
+
+    Args:
+        checkpoint: As of this checkpoint.
+    """
+    with options.client() as client:
+        state = client._run(state_of(client._async, id, namespace, checkpoint))
+    if options.json:
+        print_json(plain(state))
+        return
+    print_text(f"{state.status}, at checkpoint {state.checkpoint.id} of {_time(state.checkpoint.at)}")
+    for each in state.messages:
+        print_text(f"{each.role}: {each.text} {_json(each.rest) if each.rest else ''}".rstrip())
+    for name, value in state.values.items():
+        print_text(f"{name} = {_json(value)}")
+    for run in state.open:
+        for line in _troubles(run):
+            print_text(f"{run.node} {line}")
+    if state.next:
+        print_text(f"next: {', '.join(state.next)}")
+    for name in state.namespaces:
+        print_text(f"subgraph: {name}")
+
+
+@app.command()
+def history(
+    options: ClusterOptions,
+    id: IdArgument,
+    limit: Annotated[int, typer.Option(min=1)] = 20,
+    namespace: NamespaceOption = "",
+) -> None:
+    """Show a thread's last checkpoints, and what each node changed after them.
+
+    With --json, one object per line.
+
+    Args:
+        limit: Maximum number of checkpoints.
+    """
+    with options.client() as client:
+        found = client._run(checkpoints_of(client._async, id, namespace, limit=limit))
+        if not found:
+            client._run(state_of(client._async, id, namespace))  # this says what is missing
+    table = new_table("time", "step", "checkpoint", "then ran", "", right=["step"])
+    for each in reversed(found):
+        if options.json:
+            print_json(plain(each))
+            continue
+        first = [_time(each.at), "" if each.step is None else str(each.step), each.id]
+        lines = [(run.node, line) for run in each.nodes for line in [*_troubles(run), *_changes(run)] or [""]]
+        for node, line in lines or [("", "")]:
+            table.add_row(*map(cell, (*first, node, _cut(line))))
+            first = [""] * len(first)
+    if table.rows:
+        print_table(table)
+
+
+def _troubles(run: NodeRun) -> Iterator[str]:
+    yield from (f"asks {_json(value)}" for value in run.interrupts)
+    if run.error:
+        yield f"failed: {run.error}"
+
+
+def _changes(run: NodeRun) -> Iterator[str]:
+    for channel, value in (run.changes or {}).items():
+        if channel == "messages":
+            yield from (f"{each.role}: {each.text or _json(each.rest)}" for each in messages_of(value))
+        else:
+            yield f"{channel} = {_json(value)}"
+
+
+def _json(value: object) -> str:
+    return jsonlib.dumps(plain(value), ensure_ascii=False)
+
+
+def _cut(line: str) -> str:
+    return line if len(line) <= _CHANGE_LENGTH_MAX else f"{line[:_CHANGE_LENGTH_MAX]}…"
+
+
+def _time(at: datetime | None) -> str:
+    return "" if at is None else f"{at:%Y-%m-%d %H:%M:%S}"
