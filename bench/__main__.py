@@ -12,7 +12,7 @@
     python -m bench memory --memories 100000 --alone
     python -m bench keys
     python -m bench folder
-    python -m bench lag
+    python -m bench lag --runs 3 --peers etcd-batched,etcd,release
     python -m bench failover --times 25 --peers etcd
     python -m bench growth
     python -m bench recovery --megabytes 1024

@@ -2,6 +2,7 @@
 
     operation   raftstate                           a saver
     checkpoint  `Workflow.checkpoint`, small state  `put` of the same state
+    ..._1mb     the same with a state of 1 or 10 MB, in which one message of 1 KB has changed
     step        `WorkflowRun.step`, small result    `put_writes` of the same result
     turn        `invoke` of a graph with a channel of messages and one node, with durability="sync"
 
@@ -20,6 +21,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
+from functools import partial
 from itertools import count
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -39,7 +41,11 @@ from raftstate.supervisor import LocalCluster
 
 HELP = "measure a lone checkpoint, a step and a LangGraph turn"
 EMBEDDED = "raftstate-embedded"
-OPERATIONS = ("checkpoint", "step", "turn")
+PEERS = (*savers.PEERS, savers.STANDBY)
+LARGE = {"checkpoint_1mb": 1_000, "checkpoint_10mb": 10_000}
+"""The messages in each large state."""
+OPERATIONS = ("checkpoint", "step", "turn", *LARGE)
+MESSAGE_BYTES = 1_000
 TEXT_BYTES = 256
 """The text in a state, a result or a message."""
 THREAD_TURNS = 10
@@ -58,14 +64,14 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options of this measurement."""
     parser.add_argument("--seconds", type=positive, default=1.0, help="duration of each operation in a run")
     parser.add_argument("--runs", type=positive_int, default=3, help="runs of each system")
-    parser.add_argument("--peers", default=",".join(savers.PEERS), help="comma-separated; '' for none")
+    parser.add_argument("--peers", default=",".join(PEERS), help="comma-separated; '' for none")
 
 
 def systems(peers: str) -> list[str]:
     """Return the systems to measure. Raises `UnavailableError` that says what to install."""
     if fault := savers.missing_module("langgraph.graph"):
         raise UnavailableError(fault)
-    return [OURS, EMBEDDED, *parse_peers(peers, savers.PEERS, savers.missing)]
+    return [OURS, EMBEDDED, *parse_peers(peers, PEERS, savers.missing)]
 
 
 def run(args: argparse.Namespace) -> dict[str, Any]:
@@ -74,7 +80,7 @@ def run(args: argparse.Namespace) -> dict[str, Any]:
     runs: dict[str, list[dict[str, dict[str, float]]]] = {name: [] for name in names}
     settings = {}
     for number, name in in_turns(names, args.runs):
-        progress(f"run {number} of {args.runs}: {name}, {len(OPERATIONS)} x {args.seconds:g} s")
+        progress(f"run {number} of {args.runs}: {name}")
         settings[name], measured = measure_system(name, args.seconds)
         runs[name].append(measured)
     return {
@@ -97,19 +103,24 @@ def measure_system(name: str, seconds: float) -> tuple[str, dict[str, dict[str, 
         tempfile.TemporaryDirectory(prefix="raftstate-bench-") as scratch,
         SUBJECTS[name](Path(scratch)) as (settings, operations),
     ):
-        return settings, {operation: time_calls(operations[operation], seconds) for operation in OPERATIONS}
+        small = {name: time_calls(calls, seconds) for name, calls in operations.items() if name not in LARGE}
+        large = {name: time_calls(operations[name], seconds / 2, round_calls=1) for name in LARGE}
+        return settings, small | large
 
 
 def time_calls(
-    calls: Iterator[object], seconds: float, now: Callable[[], float] = time.perf_counter
+    calls: Iterator[object],
+    seconds: float,
+    now: Callable[[], float] = time.perf_counter,
+    round_calls: int = THREAD_TURNS,
 ) -> dict[str, float]:
-    """Time rounds of `THREAD_TURNS` calls until `seconds` are over, after one round of warm-up."""
-    for _ in range(THREAD_TURNS):
+    """Time rounds of calls until `seconds` are over, after one round of warm-up."""
+    for _ in range(round_calls):
         next(calls)
     latencies: list[float] = []
     end = now() + seconds
     while not latencies or now() < end:
-        for _ in range(THREAD_TURNS):
+        for _ in range(round_calls):
             began = now()
             next(calls)
             latencies.append(now() - began)
@@ -130,6 +141,19 @@ def _texts() -> Iterator[str]:
 
 def _states() -> Iterator[dict[str, object]]:
     return ({"number": number, "text": text} for number, text in enumerate(_texts()))
+
+
+def _large_states(size: int) -> Iterator[dict[str, object]]:
+    """Yield states of so many messages. Each has one new message in place of another."""
+    draw = random.Random(SEED)
+
+    def message() -> dict[str, str]:
+        return {"role": "user", "content": draw.randbytes(MESSAGE_BYTES // 2).hex()}
+
+    messages = [message() for _ in range(size)]
+    while True:
+        messages[draw.randrange(size)] = message()
+        yield {"messages": messages}
 
 
 def _turns(saver: Any) -> Iterator[object]:
@@ -159,6 +183,7 @@ def _raftstate(url: str, settings: str) -> Iterator[Subject]:
             "checkpoint": map(store.workflow("checkpoints").checkpoint, _states()),
             "step": (run.step(f"step-{number}", dict, result) for number, result in enumerate(_states())),
             "turn": _turns(saver),
+            **{name: map(store.workflow(name).checkpoint, _large_states(n)) for name, n in LARGE.items()},
         }
         yield Subject(settings, operations)
 
@@ -186,6 +211,7 @@ def _of_saver(saver: Any) -> dict[str, Iterator[object]]:
             for number, result in enumerate(_states())
         ),
         "turn": _turns(saver),
+        **{name: savers.put_states(saver, name, "state", _large_states(n)) for name, n in LARGE.items()},
     }
 
 
@@ -201,13 +227,10 @@ def _sqlite(scratch: Path) -> Iterator[Subject]:
 
 
 @contextmanager
-def _postgres(scratch: Path) -> Iterator[Subject]:
-    with savers.postgres_saver(scratch) as saver:
-        settings = (
-            f"1 server of PostgreSQL {saver.conn.info.server_version // 10_000} on loopback, no replica,"
-            " fsync and synchronous_commit on, PostgresSaver with one connection"
-        )
-        yield Subject(settings, _of_saver(saver))
+def _postgres(scratch: Path, *, standby: bool = False) -> Iterator[Subject]:
+    with savers.postgres_saver(scratch, standby=standby) as saver:
+        server = savers.describe_postgres(saver.conn.info.server_version, standby=standby)
+        yield Subject(f"{server}, PostgresSaver with one connection", _of_saver(saver))
 
 
 SUBJECTS: dict[str, Callable[[Path], AbstractContextManager[Subject]]] = {
@@ -215,6 +238,7 @@ SUBJECTS: dict[str, Callable[[Path], AbstractContextManager[Subject]]] = {
     EMBEDDED: _embedded,
     savers.SQLITE: _sqlite,
     savers.POSTGRES: _postgres,
+    savers.STANDBY: partial(_postgres, standby=True),
 }
 """Each function starts a system with its files in a folder."""
 

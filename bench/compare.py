@@ -107,7 +107,7 @@ async def _measure_system(
             results = {}
             try:
                 async with asyncio.timeout(TIMEOUT_S):
-                    await prefill(store, keys, SEED)
+                    await prefill(store.put, keys, SEED)
                 for case in cases:
                     async with asyncio.timeout(seconds + TIMEOUT_S):
                         results[case] = await run_closed(

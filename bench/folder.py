@@ -10,6 +10,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -87,12 +88,17 @@ def run(args: argparse.Namespace) -> dict[str, Any]:
         return _lone_calls(Path(folder), args) | {"host_ends": _host_ends(Path(folder, "large"), args)}
 
 
-def _lone_calls(folder: Path, args: argparse.Namespace) -> dict[str, Any]:
-    progress("lone calls")
+def unpack_release(folder: Path, release: str) -> Sequence[str]:
+    """Call `released_command`. Raises `UnavailableError` if this clone lacks the release."""
     try:
-        released_command(folder / "code", args.release)
+        return released_command(folder, release)
     except FailedPreconditionError as error:
         raise UnavailableError(error.message) from None
+
+
+def _lone_calls(folder: Path, args: argparse.Namespace) -> dict[str, Any]:
+    progress("lone calls")
+    unpack_release(folder / "code", args.release)
     with ExitStack() as running:
         processes = {
             "alone": _Process(running, folder / "alone"),

@@ -47,7 +47,7 @@ async def _cores(name: str, seconds: float) -> float:
     """Return how many cores a system's idle servers take together."""
     with tempfile.TemporaryDirectory(prefix="raftstate-bench-") as scratch:
         async with system(name).start(Path(scratch)) as store:
-            await asyncio.wait_for(prefill(store, Keys("uniform:10000"), SEED), TIMEOUT_S)
+            await asyncio.wait_for(prefill(store.put, Keys("uniform:10000"), SEED), TIMEOUT_S)
             await asyncio.sleep(SETTLE_S)
             began, before = time.perf_counter(), cpu_seconds(store.pids)
             await asyncio.sleep(seconds)

@@ -34,7 +34,7 @@ from raftstate.models.queue.finder import JobFinder
 from raftstate.models.queue.rows import JobRows
 
 HELP = "measure queues of jobs, beside procrastinate and dramatiq"
-PEERS = ("procrastinate", "dramatiq")
+PEERS = ("procrastinate", "procrastinate-standby", "dramatiq")
 SIZES = {"jobs": 2_500, "callers": 64, "workers": 4, "tasks": 16, "delayed": 10_000}
 FEW_DELAYED = 10
 SINGLE_JOBS = 15
@@ -106,6 +106,8 @@ async def measure_system(name: str, server: Server, args: argparse.Namespace) ->
             added_s = time.perf_counter() - began
             async with workers(name, server.address_for_workers, args.workers, args.tasks) as started:
                 done_s, cpu_s = await _work_off(queue, started)
+                if (done := await queue.count_done()) not in (None, args.jobs):
+                    raise RuntimeError(f"{name} has done {done:,} jobs instead of {args.jobs:,}")
                 waits_s = [await _time_to_begin(queue, started) for _ in range(SINGLE_JOBS)]
     except TimeoutError:
         raise UnavailableError(f"{name} has not done {args.jobs:,} jobs within {limit_s:g} s") from None

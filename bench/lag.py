@@ -1,148 +1,172 @@
-"""Measures how soon a follower shows a write, and the maximum age that it reports.
+"""Measures how soon a follower shows a write, and how much the nodes write to disk meanwhile.
 
-One process writes a key at predefined times, and keeps reading it from a follower with bounded reads. A write
-has arrived when a read returns its value or a later one. Its time counts from the planned moment of sending.
-`bound_ms` is the age promised by the follower's answers: they include every write acknowledged earlier.
-`acknowledged_ms` is the time until the writer got its answer, from the same moment.
+`lag_probe` times single writes, while another process writes at a share of the highest load. That is the load
+which 256 writers reach beside the same probe. Each run starts a system afresh, the systems take turns, and
+the times of all runs are pooled.
 
-First, the highest load with the same reads is determined. Then follow an idle cluster, and writes from
-another process at 50 % and 80 % of that load.
+    raftstate      idle, at 50 % and 80 % of its highest load, and with more than it can carry
+    etcd-batched   at the same rates, with the puts that are issued together in one transaction
+    etcd           with a call for each put, at shares of its own highest load
+    release        an earlier release of raftstate, at the same rates, in one run
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
-import random
 import tempfile
 import time
-from contextlib import ExitStack
+from collections import defaultdict
+from collections.abc import AsyncIterator, Callable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import uvloop
 from rich.box import SIMPLE_HEAD
 from rich.console import Console
 from rich.table import Table
 
-from bench.load import percentile
-from bench.load_client import BackgroundLoad, background_load
-from bench.options import positive
+from bench.compare import in_turns
+from bench.folder import RELEASE, unpack_release
+from bench.lag_probe import KEY, Probe
+from bench.load import percentile, without_garbage_collection
+from bench.load_client import BackgroundLoad, Loaded, background_load
+from bench.options import positive, positive_int
 from bench.output import progress
-from raftstate import AsyncClient, connect_async
-from raftstate.supervisor import LocalCluster
+from bench.processes import disk_bytes_written
+from bench.systems import OURS, Followed, UnavailableError, etcd, parse_peers, raftstate
 
-HELP = "measure how soon a follower shows a write, and what bound its reads have"
-SHARES = {"idle": 0.0, "load50": 0.5, "load80": 0.8}
-KEY = b"lag"
-SEED = 20_250_101
-WRITE_EVERY_S = (0.01, 0.03)
-"""Range of the random pause between writes, so that they don't coincide with periodic work of the cluster."""
-READ_EVERY_S = 0.001
-WARM_UP_S = 1.0
-ARRIVAL_TIMEOUT_S = 30.0
+HELP = "measure how soon a follower shows a write, beside etcd"
+BATCHED, RELEASED = "etcd-batched", "release"
+PEERS = (BATCHED, "etcd", RELEASED)
+SHARES = {"idle": 0.0, "load50": 0.5, "load80": 0.8, "overload": 1.5}
+WARM_UP_S = 0.5
+
+
+@asynccontextmanager
+async def _start_release(scratch: Path) -> AsyncIterator[Followed]:
+    async with raftstate.start(scratch, command=unpack_release(scratch / "code", RELEASE)) as store:
+        yield store
+
+
+class Subject(NamedTuple):
+    """A system. `client`: the one of `load_client.CLIENTS` that loads it. `loads`: of `SHARES`, which are
+    shares of the highest load of the system `rated_by`.
+    """
+
+    start: Callable[[Path], AbstractAsyncContextManager[Followed]]
+    client: str
+    rated_by: str
+    loads: tuple[str, ...] = ("load50", "load80")
+
+
+SUBJECTS = {
+    OURS: Subject(raftstate.start, OURS, OURS, tuple(SHARES)),
+    BATCHED: Subject(etcd.start, BATCHED, OURS),
+    "etcd": Subject(etcd.start, "etcd", "etcd", ("idle", "load50", "load80")),
+    RELEASED: Subject(_start_release, OURS, OURS),
+}
+
+
+@dataclass
+class Pool:
+    """What all runs of a system have measured under one load."""
+
+    times_ms: dict[str, list[float]] = field(default_factory=lambda: defaultdict(list))
+    loads: list[Loaded] = field(default_factory=list)
+    disk_bytes: int = 0
+    disk_s: float = 0.0
+
+    def figures(self) -> dict[str, Any]:
+        """Return the figures of all runs together."""
+        load_s = sum(each.seconds for each in self.loads)
+        return {
+            "load_per_s": round(sum(each.acknowledged for each in self.loads) / load_s) if load_s else 0,
+            "unwritten": sum(each.unwritten for each in self.loads),
+            "disk_mb_per_s": round(self.disk_bytes / self.disk_s / 1e6, 2),
+            "writes": len(self.times_ms["propagation_ms"]),
+            **{name: _summary(times) for name, times in self.times_ms.items() if times},
+        }
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options of this measurement."""
-    parser.add_argument("--seconds", type=positive, default=12.0, help="duration for each load")
+    parser.add_argument("--seconds", type=positive, default=12.0, help="duration of each load in a run")
+    parser.add_argument("--runs", type=positive_int, default=1, help="runs of each system")
+    parser.add_argument("--peers", default="", help=f"comma-separated, of: {', '.join(PEERS)}")
+
+
+def systems(peers: str) -> list[str]:
+    """Return the systems to measure. Raises `UnavailableError` that says what is missing."""
+    names = parse_peers(peers, PEERS, lambda name: None if name == RELEASED else etcd.missing())
+    if RELEASED in names:
+        with tempfile.TemporaryDirectory(prefix="raftstate-bench-") as scratch:
+            unpack_release(Path(scratch) / "code", RELEASE)
+    return [OURS, *names]
 
 
 def run(args: argparse.Namespace) -> dict[str, Any]:
-    """Start a new cluster, measure, and return the figures."""
-    with tempfile.TemporaryDirectory(prefix="raftstate-bench-") as scratch, ExitStack() as stack:
-        cluster = stack.enter_context(LocalCluster(Path(scratch) / "raftstate", nodes=3, port=0))
-        leader = cluster.wait_for_leader()
-        follower = next(node.endpoint for node in cluster.nodes if node.name != leader)
-        return uvloop.run(_measure(cluster.url, follower, args.seconds))
+    """Measure the systems in turns, and return the figures."""
+    names = systems(args.peers)
+    pools = {name: {load: Pool() for load in SUBJECTS[name].loads} for name in names}
+    highest: dict[str, float] = {}
+    for number, name in in_turns(names, args.runs):
+        if name == RELEASED and number > 1:
+            continue  # it is there for its bytes on disk, which vary little
+        progress(f"run {number} of {args.runs}: {name}, {', '.join(pools[name])}")
+        try:
+            uvloop.run(_measure_system(name, pools[name], highest, args.seconds))
+        except TimeoutError:
+            raise UnavailableError(f"a write to {name} has not arrived at its follower") from None
+    return {
+        "release": RELEASE,
+        "highest_per_s": {name: round(per_s) for name, per_s in highest.items()},
+        "systems": {
+            name: {load: pool.figures() for load, pool in its.items()} for name, its in pools.items()
+        },
+    }
 
 
-async def _measure(url: str, follower: str, seconds: float) -> dict[str, Any]:
-    async with (
-        connect_async(url, timeout=30) as client,
-        connect_async(follower, timeout=30) as of_follower,
-        background_load(url) as load,
-    ):
-        probe = _Probe(client, of_follower)
-        progress("finding the highest load")
-        highest, _ = await _phase(probe, load, 0.0, seconds / 2)
-        figures: dict[str, Any] = {"highest_per_s": round(highest)}
-        for name, share in SHARES.items():
-            progress(f"{name}: {seconds:g} s")
-            if share:
-                reached, found = await _phase(probe, load, highest * share, seconds)
-            else:
-                reached, found = 0.0, await probe.run(seconds)
-            figures[name] = {"load_per_s": round(reached), **found}
-        return figures
+async def _measure_system(
+    name: str, pools: dict[str, Pool], highest: dict[str, float], seconds: float
+) -> None:
+    """Add a run to the pools. The first run of a system may add its highest load."""
+    subject = SUBJECTS[name]
+    with tempfile.TemporaryDirectory(prefix="raftstate-bench-") as scratch:
+        async with (
+            subject.start(Path(scratch)) as store,
+            background_load(subject.client, store.address) as load,
+        ):
+            await store.put_for_revision(KEY)  # clients connect at their first call
+            await store.read_at_follower(KEY)
+            if subject.rated_by not in highest:
+                pool = Pool()
+                await _under_load(store, load, None, seconds, pool)
+                highest[name] = pool.figures()["load_per_s"]
+            for each, pool in pools.items():
+                share = SHARES[each]
+                duration_s = seconds if 0 < share < 1 else seconds / 2
+                await _under_load(store, load, highest[subject.rated_by] * share, duration_s, pool)
 
 
-async def _phase(
-    probe: _Probe, load: BackgroundLoad, per_s: float, seconds: float
-) -> tuple[float, dict[str, Any]]:
-    """Measure under a load. Returns its writes per second, and the figures."""
-    async with asyncio.TaskGroup() as group:
-        loading = group.create_task(load.write(per_s, WARM_UP_S + seconds))
-        await asyncio.sleep(WARM_UP_S)
-        found = await probe.run(seconds)
-    return loading.result(), found
-
-
-class _Probe:
-    """Writes to the cluster, and reads from one follower with a client that knows no other node."""
-
-    def __init__(self, client: AsyncClient, of_follower: AsyncClient) -> None:
-        self._client = client
-        self._of_follower = of_follower
-        self._draw = random.Random(SEED)
-        self._due: list[float] = []
-        """The planned time of each write. The index is the number that is written."""
-        self._arrived = 0
-
-    async def run(self, seconds: float) -> dict[str, Any]:
-        """Write and read for some time, and return the figures.
-
-        Raises `TimeoutError` if a write does not arrive.
-        """
-        lags: list[float] = []
-        bounds: list[float] = []
-        acknowledged: list[float] = []
-        async with asyncio.timeout(seconds + ARRIVAL_TIMEOUT_S), asyncio.TaskGroup() as group:
-            writing = group.create_task(self._write(seconds, acknowledged))
-            while not writing.done() or self._arrived < len(self._due):
-                began = time.perf_counter()
-                await self._read(lags, bounds)
-                await asyncio.sleep(max(0.0, began + READ_EVERY_S - time.perf_counter()))
-        return {
-            "writes": len(lags),
-            "acknowledged_ms": _summary(acknowledged),
-            "propagation_ms": _summary(lags),
-            "bound_ms": _summary(bounds),
-        }
-
-    async def _write(self, seconds: float, acknowledged: list[float]) -> None:
-        due = time.perf_counter()
-        end = due + seconds
-        async with asyncio.TaskGroup() as writes:
-            while (due := due + self._draw.uniform(*WRITE_EVERY_S)) < end:
-                await asyncio.sleep(max(0.0, due - time.perf_counter()))
-                self._due.append(due)
-                writes.create_task(self._put(len(self._due), due, acknowledged))
-
-    async def _put(self, number: int, due: float, acknowledged: list[float]) -> None:
-        await self._client.put(KEY, b"%d" % number)
-        acknowledged.append((time.perf_counter() - due) * 1e3)
-
-    async def _read(self, lags: list[float], bounds: list[float]) -> None:
-        pair = await self._of_follower.get(KEY, consistency="bounded", if_stale="wait")
-        now = time.perf_counter()
-        if pair is None:
-            return  # the first write is on its way
-        assert pair.staleness_ms is not None
-        bounds.append(pair.staleness_ms)
-        newest = int(pair.value)
-        lags += [(now - due) * 1e3 for due in self._due[self._arrived : newest]]
-        self._arrived = max(self._arrived, newest)
+async def _under_load(
+    store: Followed, load: BackgroundLoad, per_s: float | None, seconds: float, pool: Pool
+) -> None:
+    """Run the probe under a load (None: the highest), and add the results to the pool."""
+    with without_garbage_collection():
+        loading = asyncio.create_task(load.write(per_s, WARM_UP_S + seconds))
+        try:
+            await asyncio.sleep(WARM_UP_S)
+            began, written = time.perf_counter(), disk_bytes_written()
+            for kind, times in (await Probe(store).run(seconds)).items():
+                pool.times_ms[kind] += times
+            pool.disk_bytes += disk_bytes_written() - written
+            pool.disk_s += time.perf_counter() - began
+            pool.loads.append(await loading)
+        finally:
+            loading.cancel()
 
 
 def _summary(values: list[float]) -> dict[str, float]:
@@ -158,14 +182,18 @@ def print_figures(console: Console, args: argparse.Namespace, figures: dict[str,
     """Print the figures for people."""
     table = Table(
         box=SIMPLE_HEAD,
-        caption="ms from a write to its value in a follower's answer, and the bound of these answers",
+        pad_edge=False,
+        collapse_padding=True,
+        caption="ms from the sending of a write until a follower shows it; ack: from its acknowledgement;"
+        " MB/s: written to all disks of the machine",
     )
-    for column in ("load", "writes/s", "p50", "p99", "max", "bound p50", "bound p99"):
-        table.add_column(column, justify="left" if column == "load" else "right")
-    for name in SHARES:
-        row = figures[name]
-        lag, bound = row["propagation_ms"], row["bound_ms"]
-        cells = (lag["p50"], lag["p99"], lag["max"], bound["p50"], bound["p99"])
-        table.add_row(name, f"{row['load_per_s']:,}", *(f"{cell:.1f}" for cell in cells))
+    for column in ("system", "load", "writes/s", "p50", "p99", "max", "ack p99", "MB/s"):
+        table.add_column(column, justify="left" if column in ("system", "load") else "right")
+    for name, loads in figures["systems"].items():
+        for load, row in loads.items():
+            lag = row["propagation_ms"]
+            cells = (*lag.values(), row["after_acknowledgement_ms"]["p99"], row["disk_mb_per_s"])
+            table.add_row(name, load, f"{row['load_per_s']:,}", *(f"{cell:.1f}" for cell in cells))
     console.print(table)
-    console.print(f"highest load: {figures['highest_per_s']:,} writes/s")
+    for name, per_s in figures["highest_per_s"].items():
+        console.print(f"highest load of {name}: {per_s:,} writes/s")

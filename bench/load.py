@@ -8,16 +8,17 @@ open loop, writes are sent at a fixed rate, whether or not answers arrive in tim
 from __future__ import annotations
 
 import asyncio
+import gc
 import os
 import random
 import statistics
 import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 
 from bench.processes import cpu_seconds
 from bench.systems import Store
-from raftstate import RaftstateError
 
 Put = Callable[[bytes, bytes], Awaitable[object]]
 VALUE_BYTES = 256
@@ -37,6 +38,7 @@ YIELD_EVERY = 100
 PACE_S = 0.005
 """Writes of an open loop that are due within this time are sent together."""
 UNDER_WAY_MAX = 4096
+WARM_UP_S = 0.5
 
 
 class UsageError(Exception):
@@ -73,6 +75,16 @@ class Keys:
             yield from draw(keys, k=4096)
 
 
+@contextmanager
+def without_garbage_collection() -> Iterator[None]:
+    """Pause this process's garbage collector, whose stalls would count as those of the measured system."""
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.enable()
+
+
 def percentile(ascending: Sequence[float], share: float) -> float:
     """Return the value below which this share of the values lies."""
     return ascending[int(len(ascending) * share)]
@@ -90,14 +102,14 @@ class Measurement:
     """CPU time of the client and all servers together."""
 
 
-async def prefill(store: Store, keys: Keys, seed: int) -> None:
+async def prefill(put: Put, keys: Keys, seed: int) -> None:
     """Write every prefilled key once."""
     value = random.Random(seed).randbytes(VALUE_BYTES)
     pending = iter(keys.prefilled())
 
     async def worker() -> None:
         for key in pending:
-            await store.put(key, value)
+            await put(key, value)
 
     await asyncio.gather(*(worker() for _ in range(256)))
 
@@ -105,14 +117,12 @@ async def prefill(store: Store, keys: Keys, seed: int) -> None:
 async def run_closed(
     store: Store, workload: str, keys: Keys, concurrency: int, seconds: float, seed: int
 ) -> Measurement:
-    """Send requests for `seconds` with `concurrency` workers, after a second of warm-up. `workload`: one of
-    WORKLOADS.
-    """
+    """Send requests of one of `WORKLOADS` for `seconds` with `concurrency` workers, after a warm-up."""
     stream = keys.stream(seed)
     rng = random.Random(seed)
     values = [rng.randbytes(VALUE_BYTES) for _ in range(64)]
     latencies: list[float] = []
-    start = time.perf_counter() + 1.0
+    start = time.perf_counter() + WARM_UP_S
     end = start + seconds
     pids = [os.getpid(), *store.pids]
     cpu_before: float | None = None
@@ -134,10 +144,11 @@ async def run_closed(
                 await asyncio.sleep(0)
 
     async with store.workload(workload) as operation:
-        await asyncio.gather(*(worker(number) for number in range(concurrency)))
-        elapsed = time.perf_counter() - start
-        assert cpu_before is not None
-        cpu = cpu_seconds(pids) - cpu_before
+        with without_garbage_collection():
+            await asyncio.gather(*(worker(number) for number in range(concurrency)))
+            elapsed = time.perf_counter() - start
+            assert cpu_before is not None
+            cpu = cpu_seconds(pids) - cpu_before
     latencies.sort()
     return Measurement(
         ops_per_s=len(latencies) / elapsed,
@@ -148,10 +159,8 @@ async def run_closed(
     )
 
 
-async def highest_rate(put: Put, keys: Iterator[bytes], seconds: float, workers: int) -> float:
-    """Return the writes per second that `workers` achieve if each sends its next write after the last
-    answer.
-    """
+async def write_flat_out(put: Put, keys: Iterator[bytes], seconds: float, workers: int) -> int:
+    """Return how many writes `workers` achieve if each sends its next write after the last answer."""
     done = 0
     end = time.perf_counter() + seconds
 
@@ -162,10 +171,12 @@ async def highest_rate(put: Put, keys: Iterator[bytes], seconds: float, workers:
             done += 1
 
     await asyncio.gather(*(work() for _ in range(workers)))
-    return done / seconds
+    return done
 
 
-async def write_at(put: Put, keys: Iterator[bytes], per_s: float, seconds: float) -> tuple[int, int]:
+async def write_at(
+    put: Put, keys: Iterator[bytes], per_s: float, seconds: float, errors: type[Exception]
+) -> tuple[int, int]:
     """Send writes at a fixed rate, however long the answers take. Returns how many were acknowledged, and how
     many were not: refused, or not sent because `UNDER_WAY_MAX` were under way.
     """
@@ -177,7 +188,7 @@ async def write_at(put: Put, keys: Iterator[bytes], per_s: float, seconds: float
         try:
             await put(next(keys), bytes(VALUE_BYTES))
             acknowledged += 1
-        except RaftstateError:
+        except errors:
             refused += 1
 
     began = time.perf_counter()

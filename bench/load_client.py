@@ -1,27 +1,47 @@
 """A client process that writes in the background. `BackgroundLoad` starts and controls it.
 
-    python -m bench.load_client URL
+    python -m bench.load_client CLIENT ADDRESS
 
-Each line on its stdin is an order: [writes per second, seconds]; 0 writes per second means as many as
-possible. It answers each with a line: the acknowledged writes per second. It ends when stdin is closed.
+It writes each key once, and prints an empty line. Then each line on its stdin is an order: [writes per second
+or null, seconds]. It answers each with a line that has a `Loaded`. It ends when stdin is closed.
 """
 
 from __future__ import annotations
 
 import asyncio
+import gc
 import json
 import sys
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+import time
+from collections.abc import AsyncIterator, Callable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from functools import partial
+from typing import NamedTuple
 
 import uvloop
 
-from bench.load import Keys, highest_rate, write_at
+from bench.load import Keys, Put, prefill, without_garbage_collection, write_at, write_flat_out
 from bench.output import ROOT
-from raftstate import connect_async
+from bench.systems import OURS, UnavailableError, etcd, raftstate
 
 SEED = 20_250_102
 WORKERS = 256
+CLIENTS: dict[str, tuple[Callable[[str], AbstractAsyncContextManager[Put]], type[Exception]]] = {
+    OURS: (raftstate.writer, raftstate.RaftstateStore.errors),
+    "etcd": (etcd.writer, etcd.EtcdStore.errors),
+    "etcd-batched": (partial(etcd.writer, batched=True), etcd.EtcdStore.errors),
+}
+"""For each client: what connects to an address, and the error of a refused write."""
+
+
+class Loaded(NamedTuple):
+    """The result of an order. `unwritten`: writes that were refused, or not sent because too many waited.
+    `seconds`: until the last answer.
+    """
+
+    acknowledged: int
+    unwritten: int
+    seconds: float
 
 
 class BackgroundLoad:
@@ -30,51 +50,60 @@ class BackgroundLoad:
     def __init__(self, process: asyncio.subprocess.Process) -> None:
         self._process = process
 
-    async def write(self, per_s: float, seconds: float) -> float:
-        """Let it write, and return the acknowledged writes per second. `per_s` 0: as many as possible.
-
-        Raises `RuntimeError` if the process has ended.
-        """
+    async def write(self, per_s: float | None, seconds: float) -> Loaded:
+        """Let it write; `per_s` None: as fast as it can. Raises as `hear`."""
         assert self._process.stdin is not None
-        assert self._process.stdout is not None
         self._process.stdin.write(json.dumps([per_s, seconds]).encode() + b"\n")
-        line = await self._process.stdout.readline()
-        if not line:
-            raise RuntimeError(f"the writing process ended with exit code {await self._process.wait()}")
-        return float(line)
+        return Loaded(*json.loads(await self.hear()))
+
+    async def hear(self) -> bytes:
+        """Return its next line. Raises `UnavailableError` if the process has ended."""
+        assert self._process.stdout is not None
+        if line := await self._process.stdout.readline():
+            return line
+        raise UnavailableError(f"the writing process ended with exit code {await self._process.wait()}")
 
 
 @asynccontextmanager
-async def background_load(url: str) -> AsyncIterator[BackgroundLoad]:
-    """Start the process for a cluster, and end it afterwards."""
+async def background_load(client: str, address: str) -> AsyncIterator[BackgroundLoad]:
+    """Start the process with one of `CLIENTS`, wait until it is ready, and end it afterwards."""
     pipe = asyncio.subprocess.PIPE
     process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", "bench.load_client", url),
+        *(sys.executable, "-m", "bench.load_client", client, address),
         stdin=pipe,
         stdout=pipe,
         cwd=ROOT,
         start_new_session=True,
     )
     try:
-        yield BackgroundLoad(process)
+        load = BackgroundLoad(process)
+        await load.hear()
+        yield load
     finally:
         if process.returncode is None:
             process.kill()
         await process.wait()
 
 
-async def _serve(url: str) -> None:
-    keys = Keys("uniform:10000").stream(SEED)
-    async with connect_async(url, timeout=30) as client:
+async def _serve(client: str, address: str) -> None:
+    keys = Keys("uniform:10000")
+    stream = keys.stream(SEED)
+    connect, errors = CLIENTS[client]
+    async with connect(address) as put:
+        await prefill(put, keys, SEED)
+        print(flush=True)
         while line := await asyncio.to_thread(sys.stdin.readline):
             per_s, seconds = json.loads(line)
-            if per_s:
-                acknowledged, _ = await write_at(client.put, keys, per_s, seconds)
-                reached = acknowledged / seconds
-            else:
-                reached = await highest_rate(client.put, keys, seconds, WORKERS)
-            print(reached, flush=True)
+            with without_garbage_collection():
+                began = time.perf_counter()
+                if per_s is None:
+                    counts = await write_flat_out(put, stream, seconds, WORKERS), 0
+                else:
+                    counts = await write_at(put, stream, per_s, seconds, errors)
+                loaded = Loaded(*counts, time.perf_counter() - began)
+            gc.collect()  # before the answer, which lets the next measurement begin
+            print(json.dumps(loaded), flush=True)
 
 
 if __name__ == "__main__":
-    uvloop.run(_serve(sys.argv[1]))
+    uvloop.run(_serve(*sys.argv[1:]))

@@ -98,6 +98,15 @@ def cpu_of_descendants() -> dict[int, float]:
     return dict(found)
 
 
+def disk_bytes_written() -> int:
+    """Return the bytes that have been written to all disks of this machine.
+
+    The count of a process would not do: it has the pages that became dirty, not what the disk got.
+    """
+    stats = (device.with_name("stat").read_text() for device in Path("/sys/block").glob("*/device"))
+    return 512 * sum(int(stat.split()[6]) for stat in stats)
+
+
 def anonymous_bytes(pid: int) -> int:
     """Return the size of a process's own memory, without mapped files such as the node's state.
 

@@ -1,4 +1,4 @@
-"""Measures everything that docs/evidence/performance.md shows, in one run of a few minutes.
+"""Measures everything that docs/evidence/performance.md shows, in one run of some 10 minutes.
 
 Run nothing else on the machine during that time. The figures come from `compare`, `idle`, `lag`, `failover`,
 `jobs` and `agents`.
@@ -11,7 +11,7 @@ from typing import Any
 
 from rich.console import Console
 
-from bench import agents, compare, failover, idle, jobs, lag, savers
+from bench import agents, compare, failover, idle, jobs, lag
 from bench.compare import Case
 from bench.load import Keys
 from bench.options import positive, positive_int
@@ -26,17 +26,17 @@ CASES = (
     Case("get", 64),
     Case("get-follower", 64),
 )
-LAG_SECONDS_PER_SECOND = 4
-"""How much longer `lag` runs per load than `compare` per run: it only times 50 writes a second."""
+LAG_SECONDS_PER_SECOND = 2
+"""How much longer `lag` runs per load than `compare` per case: it only times 50 writes a second."""
 IDLE_SECONDS_PER_SECOND = 2
 """The same for `idle`, which runs only once."""
 AGENTS_SECONDS_PER_SECOND = 0.4
-"""The same for `agents`, which has three operations on four systems."""
+"""The same for `agents`, which has many operations and systems."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options of this measurement."""
-    parser.add_argument("--seconds", type=positive, default=2.5, help="duration of each run")
+    parser.add_argument("--seconds", type=positive, default=2.0, help="duration of each run")
     parser.add_argument("--runs", type=positive_int, default=3, help="runs of each system")
     parser.add_argument("--times", type=positive_int, default=8, help="how often a leader is stopped")
 
@@ -45,17 +45,21 @@ def run(args: argparse.Namespace) -> dict[str, Any]:
     """Measure; return the figures of each part."""
     peers = parse_peers("etcd,redis")
     of_agents = argparse.Namespace(
-        seconds=args.seconds * AGENTS_SECONDS_PER_SECOND, runs=args.runs, peers=",".join(savers.PEERS)
+        seconds=args.seconds * AGENTS_SECONDS_PER_SECOND, runs=args.runs, peers=",".join(agents.PEERS)
     )
     of_jobs = argparse.Namespace(**jobs.SIZES, runs=args.runs, peers=",".join(jobs.PEERS))
+    of_lag = argparse.Namespace(
+        seconds=args.seconds * LAG_SECONDS_PER_SECOND, runs=args.runs, peers=",".join(lag.PEERS)
+    )
     # Say now what is missing, not after minutes.
     agents.systems(of_agents.peers)
     jobs.systems(of_jobs.peers)
+    lag.systems(of_lag.peers)
     silent = argparse.Namespace(times=args.times, peers=",".join(failover.PEERS), stall_seconds=5)
     return {
+        "lag": lag.run(of_lag),
         "compare": compare.measure(CASES, peers, Keys("uniform:10000"), seconds=args.seconds, runs=args.runs),
         "idle": idle.run(argparse.Namespace(seconds=args.seconds * IDLE_SECONDS_PER_SECOND, peers="etcd")),
-        "lag": lag.run(argparse.Namespace(seconds=args.seconds * LAG_SECONDS_PER_SECOND)),
         "failover": failover.run(silent),
         "jobs": jobs.run(of_jobs),
         # Last, because LangGraph and the sync client stay in this process, and would slow the other clients.

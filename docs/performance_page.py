@@ -23,29 +23,50 @@ This is what three idle nodes take together. It is measured once, from two secon
 """
 AGENTS = """
 Milliseconds for one synchronous call at a time: the median, and in brackets the time within which 90 % ended.
-Every write is on disk when its call returns. Only `raftstate` keeps it on more than one node.
-`python -m bench agents` measures this alone.
+Every write is on disk when its call returns. Only `raftstate` and PostgreSQL with a standby keep a second
+copy. `python -m bench agents` measures this alone.
 """
-AGENT_CALLS = """
-- **checkpoint:** `checkpoint` of a workflow, with a state that has 256 bytes of new text. LangGraph's savers
-  have no workflows, so their figure is a `put` of the same state.
-- **step:** `step` of a claimed workflow, with a result of that size. The savers' figure is a `put_writes` of
-  the same result. That does less: a step first looks for a stored result.
-- **turn:** one `invoke` with `durability="sync"` of a LangGraph graph with a channel of messages and one
-  node, which calls no model. It adds two messages of 256 bytes, and a new thread begins after ten turns. The
-  time includes LangGraph's own work.
-"""
+CALLS = {
+    "checkpoint": """`checkpoint` of a workflow, with a state that has 256 bytes of new text. LangGraph's
+        savers have no workflows, so their figure is a `put` of the same state.""",
+    "step": """`step` of a claimed workflow, with a result of that size. The savers' figure is a `put_writes`
+        of the same result. That does less: a step first looks for a stored result.""",
+    "turn": """one `invoke` with `durability="sync"` of a LangGraph graph with a channel of messages and one
+        node, which calls no model. It adds two messages of 256 bytes, and a new thread begins after ten
+        turns. The time includes LangGraph's own work.""",
+    "checkpoint_1mb": "a checkpoint of 1,000 messages of 1 KB, of which one has changed since the last.",
+    "checkpoint_10mb": "the same with 10,000 messages.",
+}
 JOBS = """
 {callers} callers in one process add {jobs:,} jobs that do nothing. Then {workers} worker processes work them
 off, each {tasks} at a time. A job counts as done when its end is recorded, and every write waits for the
-disk. Only `raftstate` keeps its jobs on more than one node. CPU time is that of workers and servers together.
-"Begins after" is the median time from the call that adds a single job to its beginning at an idle worker.
-`python -m bench jobs` measures this alone.
+disk. Only `raftstate` and PostgreSQL with a standby keep a second copy. CPU time is that of workers and
+servers together. "Begins after" is the median time from the call that adds a single job to its beginning at
+an idle worker. `python -m bench jobs` measures this alone.
 """
 LAG = """
-Milliseconds from the time when a write was due to be sent until a follower returned its value. The bound is
-what a bounded read promises: its answer has every write that was acknowledged longer ago.
+Milliseconds until a follower returned a write's value: from the time when the write was due to be sent, and
+from its acknowledgement. One process times 50 writes a second, and another one makes the load. The times of
+all runs are pooled, and none is left out. The bound is what raftstate's bounded reads promise: an answer has
+every write that was acknowledged longer ago. `python -m bench lag` measures this alone.
 """
+LAG_SYSTEMS = {
+    "raftstate": "Loads are shares of raftstate's highest, {highest_per_s[raftstate]:,} writes/s.",
+    "etcd-batched": "`etcd-batched` gets the same rates, and puts that are due together share a transaction.",
+    "etcd": "`etcd` gets a call for each put, and shares of its own highest load, {highest_per_s[etcd]:,}/s.",
+    "release": "`release` is raftstate at commit `{release}`, at the same rates and in one run.",
+}
+LOADS = {"idle": "idle", "load50": "50 %", "load80": "80 %", "overload": "150 %"}
+DISK = """
+The next table has what the three nodes wrote to the disk in the same runs. Writes of the load are unwritten
+if they were refused, or not sent because 4,096 were waiting.
+"""
+CALL_RATIOS = (
+    ("turn", "raftstate", "langgraph-postgres"),
+    ("turn", "raftstate", "langgraph-postgres-standby"),
+    ("turn", "raftstate-embedded", "langgraph-postgres"),
+    ("checkpoint", "raftstate-embedded", "langgraph-sqlite"),
+)
 SILENCE = """
 The leader's process was stopped, and its connections stayed open. These are the times until a write was
 acknowledged again, in milliseconds.
@@ -55,19 +76,20 @@ Nodes take checkpoints, cut their logs, send snapshots and delete old history wh
 longest single writes meanwhile. Writes that waited while the machine itself stood still are left out.
 """
 METHOD = """
-Each run starts a system afresh, and the systems take turns, so that noise on the machine affects all of
-them. The figures are medians of the runs, and the thin lines in the image go from the lowest to the highest.
-All nodes and clients share one machine and its disk. So the figures compare systems, and do not tell what
-your machines will do. `python -m bench --help` lists further measurements.
+Each run starts a system afresh, and the systems take turns, so that noise on the machine affects all of them.
+The figures are medians of the runs, and the thin lines in the image go from the lowest to the highest. All
+nodes and clients share one machine and its disk. Clients that make a load pause their garbage collection. The
+figures compare systems, and do not tell what your machines will do. `python -m bench --help` lists further
+measurements.
 """
 
 
 def measurements(results: dict[str, Any]) -> str:
     """Return the sections with the measurements of `make bench`."""
-    rows, lag, silent = results["compare"], results["lag"], results["failover"]
+    rows, silent = results["compare"], results["failover"]
     names = list(rows[0]["systems"])
     runs = rows[0]["systems"][names[0]]["runs"]
-    idle, agents = results["idle"]["systems"], results["agents"]["systems"]
+    idle = results["idle"]["systems"]
     housekeeping = silent["stalls"].items()
     parts = [
         f"`make bench` measured this at commit `{results['commit']}` on one machine: {results['machine']}."
@@ -83,19 +105,9 @@ def measurements(results: dict[str, Any]) -> str:
         table(
             ("system", "% of one core"), [(name, f"{its['cpu_percent']:.1f}") for name, its in idle.items()]
         ),
-        "## What agents wait for",
-        prose(AGENTS),
-        table(("call", *agents), [_waits(call, agents) for call in ("checkpoint", "step", "turn")]),
-        AGENT_CALLS.strip(),
-        table(("system", "set up as"), [(name, its["settings"]) for name, its in agents.items()]),
+        *_agents(results["agents"]["systems"]),
         *_jobs(results["jobs"]),
-        "## How far followers are behind",
-        prose(LAG),
-        table(
-            ("writes per second", "median", "99 %", "longest", "bound: median", "bound: 99 %"),
-            [_lag(lag[load]) for load in ("idle", "load50", "load80")],
-        ),
-        f"The last two rows are at 50 % and 80 % of the highest load, {lag['highest_per_s']:,} writes/s.",
+        *_lag(results["lag"]),
         "## When the leader falls silent",
         prose(SILENCE),
         table(
@@ -138,8 +150,25 @@ def _cpu(row: dict[str, Any], names: Iterable[str]) -> tuple[str, ...]:
     return (f"`{row['workload']}`", str(row["concurrency"]), *cells, f"{row['ratio']['etcd']['cpu']:.2f} x")
 
 
-def _waits(call: str, systems: dict[str, Any]) -> tuple[str, ...]:
-    return (call, *(f"{its[call]['p50_ms']:.2f} ({its[call]['p90_ms']:.2f})" for its in systems.values()))
+def _agents(systems: dict[str, Any]) -> Iterator[str]:
+    calls = [call for call in systems["raftstate"] if call != "settings"]
+    cell = "{p50_ms:.2f} ({p90_ms:.2f})"
+    yield "## What agents wait for"
+    yield prose(AGENTS)
+    yield table(
+        ("call", *systems),
+        [(call, *(cell.format(**its[call]) for its in systems.values())) for call in calls],
+    )
+    yield "\n".join(f"- **{call}:** {prose(CALLS[call])}" for call in calls)
+    yield table(
+        ("median time of a", "on", "over that on", "ratio"),
+        [
+            (call, ours, peer, f"{systems[ours][call]['p50_ms'] / systems[peer][call]['p50_ms']:.2f} x")
+            for call, ours, peer in CALL_RATIOS
+            if peer in systems
+        ],
+    )
+    yield table(("system", "set up as"), [(name, its["settings"]) for name, its in systems.items()])
 
 
 def _jobs(figures: dict[str, Any]) -> Iterator[str]:
@@ -168,7 +197,46 @@ def _jobs(figures: dict[str, Any]) -> Iterator[str]:
     yield table(("system", "set up as"), [(name, its["settings"]) for name, its in systems])
 
 
-def _lag(of_load: dict[str, Any]) -> tuple[str, ...]:
-    lag, bound = of_load["propagation_ms"], of_load["bound_ms"]
-    figures = (lag["p50"], lag["p99"], lag["max"], bound["p50"], bound["p99"])
-    return (f"{of_load['load_per_s']:,}", *(f"{figure:.1f}" for figure in figures))
+def _lag(figures: dict[str, Any]) -> Iterator[str]:
+    systems = figures["systems"]
+    rows = [(load, name, its[load]) for load in LOADS for name, its in systems.items() if load in its]
+    columns = {
+        "from the sending: median": ("propagation_ms", "p50"),
+        "99 %": ("propagation_ms", "p99"),
+        "longest": ("propagation_ms", "max"),
+        "from the acknowledgement: 99 %": ("after_acknowledgement_ms", "p99"),
+        "bound: 99 %": ("bound_ms", "p99"),
+    }
+    yield "## How far followers are behind"
+    yield prose(LAG)
+    yield table(
+        ("load", "system", "writes/s", *columns),
+        [
+            (
+                LOADS[load],
+                name,
+                f"{row['load_per_s']:,}",
+                *(f"{row[kind][figure]:.1f}" if kind in row else "" for kind, figure in columns.values()),
+            )
+            for load, name, row in rows
+        ],
+    )
+    yield " ".join(LAG_SYSTEMS[name].format(**figures) for name in systems)
+    if "release" in systems:
+        yield prose(DISK)
+        yield table(
+            ("load", "system", "unwritten", "MB/s", "KB for each write", "over the release's"),
+            [
+                (LOADS[load], name, *_disk(row, systems["release"].get(load)))
+                for load, name, row in rows
+                if row["load_per_s"]
+            ],
+        )
+
+
+def _disk(row: dict[str, Any], released: dict[str, Any] | None) -> tuple[str, ...]:
+    def each_kb(of: dict[str, Any]) -> float:
+        return float(of["disk_mb_per_s"] * 1e3 / of["load_per_s"])
+
+    over = f"{each_kb(row) / each_kb(released):.2f} x" if released and each_kb(released) else ""
+    return f"{row['unwritten']:,}", f"{row['disk_mb_per_s']:.1f}", f"{each_kb(row):.1f}", over

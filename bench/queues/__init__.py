@@ -34,6 +34,10 @@ class Queue(Protocol):
         """Run `tasks` jobs at a time, for ever."""
         ...
 
+    async def count_done(self) -> int | None:
+        """Return how many jobs have succeeded. None: the system does not keep them."""
+        ...
+
     async def is_empty(self) -> bool:
         """Return whether the end of every job is recorded."""
         ...

@@ -54,6 +54,9 @@ class DramatiqQueue:
         worker.start()
         await asyncio.Future()
 
+    async def count_done(self) -> None:
+        """See `Queue.count_done`."""
+
     async def is_empty(self) -> bool:
         """See `Queue.is_empty`."""
         # A message stays in this hash until a worker acknowledges its end.

@@ -35,6 +35,11 @@ class ProcrastinateQueue:
 
         await self._app.run_worker_async(concurrency=tasks, install_signal_handlers=False)
 
+    async def count_done(self) -> int:
+        """See `Queue.count_done`."""
+        query = "SELECT count(*) FROM procrastinate_jobs WHERE status = 'succeeded'"
+        return int((await self._app.connector.execute_query_one_async(query))["count"])
+
     async def is_empty(self) -> bool:
         """See `Queue.is_empty`."""
         query = "SELECT 1 FROM procrastinate_jobs WHERE status IN ('todo', 'doing') LIMIT 1"
@@ -47,19 +52,19 @@ def missing() -> str | None:
 
 
 @contextmanager
-def serve(scratch: Path) -> Iterator[Server]:
-    """See `System.serve`."""
+def serve(scratch: Path, *, standby: bool = False) -> Iterator[Server]:
+    """See `System.serve`, and `savers.postgres`."""
     import psycopg
     from procrastinate.schema import SchemaManager
 
-    with savers.postgres(scratch) as address:
+    with savers.postgres(scratch, standby=standby) as address:
         with psycopg.connect(address) as connection:
             connection.execute(SchemaManager.get_schema())
-            release = connection.info.server_version // 10_000
+            server = savers.describe_postgres(connection.info.server_version, standby=standby)
         settings = (
-            f"procrastinate {version('procrastinate')} on 1 server of PostgreSQL {release}, no replica, fsync"
-            f" and synchronous_commit on, async, a connection for {USERS_PER_CONNECTION} callers or jobs,"
-            " with autocommit and not checked before use; keeps ended jobs"
+            f"procrastinate {version('procrastinate')} on {server}, async, a connection for"
+            f" {USERS_PER_CONNECTION} callers or jobs, with autocommit and not checked before use;"
+            " keeps ended jobs"
         )
         yield Server(address, address, settings)
 

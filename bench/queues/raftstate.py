@@ -26,6 +26,10 @@ class RaftstateQueue:
         """See `Queue.add`."""
         await add_in_tasks(self._queue.add, jobs, callers)
 
+    async def count_done(self) -> int:
+        """See `Queue.count_done`."""
+        return (await self._queue.stats()).done
+
     async def work(self, function: Function, tasks: int) -> None:
         """See `Queue.work`."""
 

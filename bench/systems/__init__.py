@@ -53,6 +53,28 @@ class SelfHealing(Store, Protocol):
         ...
 
 
+class Followed(Protocol):
+    """A running system whose followers answer reads."""
+
+    address: str
+    """What the system's `writer` connects to."""
+
+    @property
+    def errors(self) -> type[Exception]:
+        """What its calls raise if the system refuses them, or does not answer."""
+        ...
+
+    async def put_for_revision(self, key: bytes) -> int:
+        """Write a key; return the revision when it is acknowledged."""
+        ...
+
+    async def read_at_follower(self, key: bytes) -> tuple[int, float | None]:
+        """Return a key's revision at a follower (0: it is missing), and the answer's greatest age in ms
+        (None: the system promises none).
+        """
+        ...
+
+
 class System(Protocol):
     """A module of this package."""
 

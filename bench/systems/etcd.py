@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import os
 import shutil
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 from itertools import cycle
@@ -26,6 +26,8 @@ from raftstate.supervisor import free_ports
 WORKLOADS = ("put", "put-unary", "get", "get-follower", "mixed", "txn", "watch", "checkpoint")
 NODES = 3
 START_TIMEOUT_S = 30.0
+BATCH_PUTS_MAX = 128
+"""etcd's limit for one transaction."""
 _Call = Callable[[bytes], Awaitable[bytes]]
 
 
@@ -54,15 +56,17 @@ class EtcdStore:
     """A cluster of etcd. Writes and linearizable reads use its leader, other reads a follower.
 
     `channels`: to all members, the leader's first; each with the process id of its member. `addresses`: where
-    the members serve.
+    the members serve, the leader first.
     """
 
     settings = "3 members, fsync before every acknowledgement, unary calls by grpc.aio"
+    errors: type[Exception] = grpc.aio.AioRpcError
 
-    def __init__(self, channels: Mapping[grpc.aio.Channel, int], addresses: Iterable[str]) -> None:
+    def __init__(self, channels: Mapping[grpc.aio.Channel, int], addresses: Sequence[str]) -> None:
         self.pids = list(channels.values())
         self._pids = channels
         self._addresses = addresses
+        self.address = addresses[0]
         leader, follower, *_ = channels
         self._put: _Call = leader.unary_unary("/etcdserverpb.KV/Put")
         self._txn: _Call = leader.unary_unary("/etcdserverpb.KV/Txn")
@@ -122,6 +126,17 @@ class EtcdStore:
     async def _put_and_see(self, watched: Watched, key: bytes, value: bytes) -> None:
         await watched.until(_revision(await self._put(_field(1, key) + _field(2, value))))
 
+    async def put_for_revision(self, key: bytes) -> int:
+        """See `Followed.put_for_revision`."""
+        return _revision(await self._put(_field(1, key) + _field(2, b"1")))
+
+    async def read_at_follower(self, key: bytes) -> tuple[int, None]:
+        """See `Followed.read_at_follower`."""
+        pair = dict(_fields(await self._range_there(_field(1, key) + _SERIALIZABLE))).get(2)
+        revision = dict(_fields(pair))[3] if isinstance(pair, bytes) else 0
+        assert isinstance(revision, int)
+        return revision, None
+
     async def put_anywhere(self, key: bytes, value: bytes) -> object:
         """See `SelfHealing.put_anywhere`: each put goes to the next member."""
         return await next(self._puts)(_field(1, key) + _field(2, value))
@@ -129,6 +144,40 @@ class EtcdStore:
     async def leader_pid(self) -> int:
         """See `SelfHealing.leader_pid`."""
         return self._pids[await _leader(list(self._pids))]
+
+
+class _Batches:
+    """Sends the puts that are issued in one turn of the event loop as one transaction."""
+
+    def __init__(self, txn: _Call) -> None:
+        self._txn = txn
+        self._puts: dict[bytes, bytes] = {}
+        self._sending: asyncio.Task[None] | None = None
+
+    async def put(self, key: bytes, value: bytes) -> None:
+        # etcd refuses a transaction that has a key twice.
+        if self._sending is None or key in self._puts or len(self._puts) == BATCH_PUTS_MAX:
+            self._puts = {}
+            self._sending = asyncio.create_task(self._send(self._puts))
+        self._puts[key] = _field(2, _field(2, _field(1, key) + _field(2, value)))
+        await self._sending
+
+    async def _send(self, puts: dict[bytes, bytes]) -> None:
+        if puts is self._puts:
+            self._sending = None
+        await self._txn(b"".join(puts.values()))
+
+
+@asynccontextmanager
+async def writer(address: str, *, batched: bool = False) -> AsyncIterator[Operation]:
+    """Connect to a running member, and yield a put. `batched`: concurrent puts share a transaction."""
+    async with grpc.aio.insecure_channel(address) as channel:
+        call: _Call = channel.unary_unary("/etcdserverpb.KV/Put")
+
+        async def put(key: bytes, value: bytes) -> object:
+            return await call(_field(1, key) + _field(2, value))
+
+        yield _Batches(channel.unary_unary("/etcdserverpb.KV/Txn")).put if batched else put
 
 
 @contextmanager
@@ -236,7 +285,8 @@ async def start(scratch: Path) -> AsyncIterator[EtcdStore]:
                 raise UnavailableError(
                     f"etcd has no leader after {START_TIMEOUT_S:g} s; it printed: {last_words(scratch)}"
                 ) from None
-            yield EtcdStore({leader: channels[leader], **channels}, pids)
+            addresses = sorted(pids, key=lambda address: pids[address] != channels[leader])
+            yield EtcdStore({leader: channels[leader], **channels}, addresses)
         finally:
             for channel in channels:
                 await channel.close()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
@@ -12,9 +12,9 @@ import grpc.aio
 
 from bench import load
 from bench.systems.workloads import PREFIX, Operation, Watched, checkpoints, mixed, reading
-from raftstate import AsyncClient, AsyncMirror, AsyncWatch, Put, connect_async, where
+from raftstate import AsyncClient, AsyncMirror, AsyncWatch, Put, RaftstateError, connect_async, where
 from raftstate.pb.v1 import kv_pb2
-from raftstate.supervisor import START_TIMEOUT_S, LocalCluster
+from raftstate.supervisor import SERVE_COMMAND, START_TIMEOUT_S, LocalCluster
 
 WORKLOADS = tuple(load.WORKLOADS)
 
@@ -25,8 +25,10 @@ class RaftstateStore:
     settings = (
         "3 nodes, fsync before every acknowledgement, AsyncClient; reads of a follower are bounded by 50 ms"
     )
+    errors = RaftstateError
 
     def __init__(self, cluster: LocalCluster, client: AsyncClient, of_follower: AsyncClient) -> None:
+        self.address = cluster.url
         self._cluster = cluster
         self._client = client
         self._of_follower = of_follower
@@ -69,6 +71,15 @@ class RaftstateStore:
                         following.cancel()
             case "checkpoint":
                 yield checkpoints(client)
+
+    async def put_for_revision(self, key: bytes) -> int:
+        """See `Followed.put_for_revision`."""
+        return (await self._client.put(key, b"1")).revision
+
+    async def read_at_follower(self, key: bytes) -> tuple[int, float | None]:
+        """See `Followed.read_at_follower`."""
+        pair = await self._of_follower.get(key, consistency="bounded", if_stale="wait")
+        return (0, None) if pair is None else (pair.mod_revision, pair.staleness_ms)
 
     async def leader_pid(self) -> int:
         """See `SelfHealing.leader_pid`."""
@@ -114,14 +125,23 @@ async def _put_and_see(client: AsyncClient, watched: Watched, key: bytes, value:
     await watched.until((await client.put(key, value)).revision)
 
 
+@asynccontextmanager
+async def writer(address: str) -> AsyncIterator[Operation]:
+    """Connect to a running cluster, and yield a put."""
+    async with connect_async(address, timeout=30) as client:
+        yield client.put
+
+
 def missing() -> None:
     """See `System.missing`."""
 
 
 @asynccontextmanager
-async def start(scratch: Path, tls: Path | None = None) -> AsyncIterator[RaftstateStore]:
-    """See `System.start`. `tls`: certificates of the nodes; None: no TLS."""
-    cluster = LocalCluster(scratch / "raftstate", nodes=3, port=0, tls=tls)
+async def start(
+    scratch: Path, tls: Path | None = None, command: Sequence[str] = SERVE_COMMAND
+) -> AsyncIterator[RaftstateStore]:
+    """See `System.start`. `tls`: certificates of the nodes; None: no TLS. `command`: runs a node."""
+    cluster = LocalCluster(scratch / "raftstate", nodes=3, port=0, tls=tls, command=command)
     try:
         await asyncio.to_thread(cluster.start)
         leader = await asyncio.to_thread(cluster.wait_for_leader)

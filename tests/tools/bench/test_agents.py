@@ -64,6 +64,20 @@ def test_postgresql_syncs_every_commit_and_listens_only_on_loopback() -> None:
 
 @pytest.mark.slow
 @pytest.mark.processes
+def test_a_commit_returns_only_when_the_standby_has_it_on_disk() -> None:
+    skip_if(savers.missing(savers.STANDBY))
+    with (
+        tempfile.TemporaryDirectory() as scratch,
+        savers.postgres_saver(Path(scratch), standby=True) as saver,
+    ):
+        before = saver.conn.execute("SELECT pg_current_wal_insert_lsn() AS at").fetchone()["at"]
+        list(savers.put_states(saver, "thread", "state", [{}]))
+        query = "SELECT sync_state, flush_lsn > %s AS has_it FROM pg_stat_replication"
+        assert saver.conn.execute(query, [before]).fetchall() == [{"sync_state": "sync", "has_it": True}]
+
+
+@pytest.mark.slow
+@pytest.mark.processes
 def test_agents_returns_the_time_of_each_operation_on_each_system() -> None:
     skip_if(savers.missing_module("langgraph.graph"))
     for peer in savers.PEERS:
@@ -71,8 +85,8 @@ def test_agents_returns_the_time_of_each_operation_on_each_system() -> None:
     done = bench("agents", "--seconds", "0.01", "--runs", "1", "--json", "-")
     assert done.returncode == 0, done.stderr
     systems = json.loads(done.stdout)["systems"]
-    assert list(systems) == ["raftstate", "raftstate-embedded", "langgraph-sqlite", "langgraph-postgres"]
+    assert list(systems) == ["raftstate", "raftstate-embedded", *agents.PEERS]
     for its in systems.values():
-        assert list(its) == ["checkpoint", "step", "turn", "settings"]
+        assert list(its) == ["checkpoint", "step", "turn", "checkpoint_1mb", "checkpoint_10mb", "settings"]
         for operation in agents.OPERATIONS:
             assert 0 < its[operation]["p50_ms"] <= its[operation]["p90_ms"]

@@ -84,7 +84,7 @@ async def test_every_system_can_run_its_workloads(name: str, tmp_path: Path) -> 
     keys = Keys("uniform:50")
     async with system(name).start(tmp_path) as store:
         assert len(set(store.pids)) == 3
-        await prefill(store, keys, seed=1)
+        await prefill(store.put, keys, seed=1)
         for workload in system(name).WORKLOADS:
             measured = await run_closed(store, workload, keys, concurrency=3, seconds=0.1, seed=1)
             assert measured.ops_per_s > 0, workload
@@ -155,20 +155,6 @@ def test_an_invalid_size_gives_exit_code_2(arguments: tuple[str, ...]) -> None:
     done = bench(*arguments)
     assert done.returncode == 2
     assert f"argument {arguments[1]}: got '{arguments[2]}'" in done.stderr
-
-
-@pytest.mark.slow
-@pytest.mark.processes
-def test_lag_returns_the_delay_of_a_follower_and_the_bound_of_its_reads() -> None:
-    done = bench("lag", "--seconds", "0.5", "--json", "-")
-    assert done.returncode == 0, done.stderr
-    figures = json.loads(done.stdout)
-    assert figures["highest_per_s"] > 0
-    for load in ("idle", "load50", "load80"):
-        assert figures[load]["writes"] > 0
-        for kind in ("propagation_ms", "bound_ms"):
-            assert 0 < figures[load][kind]["p50"] <= figures[load][kind]["p99"] <= figures[load][kind]["max"]
-    assert figures["idle"]["load_per_s"] == 0 < figures["load50"]["load_per_s"]
 
 
 @pytest.mark.slow

@@ -49,7 +49,7 @@ async def test_cpu_per_operation_counts_client_and_servers_without_the_warm_up(
     async def operation(_key: bytes, _value: bytes) -> None:
         nonlocal now
         for pid in used:
-            used[pid] += 100 if now < 1 else 0.25
+            used[pid] += 100 if now < load.WARM_UP_S else 0.25
         now += 0.125
 
     def used_by(pids: Iterable[int]) -> float:
