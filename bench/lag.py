@@ -6,7 +6,7 @@ the times of all runs are pooled.
 
     raftstate      idle, at 50 % and 80 % of its highest load, and with more than it can carry
     etcd-batched   at the same rates, with the puts that are issued together in one transaction
-    etcd           with a call for each put, at shares of its own highest load
+    etcd           with a call for each put, at shares of its own highest load, in one run
     release        an earlier release of raftstate, at the same rates, in one run
 """
 
@@ -60,13 +60,14 @@ class Subject(NamedTuple):
     client: str
     rated_by: str
     loads: tuple[str, ...] = ("load50", "load80")
+    is_repeated: bool = True
 
 
 SUBJECTS = {
     OURS: Subject(raftstate.start, OURS, OURS, tuple(SHARES)),
     BATCHED: Subject(etcd.start, BATCHED, OURS),
-    "etcd": Subject(etcd.start, "etcd", "etcd", ("idle", "load50", "load80")),
-    RELEASED: Subject(_start_release, OURS, OURS),
+    "etcd": Subject(etcd.start, "etcd", "etcd", ("idle", "load50", "load80"), is_repeated=False),
+    RELEASED: Subject(_start_release, OURS, OURS, is_repeated=False),
 }
 
 
@@ -113,8 +114,8 @@ def run(args: argparse.Namespace) -> dict[str, Any]:
     pools = {name: {load: Pool() for load in SUBJECTS[name].loads} for name in names}
     highest: dict[str, float] = {}
     for number, name in in_turns(names, args.runs):
-        if name == RELEASED and number > 1:
-            continue  # it is there for its bytes on disk, which vary little
+        if number > 1 and not SUBJECTS[name].is_repeated:
+            continue
         progress(f"run {number} of {args.runs}: {name}, {', '.join(pools[name])}")
         try:
             uvloop.run(_measure_system(name, pools[name], highest, args.seconds))
