@@ -54,7 +54,7 @@ LAG_SYSTEMS = {
     "raftstate": "Loads are shares of raftstate's highest, {highest_per_s[raftstate]:,} writes/s.",
     "etcd-batched": "`etcd-batched` gets the same rates, and puts that are due together share a transaction.",
     "etcd": (
-        "`etcd` gets a call for each put, at shares of its own highest load ({highest_per_s[etcd]:,} writes/s)"
+        "`etcd` gets a call for each put, at shares of its own highest load ({highest_per_s[etcd]:,}/s)"
         " and in one run."
     ),
     "release": "`release` is raftstate at commit `{release}`, at the same rates and in one run.",
