@@ -32,10 +32,7 @@ def pack(elements: tuple[Element, ...]) -> bytes:
         InvalidArgumentError: an element has another type, an integer needs more than 64 bits, or a string
             contains a lone surrogate.
     """
-    out = bytearray()
-    for element in elements:
-        _pack_element(element, out)
-    return bytes(out)
+    return b"".join(map(_packed, elements))
 
 
 def unpack(key: bytes) -> tuple[Element, ...]:
@@ -52,52 +49,45 @@ def prefix_range(elements: tuple[Element, ...]) -> tuple[bytes, bytes]:
     """Return [start, end) for the keys of all tuples that begin with `elements`, without `elements`
     itself.
     """
-    prefix = pack(elements)
+    return span_behind(pack(elements))
+
+
+def span_behind(prefix: bytes) -> tuple[bytes, bytes]:
+    """Return `prefix_range` for a tuple that is packed already."""
     return prefix + b"\x01", prefix + b"\xff"
 
 
-def _pack_element(element: Element, out: bytearray) -> None:
-    if element is None:
-        out.append(_NONE)
-    elif isinstance(element, bytes):
-        out.append(_BYTES)
-        _pack_terminated(element, out)
-    elif isinstance(element, str):
-        out.append(_STR)
+def _packed(element: Element) -> bytes:
+    """Return the encoding of one element. Models spend much of their time here."""
+    if isinstance(element, str):
         try:
-            _pack_terminated(element.encode(), out)
+            return b"%c%b\x00" % (_STR, element.encode().replace(b"\x00", b"\x00\xff"))
         except UnicodeEncodeError:
             raise InvalidArgumentError(
                 f"a key can't hold {element!r}: it is not valid Unicode; use bytes"
             ) from None
-    elif isinstance(element, int) and not isinstance(element, bool):
-        _pack_int(element, out)
-    elif isinstance(element, tuple):
-        out.append(_TUPLE)
-        for inner in element:
-            _pack_element(inner, out)
-        out.append(_END)
-    else:
-        raise InvalidArgumentError(
-            f"a key can't hold a {type(element).__name__}; None, bytes, str, int, tuple can"
-        )
+    if isinstance(element, bytes):
+        return b"%c%b\x00" % (_BYTES, element.replace(b"\x00", b"\x00\xff"))
+    if isinstance(element, int) and not isinstance(element, bool):
+        return _packed_int(element)
+    if element is None:
+        return b"%c" % _NONE
+    if isinstance(element, tuple):
+        return b"%c%b\x00" % (_TUPLE, pack(element))
+    raise InvalidArgumentError(
+        f"a key can't hold a {type(element).__name__}; None, bytes, str, int, tuple can"
+    )
 
 
-def _pack_terminated(raw: bytes, out: bytearray) -> None:
-    out += raw.replace(b"\x00", b"\x00\xff")
-    out.append(_END)
-
-
-def _pack_int(number: int, out: bytearray) -> None:
+def _packed_int(number: int) -> bytes:
     size = (number.bit_length() + 7) // 8
     if size > _INT_BYTES_MAX:
         raise InvalidArgumentError(
             f"a key can't hold the integer {number}: it needs {number.bit_length()} bits, over 64"
         )
-    out.append(_INT_ZERO + (size if number >= 0 else -size))
     if number < 0:
-        number += (1 << 8 * size) - 1
-    out += number.to_bytes(size, "big")
+        return b"%c%b" % (_INT_ZERO - size, (number + (1 << 8 * size) - 1).to_bytes(size, "big"))
+    return b"%c%b" % (_INT_ZERO + size, number.to_bytes(size, "big"))
 
 
 def _unpack_element(key: bytes, at: int) -> tuple[Element, int]:
