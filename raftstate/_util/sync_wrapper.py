@@ -52,9 +52,14 @@ class SyncWrapper(Generic[A_co]):
 
 def blocking(
     method: Callable[Concatenate[A, P], Coroutine[Any, Any, T]],
+    begun_by: Callable[Concatenate[A, P], Coroutine[Any, Any, T]] | None = None,
 ) -> Callable[Concatenate[SyncWrapper[A], P], T]:
-    """Return a method that runs a coroutine method of the async object."""
-    name = method.__name__
+    """Return a method that runs a coroutine method of the async object.
+
+    `begun_by`: a plain method that does the first part of its work, and returns a coroutine for the rest.
+    That part then runs on the caller's thread.
+    """
+    name = (begun_by or method).__name__
 
     def call(self: SyncWrapper[A], /, *args: P.args, **kwargs: P.kwargs) -> T:
         work: Coroutine[Any, Any, T] = getattr(self._async, name)(*args, **kwargs)

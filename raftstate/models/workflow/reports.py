@@ -58,11 +58,18 @@ class Reporter:
         self._workflow = workflow
         self.listener = listener
 
-    async def watch(self, operation: Operation, work: Awaitable[T], *, autosave: bool = False) -> T:
+    async def watch(
+        self,
+        operation: Operation,
+        work: Awaitable[T],
+        *,
+        autosave: bool = False,
+        begun_s: float | None = None,
+    ) -> T:
         """Await a save or restore, report the outcome and return the result. None means that there was
-        nothing to restore, which is not reported.
+        nothing to restore, which is not reported. `begun_s`: when it began, if that was earlier.
         """
-        begun_s = time.perf_counter()
+        begun_s = begun_s or time.perf_counter()
         try:
             done = await work
         except BaseException as error:

@@ -39,7 +39,7 @@ class Workflow(SyncWrapper[AsyncWorkflow]):
         self.events = Events(inner.events, run)
         """The workflow's events; see `Events`."""
 
-    checkpoint = blocking(AsyncWorkflow.checkpoint)
+    checkpoint = blocking(AsyncWorkflow.checkpoint, AsyncWorkflow._begin_checkpoint)
     autosave = opening(AsyncWorkflow.autosave, Autosave)
     restore = blocking(AsyncWorkflow.restore)
     list = blocking(AsyncWorkflow.list)

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import builtins
 import secrets
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+import time
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
@@ -141,9 +142,32 @@ class AsyncWorkflow:
             IndefiniteError: the answer was lost. If the checkpoint was saved, `list` shows it. The next call
                 saves its state under another id.
         """
+        return await self._begin_checkpoint(state, metadata, tag=tag, events=events, timeout=timeout)
+
+    def _begin_checkpoint(
+        self,
+        state: object,
+        metadata: object = None,
+        *,
+        tag: str | None = None,
+        events: Sequence[NewEvent] = (),
+        timeout: float | None = None,
+    ) -> Coroutine[Any, Any, Checkpoint]:
+        """Encode a state, and return the coroutine that saves it.
+
+        Only the caller's thread can encode a state while nothing changes it. So a large one of a sync client
+        does not hold up the store's event loop. All later work on a large state runs on other threads.
+        """
+        begun_s = time.perf_counter()
+        encoded: bytes | Exception
+        try:
+            encoded = self._encode(state)
+        except Exception as error:  # noqa: BLE001 - `save` raises it, so that it is reported
+            encoded = error
 
         async def save() -> Loaded:
-            encoded = self._encode(state)
+            if isinstance(encoded, Exception):
+                raise encoded
             raw_metadata = codec.encode(metadata, "metadata")
             if tag is not None:
                 name_component(tag, "tag")
@@ -154,7 +178,10 @@ class AsyncWorkflow:
 
             return await self._save(encoded, raw_metadata, tag, timeout, beside)
 
-        return (await self._reporter.watch("save", save())).checkpoint
+        async def reported() -> Checkpoint:
+            return (await self._reporter.watch("save", save(), begun_s=begun_s)).checkpoint
+
+        return reported()
 
     def _encode(self, state: object) -> bytes:
         return encode_state(state, is_typed=not self._reads_plain)

@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
+import threading
 from collections.abc import Coroutine
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -10,6 +11,7 @@ from typing import Any
 import msgspec
 import pytest
 
+import raftstate
 from raftstate.errors import (
     DataLossError,
     IndefiniteError,
@@ -370,3 +372,19 @@ def test_the_synchronous_workflow_wraps_the_asynchronous_one() -> None:
             made,
             [made],
         )
+
+
+def test_a_sync_client_encodes_a_state_on_the_thread_of_its_caller(store: raftstate.Client) -> None:
+    threads = set()
+
+    @dataclass
+    class Watched:
+        number: int
+
+        def __getattribute__(self, name: str) -> object:
+            threads.add(threading.current_thread())
+            return super().__getattribute__(name)
+
+    workflow = store.workflow("encoded by its caller")
+    workflow.checkpoint(Watched(1))
+    assert (threads, workflow.restore()) == ({threading.current_thread()}, {"number": 1})
