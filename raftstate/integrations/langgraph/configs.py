@@ -6,7 +6,7 @@ from typing import Any
 
 from raftstate.errors import InvalidArgumentError
 from raftstate.integrations.langgraph.rows import Namespace, namespace_of
-from raftstate.integrations.langgraph.threads import Within
+from raftstate.integrations.langgraph.task_writes import Within
 from raftstate.integrations.langgraph.turns import Worker
 
 Config = dict[str, Any]
@@ -15,6 +15,7 @@ WORKER = "__pregel_raftstate_worker"
 """Config key with the `Worker`, set when a run reads the checkpoint at which it begins. LangGraph keeps names
 with __pregel_ out of metadata and of what it streams.
 """
+_DURABILITY = "__pregel_durability"
 _REPLAY = "__pregel_replay_state"
 """LangGraph's config key for a subgraph whose parent runs again from an earlier checkpoint."""
 
@@ -50,6 +51,11 @@ def worker_of(names: dict[str, Any]) -> Worker:
 def is_replay(config: Config | None) -> bool:
     """Whether a subgraph calls whose parent runs again from an earlier checkpoint."""
     return config is not None and config["configurable"].get(_REPLAY) is not None
+
+
+def may_writes_wait(config: Config) -> bool:
+    """Whether a run stores a checkpoint after each step, also while the call for a task's writes is open."""
+    return config["configurable"].get(_DURABILITY) != "exit" and config.get("max_concurrency") is None
 
 
 def within_of(names: dict[str, Any]) -> Within:

@@ -17,7 +17,7 @@ from xxhash import xxh3_64_intdigest
 from raftstate.errors import ConflictError, InvalidArgumentError
 from raftstate.integrations.langgraph.rows import CHECKPOINT, checkpoint_of, namespace_of, span
 from raftstate.integrations.langgraph.saver import RaftSaver
-from raftstate.integrations.langgraph.threads import NO_TASK
+from raftstate.integrations.langgraph.task_writes import NO_TASK
 
 _Written = dict[tuple[str, str], list[Any]]
 """What tasks wrote after a checkpoint, by task and channel."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterable, Sequence
 from datetime import datetime
 from typing import NamedTuple
 
@@ -31,7 +31,7 @@ from raftstate.integrations.langgraph.values import Chunks, Tree, fill, grow, na
 from raftstate.models.base.chain import Link, Loaded, load
 from raftstate.models.base.names import asked, names
 from raftstate.models.base.scan import scan
-from raftstate.models.base.store import Store
+from raftstate.models.base.store import Row, Store
 from raftstate.models.maintenance.langgraph_expiry import KIND, ThreadExpiry
 
 _RECENT_MAX = 32
@@ -46,15 +46,25 @@ _READ_AHEAD = 32
 """Checkpoints that are read at once, since each is a difference to some of those just before it."""
 _LINE_READ_AHEAD = 200
 """The same if those before it are wanted, too."""
+_WRITES_AHEAD = 100
+"""Rows of writes that are read together with the head."""
 
 
 class ThreadHead(NamedTuple):
     """The newest checkpoint of a place, and whose turn it is; see `CheckpointEntry.head` and
-    `CheckpointEntry.turn`.
+    `CheckpointEntry.turn`. `revision`: at which it became the newest.
     """
 
     id: str | None
     turn: int
+    revision: int
+
+
+class Recent(NamedTuple):
+    """A checkpoint in memory, and the revision at which it became the newest of its place."""
+
+    loaded: Loaded
+    revision: int
 
 
 class ThreadSummary(NamedTuple):
@@ -69,6 +79,13 @@ Written = list[tuple[str, str, Write]]
 """Task, its path, and what it wrote, in the order in which a graph applies it."""
 
 
+class Look(NamedTuple):
+    """The head of a place. `known`: its checkpoint and the writes after it, if these need no more reads."""
+
+    head: ThreadHead
+    known: tuple[Loaded, Written] | None = None
+
+
 class Reader:
     """Reads the threads of a store. Its calls raise what those of the store do.
 
@@ -78,31 +95,54 @@ class Reader:
 
     def __init__(self, store: Store) -> None:
         self.store = store
-        self._recent: dict[Namespace, Loaded] = {}
+        self._recent: dict[Namespace, Recent] = {}
         self._chunks: dict[Namespace, Chunks] = {}
 
     async def head(self, place: Namespace, through: Store | None = None) -> ThreadHead:
         """Return the newest checkpoint of a place, and whose turn it is there. `through`: what reads it."""
-        rows = {row.key: row for row in await (through or self.store).range(*place.head_span(), limit=2)}
+        page = await (through or self.store).range(*place.head_span(), limit=2, skip_count=True)
+        rows = {row.key: row for row in page.kvs}
         newest, last = rows.get(place.head_key()), rows.get(place.worker_key())
-        return ThreadHead(
-            None if newest is None else newest.value.decode(), 0 if last is None else last.mod_revision
+        turn = 0 if last is None else last.mod_revision
+        if newest is None:
+            return ThreadHead(None, turn, 0)
+        return ThreadHead(newest.value.decode(), turn, newest.mod_revision)
+
+    async def look(self, place: Namespace, checkpoint_id: str | None, through: Store | None = None) -> Look:
+        """Read the head of a place. Mostly the checkpoint in memory is still the newest, and is the one that
+        is wanted. So the same round of reads asks for the writes after it.
+        """
+        recent = self._recent.get(place)
+        if recent is None or checkpoint_id not in (None, recent.loaded.id):
+            return Look(await self.head(place, through))
+        loaded = recent.loaded
+        head, page = await asyncio.gather(
+            self.head(place, through),
+            self.store.range(*place.writes_span(loaded.id), limit=_WRITES_AHEAD, skip_count=True),
         )
+        # The writes must be as new as the head, whichever read was answered first.
+        is_whole = not page.more and page.revision >= max(head.revision, head.turn)
+        if is_whole and (head.id, head.revision) == (loaded.id, recent.revision):
+            return Look(head, (loaded, _written(page.kvs)))
+        return Look(head)
 
     async def get(
         self, place: Namespace, checkpoint_id: str | None, through: Store | None = None
     ) -> CheckpointEntry | None:
         """Return a checkpoint (None: the newest), or None if there is none, or the thread has expired."""
-        head, has_expired = await asyncio.gather(self.head(place, through), self.has_expired(place.thread))
-        return None if has_expired else await self._at(place, checkpoint_id, head)
+        look, has_expired = await asyncio.gather(
+            self.look(place, checkpoint_id, through), self.has_expired(place.thread)
+        )
+        return None if has_expired else await self._at(place, checkpoint_id, look)
 
     async def has_expired(self, thread: str) -> bool:
         """Return whether a thread has outlived its `keep`."""
         return await ThreadExpiry(self.store, thread).has_expired(None)
 
-    async def _at(
-        self, place: Namespace, checkpoint_id: str | None, head: ThreadHead
-    ) -> CheckpointEntry | None:
+    async def _at(self, place: Namespace, checkpoint_id: str | None, look: Look) -> CheckpointEntry | None:
+        head = look.head
+        if look.known is not None:
+            return await self._completed(place, *look.known, head, None)
         wanted = checkpoint_id or head.id
         return None if wanted is None else await self._entry(place, wanted, {}, head, None)
 
@@ -232,15 +272,12 @@ class Reader:
 
     async def writes(self, place: Namespace, ids: Collection[str]) -> dict[str, Written]:
         """Return what tasks wrote after some checkpoints, without its chunks."""
-        found: dict[str, Written] = {each: [] for each in ids}
+        found: dict[str, list[Row]] = {each: [] for each in ids}
         starts, ends = zip(*map(place.writes_span, ids), strict=True)
         async for row in scan(self.store, min(starts), max(ends)):
-            task, stored = read_writes(row)
             if (checkpoint_id := written_after(row)) in found:
-                found[checkpoint_id] += ((task, stored.path, write) for write in stored.writes)
-        for written in found.values():
-            written.sort(key=lambda each: (each[1], each[0], each[2].number))
-        return found
+                found[checkpoint_id].append(row)
+        return {each: _written(rows) for each, rows in found.items()}
 
     async def filled(self, place: Namespace, trees: Sequence[Tree]) -> list[Tree]:
         """Return trees with their chunks. Raises DataLossError if one is missing."""
@@ -264,7 +301,12 @@ class Reader:
         )
         if loaded is None:
             return None
-        writes = written[checkpoint_id]
+        return await self._completed(place, loaded, written[checkpoint_id], head, chunks)
+
+    async def _completed(
+        self, place: Namespace, loaded: Loaded, writes: Written, head: ThreadHead, chunks: Chunks | None
+    ) -> CheckpointEntry | None:
+        """Return a checkpoint and its writes with their chunks; None: it was removed just now."""
         content = content_of(loaded)
         if chunks is None:
             trees = (content.values, *(write.value for _, _, write in writes))
@@ -275,28 +317,27 @@ class Reader:
             ]
             content = msgspec.structs.replace(content, values=fill(content.values, chunks))
         except DataLossError:
-            if await self.store.get(place.checkpoint_key(checkpoint_id)) is not None:
+            if await self.store.get(place.checkpoint_key(loaded.id)) is not None:
                 raise
-            return None  # it was removed just now, and its chunks with it
-        if checkpoint_id == head.id:
-            self._remember(place, loaded, {})
-        return CheckpointEntry(place, loaded.id, loaded.chain[-1].parent, content, filled, *head)
+            return None
+        if loaded.id == head.id:
+            self._remember(place, loaded, head.revision, {})
+        return CheckpointEntry(place, loaded.id, loaded.chain[-1].parent, content, filled, head.id, head.turn)
 
     async def _load(self, place: Namespace, checkpoint_id: str) -> Loaded | None:
         """Return a checkpoint's content, from memory if possible; None: there is no such checkpoint."""
+        return self._in_memory(place, checkpoint_id) or await self.read(place, checkpoint_id, {})
+
+    def _in_memory(self, place: Namespace, checkpoint_id: str) -> Loaded | None:
         recent = self._recent.get(place)
-        if recent is not None and recent.id == checkpoint_id:
-            return recent
-        return await self.read(place, checkpoint_id, {})
+        return recent.loaded if recent is not None and recent.loaded.id == checkpoint_id else None
 
     async def read(self, place: Namespace, checkpoint_id: str, known: dict[str, Link]) -> Loaded | None:
         """Read a checkpoint's content from the store; None: there is no such checkpoint.
 
         `known`: checkpoints that were already read. Raises DataLossError.
         """
-        recent = self._recent.get(place)
-        if recent is not None and recent.id != checkpoint_id:
-            recent = None
+        recent = self._in_memory(place, checkpoint_id)
 
         async def read(ids: tuple[str, ...]) -> dict[str, Link]:
             # If the recent one is still there, its bases need not be read.
@@ -334,11 +375,17 @@ class Reader:
         small = {name: chunk for name, chunk in chunks.items() if len(chunk) <= _KEPT_BYTES_MAX}
         self._chunks.setdefault(place, {}).update(small)
 
-    def _remember(self, place: Namespace, loaded: Loaded, chunks: Chunks) -> None:
+    def _remember(self, place: Namespace, loaded: Loaded, revision: int, chunks: Chunks) -> None:
         self._recent.pop(place, None)
-        self._recent[place] = loaded
+        self._recent[place] = Recent(loaded, revision)
         self._keep(place, chunks)
         if len(self._recent) > _RECENT_MAX:
             oldest = next(iter(self._recent))
             del self._recent[oldest]
             self._chunks.pop(oldest, None)
+
+
+def _written(rows: Iterable[Row]) -> Written:
+    """Return the writes in the rows of one checkpoint."""
+    found = [(task, stored.path, write) for task, stored in map(read_writes, rows) for write in stored.writes]
+    return sorted(found, key=lambda each: (each[1], each[0], each[2].number))

@@ -17,8 +17,10 @@ one, as in workflows.
 
 from __future__ import annotations
 
+import re
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
+from functools import lru_cache
 from typing import Any, NamedTuple, cast
 from uuid import UUID
 
@@ -28,7 +30,7 @@ from raftstate.errors import DataLossError, InvalidArgumentError
 from raftstate.integrations.langgraph.values import FRAME, Tree, grow, shrink
 from raftstate.models.base.chain import Link, Loaded
 from raftstate.models.base.store import Row
-from raftstate.models.base.tuples import Element, pack, prefix_range, unpack
+from raftstate.models.base.tuples import Element, pack, prefix_range, span_behind, unpack
 from raftstate.models.codec.codec import decode_row
 from raftstate.models.maintenance.langgraph_expiry import HEAD, KIND, RUNS, digest, ended_key
 from raftstate.models.workflow.checkpoints import ROW_BYTES_MAX
@@ -36,6 +38,9 @@ from raftstate.models.workflow.checkpoints import ROW_BYTES_MAX
 CHECKPOINT, CHUNK, TRANSCRIPT, WRITE = "c", "p", "t", "w"
 """Kinds of a thread's rows. The names are short because many keys contain them."""
 _UUID_EPOCH = datetime(1582, 10, 15, tzinfo=UTC)
+_UUID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+_INVERSES = bytes(reversed(range(256)))
+_WORKER = pack(("worker",))
 _MICROSECOND = timedelta(microseconds=1)
 _NAMES_BYTES_MAX = 360
 """Limit for the names in a key. A key has 480 bytes, which include the ids of a checkpoint and a task."""
@@ -52,31 +57,31 @@ class Namespace(NamedTuple):
 
     def checkpoint_key(self, checkpoint_id: str) -> bytes:
         """Return the key of a checkpoint."""
-        return pack((KIND, self.thread, CHECKPOINT, self.namespace, _descending(checkpoint_id)))
+        return _prefix(self, CHECKPOINT, checkpoint_id)
 
     def head_key(self) -> bytes:
         """Return the key that holds the id of the newest checkpoint."""
-        return pack((KIND, self.thread, HEAD, self.namespace))
+        return _prefix(self, HEAD)
 
     def worker_key(self) -> bytes:
         """Return the key that holds the name of the worker that stored something last."""
-        return pack((KIND, self.thread, HEAD, self.namespace, "worker"))
+        return _prefix(self, HEAD) + _WORKER
 
     def head_span(self) -> tuple[bytes, bytes]:
         """Return the range [start, end) of the two keys above."""
-        return self.head_key(), prefix_range((KIND, self.thread, HEAD, self.namespace))[1]
+        return self.head_key(), span_behind(self.head_key())[1]
 
     def write_key(self, checkpoint_id: str, task: str) -> bytes:
         """Return the key of what a task wrote."""
-        return pack((KIND, self.thread, WRITE, self.namespace, _descending(checkpoint_id), _short(task)))
+        return _prefix(self, WRITE, checkpoint_id) + pack((_short(task),))
 
     def chunk_key(self, name: bytes) -> bytes:
         """Return the key of a chunk."""
-        return pack((KIND, self.thread, CHUNK, self.namespace, name))
+        return _prefix(self, CHUNK) + pack((name,))
 
     def writes_span(self, checkpoint_id: str) -> tuple[bytes, bytes]:
         """Return the range [start, end) of everything that tasks wrote after a checkpoint."""
-        return prefix_range((KIND, self.thread, WRITE, self.namespace, _descending(checkpoint_id)))
+        return span_behind(_prefix(self, WRITE, checkpoint_id))
 
     def ended_key(self, checkpoint_id: str) -> bytes:
         """Return the key whose presence forbids to store anything after a checkpoint."""
@@ -89,6 +94,12 @@ class Namespace(NamedTuple):
     def transcript_span(self, name: str) -> tuple[bytes, bytes]:
         """Return [start, end) of all entries of a transcript."""
         return prefix_range((KIND, self.thread, TRANSCRIPT, self.namespace, _short(name)))
+
+
+@lru_cache(maxsize=1_024)
+def _prefix(place: Namespace, kind: str, *checkpoint_id: str) -> bytes:
+    """Return how the keys of a kind begin. A turn needs the same few some fifty times."""
+    return pack((KIND, place.thread, kind, place.namespace, *map(_descending, checkpoint_id)))
 
 
 def namespace_of(thread: object, namespace: object) -> Namespace:
@@ -299,11 +310,8 @@ def written_after(row: Row) -> str:
 
 def _short(name: str) -> Element:
     """Return an id as it is stored in rows. Nearly all ids are UUIDs, which take 16 bytes."""
-    try:
-        if str(UUID(name)) == name:
-            return UUID(name).bytes
-    except ValueError:
-        pass
+    if _UUID.fullmatch(name):
+        return bytes.fromhex(name.replace("-", ""))
     if not 0 < len(name.encode(errors="surrogatepass")) <= _ID_BYTES_MAX:
         raise InvalidArgumentError(
             f"an id must have 1 to {_ID_BYTES_MAX} bytes, got {name!r:.80}", field="id"
@@ -332,4 +340,4 @@ def _ascending(element: Any) -> str:
 
 
 def _inverted(raw: bytes) -> bytes:
-    return bytes(0xFF - byte for byte in raw)
+    return raw.translate(_INVERSES)

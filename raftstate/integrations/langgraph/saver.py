@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Iterator, Sequence
+from functools import partial
 from secrets import token_hex
 from types import TracebackType
 from typing import Any, Self, TypeVar
@@ -37,6 +38,7 @@ from raftstate.integrations.langgraph.configs import (
     config_of,
     is_replay,
     is_run,
+    may_writes_wait,
     owner_of,
     place_of,
     within_of,
@@ -55,10 +57,20 @@ from raftstate.integrations.langgraph.rows import (
     pack_time,
     unpack_time,
 )
-from raftstate.integrations.langgraph.threads import Draft, Threads, Written
+from raftstate.integrations.langgraph.task_writes import Written
+from raftstate.integrations.langgraph.threads import Draft, Threads
 from raftstate.integrations.langgraph.transcripts import additions_of, pointers_of, transcript_of
 from raftstate.integrations.langgraph.turns import Worker
-from raftstate.integrations.langgraph.values import Tree, pack_leaf, pack_tree, unpack_tree
+from raftstate.integrations.langgraph.values import (
+    Tree,
+    detached,
+    pack_leaf,
+    pack_tree,
+    rough_size,
+    size_of,
+    unpack_tree,
+)
+from raftstate.models.base.delta import in_thread
 from raftstate.models.base.ttl import Keep, keep_ms_of
 from raftstate.models.maintenance.langgraph_expiry import delete_thread
 
@@ -143,7 +155,11 @@ class AsyncRaftSaver(BaseCheckpointSaver):
                 await asyncio.sleep(0)
             is_storing = await self._do(self._threads.unfinished.finish(place_of(config)))
         entry = await self._do(self._get(config))
-        return None if entry is None else self._tuple(entry, begins=is_run(config))
+        if entry is None:
+            return None
+        return await in_thread(
+            size_of(entry.content.values), partial(self._tuple, entry, begins=is_run(config))
+        )
 
     async def alist(
         self,
@@ -183,7 +199,10 @@ class AsyncRaftSaver(BaseCheckpointSaver):
         Raises `raftstate.ConflictError`, and stores nothing, if another worker has gone on with the thread,
         or it was deleted.
         """
-        place, draft = self._draft(config, checkpoint, metadata, new_versions)
+        # The graph goes on meanwhile, and a node may append to a list of its state.
+        checkpoint = {**checkpoint, "channel_values": detached(checkpoint["channel_values"])}
+        size_bytes = rough_size(checkpoint["channel_values"])
+        place, draft = await in_thread(size_bytes, self._draft, config, checkpoint, metadata, new_versions)
         self._check_same(draft, await self._do(self._threads.put(place, draft)))
         return config_of(place, draft.id)
 
@@ -352,7 +371,7 @@ class AsyncRaftSaver(BaseCheckpointSaver):
         written = Written(
             place, names["checkpoint_id"], within_of(names), task_id, new, worker, owner_of(names)
         )
-        return self._threads.put_writes(written)
+        return self._threads.put_writes(written, may_wait=may_writes_wait(config))
 
     async def _configs(self) -> list[Config]:
         """Return a config for each thread."""

@@ -30,35 +30,30 @@ from raftstate.integrations.langgraph.rows import (
     CheckpointEntry,
     Content,
     Namespace,
-    TaskWrites,
-    Write,
     content_of,
     read_writes,
     run_digest,
     span,
     write_checkpoint,
-    write_row,
 )
+from raftstate.integrations.langgraph.task_writes import Waiter, WaitingWrites, Within, Written
 from raftstate.integrations.langgraph.transcripts import Addition, check_again, check_free, plan
 from raftstate.integrations.langgraph.turns import Turn, Worker
 from raftstate.integrations.langgraph.unfinished import unfinished_of
-from raftstate.integrations.langgraph.values import PART_BYTES, Chunks, Splitter, names_in, shrink
+from raftstate.integrations.langgraph.values import PART_BYTES, Chunks, Splitter, names_in, shrink, size_of
 from raftstate.models.base.chain import Link, Loaded, checksum, pack
+from raftstate.models.base.change import Change, unmoved
 from raftstate.models.base.delta import in_thread
 from raftstate.models.base.ownership import OwnedThings, Prefix, hash_key
 from raftstate.models.base.store import Store
 from raftstate.models.maintenance.langgraph_expiry import HEAD, KIND, ThreadExpiry, digest, run_keys
 
-NO_TASK = "00000000-0000-0000-0000-000000000000"
-"""LangGraph's task id for what comes from outside a graph. It stores such writes again, with the new ones."""
+_SHARED_PUTS_MAX = 100
+"""A checkpoint takes writes along only up to so many rows in all. An etcd takes 126 operations."""
 _EARLY_S_MAX = 600
 """How long writes are kept for a checkpoint that is not stored yet. Normally it is stored or refused within
 seconds.
 """
-
-
-Within = Sequence[tuple[Namespace, str]]
-"""Checkpoints of the graphs around a subgraph."""
 
 
 class Draft(NamedTuple):
@@ -87,28 +82,6 @@ class Draft(NamedTuple):
     has_deltas: bool
     content: Content
     additions: Sequence[Addition]
-    owner: str | None = None
-
-
-class Written(NamedTuple):
-    """What a task wrote after a checkpoint.
-
-    Attributes:
-        place: of the checkpoint.
-        id: of the checkpoint.
-        within: see `Draft`.
-        task: id of the task.
-        new: its writes.
-        worker: who ran the task; None: nobody, so whose turn it is does not matter.
-        owner: of a new thread.
-    """
-
-    place: Namespace
-    id: str
-    within: Within
-    task: str
-    new: TaskWrites
-    worker: Worker | None
     owner: str | None = None
 
 
@@ -204,6 +177,7 @@ class Threads(Reader):
         self._early: dict[tuple[Namespace, str], list[EarlyWrites]] = {}
         self._early_inner: dict[str, list[EarlyCheckpoint]] = {}
         self._stored_count = 0
+        self._waiting = WaitingWrites()
 
     async def begin(
         self, place: Namespace, checkpoint_id: str | None, through: Store
@@ -214,12 +188,14 @@ class Threads(Reader):
 
         async def get() -> CheckpointEntry | None:
             if place.namespace:  # the graph around it has looked at the thread
-                return await self._at(place, checkpoint_id, await self.head(place))
+                return await self._at(place, checkpoint_id, await self.look(place, checkpoint_id))
             expiry = ThreadExpiry(self.store, place.thread)
-            head, has_expired = await asyncio.gather(self.head(place, through), expiry.clear(None))
+            look, has_expired = await asyncio.gather(
+                self.look(place, checkpoint_id, through), expiry.clear(None)
+            )
             if self._keep_ms is not None and expiry.seen is None:
                 await expiry.clear_others()
-            return None if has_expired else await self._at(place, checkpoint_id, head)
+            return None if has_expired else await self._at(place, checkpoint_id, look)
 
         return await self.unfinished.settled(place, get)
 
@@ -256,7 +232,9 @@ class Threads(Reader):
                 await ThreadExpiry(self.store, place.thread).clear(None)
                 if not draft.within:
                     self._things.keep(*named)
-            is_new = await self._put(self._things.of(*named), place, draft)
+            steps = (draft.parent, draft.worker), (draft.id, draft.worker)
+            with self._waiting.storing(place, *steps, has_deltas=draft.has_deltas) as waiter:
+                is_new = await self._put(self._things.of(*named), place, draft, waiter)
             self._stored_count += 1
             self._early_inner.pop(draft.id, None)
             for early in self._early.pop((place, draft.id), ()):
@@ -266,13 +244,16 @@ class Threads(Reader):
             await check_again(self.store, place, draft.additions, stored.content.transcripts)
         return stored
 
-    async def _put(self, store: Store, place: Namespace, draft: Draft) -> bool:
-        """Store a checkpoint through the store of its thread, and return whether it is new."""
+    async def _put(self, store: Store, place: Namespace, draft: Draft, waiter: Waiter | None) -> bool:
+        """Store a checkpoint through the store of its thread, and return whether it is new. The first attempt
+        also stores the writes that wait for it.
+        """
         expected = Expected(place, draft)
         while True:
             last = None if draft.parent is None else await self._load(place, draft.parent)
             try:
-                change = await self._change(place, draft, last, await _secret(store, place))
+                secret = await _secret(store, place)
+                change = await self._change(place, draft, last, secret)
             except InvalidArgumentError:  # perhaps because what it follows is gone
                 now = await self.store.txn().then(*expected.reads()).commit()
                 if await self._is_there(expected, last, now.responses):
@@ -287,9 +268,15 @@ class Threads(Reader):
                 *expected.turn.change(draft.has_deltas),
                 *self.stamp(place.thread),
             )
+            shared = None if waiter is None else _shared(waiter.written, draft, change, beside, secret)
+            if shared is not None:
+                txn = txn.when(*shared.compares).then(*shared.operations)
             done = await txn.otherwise(*expected.reads()).commit()
+            if waiter is not None:
+                waiter.release(is_stored=done.succeeded and shared is not None)
+                waiter = None
             if done.succeeded:
-                self._remember(place, change.made, change.chunks)
+                self._remember(place, change.made, done.revision, change.chunks)
                 return True
             if await self._is_there(expected, last, done.responses):
                 return False
@@ -333,7 +320,8 @@ class Threads(Reader):
         before = None if last is None else content_of(last)
         known = () if before is None else set(names_in(before.values))
         cutter = Splitter(known, secret=secret)
-        content = msgspec.structs.replace(draft.content, values=cutter.cut(draft.content.values))
+        values = await in_thread(size_of(draft.content.values), cutter.cut, draft.content.values)
+        content = msgspec.structs.replace(draft.content, values=values)
         pointers = {} if before is None else before.transcripts
         added = await plan(self.store, place, draft.additions, pointers, cutter)
         made = await chained(place, draft.id, draft.parent, msgspec.msgpack.encode(content), last)
@@ -384,7 +372,7 @@ class Threads(Reader):
             await self.store.txn().when(is_deleted, is_last).then(*deletes).commit()
         return error
 
-    async def put_writes(self, written: Written) -> None:
+    async def put_writes(self, written: Written, *, may_wait: bool) -> None:
         """Store what a task wrote. Existing writes with numbers from 0 up are its result, and stay as they
         are: if two workers run a task, their results are not mixed.
 
@@ -392,44 +380,30 @@ class Threads(Reader):
         then kept in memory, and stored together with the checkpoint. So a refused checkpoint leaves no writes
         behind.
 
+        `may_wait`: the next checkpoint can come while this call waits for it; see `task_writes`.
+
         Raises ConflictError if the thread was deleted, or another worker has gone on.
         """
         with self.unfinished.storing(written.place):
-            await self._put_writes(written)
+            if not (may_wait and await self._waiting.wait(written)):
+                await self._put_writes(written)
 
     async def _put_writes(self, written: Written) -> None:
-        place, checkpoint_id, within, task, new, worker, owner = written
+        place, checkpoint_id, within, _, new, worker, owner = written
         store = self._things.of(*self._named(place, owner))
-        key = place.write_key(checkpoint_id, task)
+        key = written.key
         ends = [outer.ended_key(each) for outer, each in ((place, checkpoint_id), *within)]
         checkpoint_key = place.checkpoint_key(checkpoint_id)
-        revision, stored = 0, TaskWrites(new.path, ())
+        row = None
         turn = None
         if worker is not None and any(write.number >= 0 for write in new.writes):  # else no channel has them
             turn = Turn(place, worker, worker.has_deltas and checkpoint_id != worker.first)
         while True:
             stored_count = self._stored_count
-            merged = {write.number: write for write in stored.writes}
-            has_result = task != NO_TASK and any(number >= 0 for number in merged)
-            merged |= {
-                each.number: each
-                for each in new.writes
-                if each.number < 0 or not (has_result or each.number in merged)
-            }
-            cutter = Splitter(bytes_max=PART_BYTES, secret=await _secret(store, place))
-            cut = tuple(Write(each.number, each.channel, cutter.cut(each.value)) for each in merged.values())
-            chunks = [
-                raftstate.Put(place.chunk_key(name), shrink(each)) for name, each in cutter.made.items()
-            ]
-            chunks_bytes = sum(put.size_bytes for put in chunks)
-            value = write_row(TaskWrites(stored.path, cut), "what a task wrote", chunks_bytes)
+            puts = written.puts(None if row is None else read_writes(row)[1], await _secret(store, place))
             stands = [raftstate.where(end).missing() for end in ends]
-            stands += (
-                raftstate.where(checkpoint_key).exists(),
-                raftstate.where(key).mod_revision == revision,
-            )
-            txn = store.txn().when(*stands)
-            txn = txn.then(raftstate.Put(key, value), *chunks, *self.stamp(place.thread))
+            stands += (raftstate.where(checkpoint_key).exists(), unmoved(key, row))
+            txn = store.txn().when(*stands).then(*puts, *self.stamp(place.thread))
             if turn is not None:
                 txn = txn.when(turn.compare()).then(*turn.change())
             txn = txn.otherwise(*map(raftstate.Get, (key, checkpoint_key, place.worker_key(), *ends)))
@@ -446,9 +420,24 @@ class Threads(Reader):
                 continue
             if turn is not None and turn.is_over(last):
                 raise _overtaken(place)
-            revision, stored = 0, TaskWrites(new.path, ())
-            if row is not None:
-                revision, stored = row.mod_revision, read_writes(row)[1]
+
+
+def _shared(
+    written: Written, draft: Draft, change: ThreadChange, beside: Sequence[raftstate.Put], secret: bytes
+) -> Change | None:
+    """Return what lets a checkpoint's transaction store the writes that have led to it. None: it can't.
+
+    The checkpoint itself compares that its parent is the newest, whose turn it is, and the graphs around it.
+    """
+    is_alike = (written.within, written.owner) == (draft.within, draft.owner)
+    if not is_alike or draft.has_deltas or written.id not in draft.heads[:1]:
+        return None
+    puts = written.puts(None, secret, change.chunks)
+    rows = [*change.puts, *beside, *puts]
+    if len(rows) > _SHARED_PUTS_MAX or sum(put.size_bytes for put in rows) > PART_BYTES:
+        return None
+    keys = (written.key, written.place.ended_key(written.id))
+    return Change(tuple(raftstate.where(key).missing() for key in keys), tuple(puts))
 
 
 async def chained(

@@ -56,6 +56,8 @@ the format and must not change.
 FRAME = b"\x28\xb5\x2f\xfd"
 """The first bytes of everything that zstd compresses. Rows leave them out."""
 _DEPTH_MAX = 3
+_ITEM_BYTES = 500
+"""The size of a typical message."""
 _PLAIN = (int, float, bool, type(None))
 
 
@@ -133,13 +135,39 @@ def grow(value: bytes) -> bytes:
         raise DataLossError(f"a part of a stored value is damaged: {error}") from error
 
 
+def size_of(tree: Tree) -> int:
+    """Return the bytes of a tree without chunks."""
+    if isinstance(tree, dict):
+        return sum(map(size_of, tree.values()))
+    return sum(map(len, tree)) if isinstance(tree, list) else len(tree)
+
+
+def rough_size(value: Any, depth: int = _DEPTH_MAX) -> int:
+    """Return about how many bytes a value will take, without a look into its objects."""
+    if depth and type(value) is dict:
+        return sum(rough_size(item, depth - 1) for item in value.values())
+    if isinstance(value, list | dict):
+        return len(value) * _ITEM_BYTES
+    return len(value) if isinstance(value, str | bytes) else _ITEM_BYTES
+
+
+def detached(value: Any, depth: int = _DEPTH_MAX) -> Any:
+    """Return a value with copies of the lists and dicts that `pack_tree` walks through."""
+    if depth and type(value) is dict:
+        return {key: detached(item, depth - 1) for key, item in value.items()}
+    return value.copy() if type(value) in (list, dict, set) else value
+
+
 def names_in(tree: Tree) -> Iterator[bytes]:
     """Yield the names of the chunks of a tree."""
     if isinstance(tree, msgspec.msgpack.Ext):
         yield bytes(tree.data)
     elif isinstance(tree, list | dict):
         for item in tree.values() if isinstance(tree, dict) else tree:
-            yield from names_in(item)
+            if isinstance(item, msgspec.msgpack.Ext):  # a generator for each message would take longer
+                yield bytes(item.data)
+            elif not isinstance(item, bytes):
+                yield from names_in(item)
 
 
 def fill(tree: Tree, chunks: Mapping[bytes, bytes]) -> Tree:

@@ -1,0 +1,172 @@
+"""What a task of a graph wrote, and how it shares a commit with the checkpoint that follows.
+
+LangGraph stores a task's writes in the background, and a moment later the checkpoint that they lead to. So
+the writes wait for that checkpoint, and its transaction stores both. Their call returns only then. If no
+checkpoint comes, or it is refused, they are stored alone.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Container, Iterator, Sequence
+from contextlib import contextmanager
+from typing import NamedTuple
+
+import msgspec
+
+from raftstate.integrations.langgraph.rows import Namespace, TaskWrites, Write, write_row
+from raftstate.integrations.langgraph.turns import Worker
+from raftstate.integrations.langgraph.values import PART_BYTES, Splitter, shrink
+from raftstate.protocol.operations import Put
+
+NO_TASK = "00000000-0000-0000-0000-000000000000"
+"""LangGraph's task id for what comes from outside a graph. It stores such writes again, with the new ones."""
+WAIT_S = 0.005
+"""Writes wait until their place has stored no checkpoint for this long."""
+_WAITING_BYTES_MAX = 256 << 10
+"""Larger writes could make the checkpoint's transaction too large."""
+_PLACES_MAX = 1_000
+_STEPS_MAX = 16
+
+Within = Sequence[tuple[Namespace, str]]
+"""Checkpoints of the graphs around a subgraph."""
+Step = tuple[str | None, Worker | None]
+"""A checkpoint, and the worker that runs the tasks after it."""
+
+
+class Written(NamedTuple):
+    """What a task wrote after a checkpoint.
+
+    Attributes:
+        place: of the checkpoint.
+        id: of the checkpoint.
+        within: checkpoints of the graphs that contain this one; these must not have ended.
+        task: id of the task.
+        new: its writes.
+        worker: who ran the task; None: nobody, so whose turn it is does not matter.
+        owner: of a new thread.
+    """
+
+    place: Namespace
+    id: str
+    within: Within
+    task: str
+    new: TaskWrites
+    worker: Worker | None
+    owner: str | None = None
+
+    @property
+    def key(self) -> bytes:
+        """The key of the task's row. Raises InvalidArgumentError."""
+        return self.place.write_key(self.id, self.task)
+
+    def puts(self, stored: TaskWrites | None, secret: bytes, known: Container[bytes] = ()) -> list[Put]:
+        """Return the task's row and its chunks. Raises InvalidArgumentError.
+
+        `stored`: what the row has so far. `secret`, `known`: see `Splitter`.
+        """
+        merged = {} if stored is None else {write.number: write for write in stored.writes}
+        has_result = self.task != NO_TASK and any(number >= 0 for number in merged)
+        merged |= {
+            each.number: each
+            for each in self.new.writes
+            if each.number < 0 or not (has_result or each.number in merged)
+        }
+        cutter = Splitter(known, bytes_max=PART_BYTES, secret=secret)
+        cut = tuple(Write(each.number, each.channel, cutter.cut(each.value)) for each in merged.values())
+        chunks = [Put(self.place.chunk_key(name), shrink(each)) for name, each in cutter.made.items()]
+        row = TaskWrites((stored or self.new).path, cut)
+        value = write_row(row, "what a task wrote", sum(put.size_bytes for put in chunks))
+        return [Put(self.key, value), *chunks]
+
+    def can_wait(self) -> bool:
+        """Return whether these are a task's first writes, and the next checkpoint can take them along."""
+        worker = self.worker
+        # LangGraph stores no checkpoint before the writes to its delta channels.
+        if worker is None or worker.has_deltas or worker.turn:
+            return False
+        # A step that a run begins with may have rows. Errors and interrupts lead to no checkpoint.
+        if self.id == worker.first or self.task == NO_TASK or any(w.number < 0 for w in self.new.writes):
+            return False
+        return bool(self.key) and len(msgspec.msgpack.encode(self.new)) <= _WAITING_BYTES_MAX
+
+
+class Waiter:
+    """Writes that wait for a checkpoint."""
+
+    def __init__(self, written: Written) -> None:
+        self.written = written
+        self.is_stored: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+
+    def release(self, *, is_stored: bool = False) -> None:
+        """End the wait. Only the first call counts."""
+        if not self.is_stored.done():
+            self.is_stored.set_result(is_stored)
+
+
+class _Place:
+    """`storing`: checkpoints on their way. `stored`: how many have ended. `closed`: steps whose further
+    writes don't wait.
+    """
+
+    def __init__(self) -> None:
+        self.waiters: dict[Step, Waiter] = {}
+        self.closed: deque[Step] = deque(maxlen=_STEPS_MAX)
+        self.storing = 0
+        self.stored = 0
+
+    def release(self, step: Step) -> None:
+        if (waiter := self.waiters.pop(step, None)) is not None:
+            waiter.release()
+
+
+class WaitingWrites:
+    """The writes of one saver that wait for a checkpoint."""
+
+    def __init__(self) -> None:
+        self._places: dict[Namespace, _Place] = {}
+
+    async def wait(self, written: Written) -> bool:
+        """Wait for the next checkpoint. Return whether it has stored the writes."""
+        place, step = self._place(written.place), (written.id, written.worker)
+        if step in place.closed or not written.can_wait():
+            # Parallel tasks don't wait, because each would hold one of LangGraph's few threads.
+            place.release(step)
+            return False
+        place.closed.append(step)
+        waiter = place.waiters[step] = Waiter(written)
+        try:
+            while step in place.waiters:
+                stored = place.stored
+                await asyncio.wait([waiter.is_stored], timeout=WAIT_S)
+                if not place.storing and place.stored == stored:
+                    place.release(step)
+            return await waiter.is_stored
+        finally:
+            place.release(step)
+
+    @contextmanager
+    def storing(
+        self, namespace: Namespace, parent: Step, own: Step, *, has_deltas: bool
+    ) -> Iterator[Waiter | None]:
+        """Within this block a checkpoint is stored. Yield the writes that wait for it."""
+        place = self._place(namespace)
+        waiter = place.waiters.pop(parent, None)
+        place.closed.extend((parent, own) if has_deltas else (parent,))
+        place.storing += 1
+        try:
+            yield waiter
+        finally:
+            place.storing -= 1
+            place.stored += 1
+            if waiter is not None:
+                waiter.release()
+            if has_deltas:
+                place.release(own)
+
+    def _place(self, namespace: Namespace) -> _Place:
+        place = self._places[namespace] = self._places.pop(namespace, None) or _Place()
+        if len(self._places) > _PLACES_MAX:
+            del self._places[next(iter(self._places))]
+        return place
