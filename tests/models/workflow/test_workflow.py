@@ -6,6 +6,7 @@ import threading
 from collections.abc import Coroutine
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -374,7 +375,7 @@ def test_the_synchronous_workflow_wraps_the_asynchronous_one() -> None:
         )
 
 
-def test_a_sync_client_encodes_a_state_on_the_thread_of_its_caller(store: raftstate.Client) -> None:
+def test_a_sync_client_encodes_a_state_on_the_thread_of_its_caller(tmp_path: Path) -> None:
     threads = set()
 
     @dataclass
@@ -385,6 +386,7 @@ def test_a_sync_client_encodes_a_state_on_the_thread_of_its_caller(store: raftst
             threads.add(threading.current_thread())
             return super().__getattribute__(name)
 
-    workflow = store.workflow("encoded by its caller")
-    workflow.checkpoint(Watched(1))
-    assert (threads, workflow.restore()) == ({threading.current_thread()}, {"number": 1})
+    with raftstate.connect(f"embedded:{tmp_path / 'store'}") as store:
+        workflow = store.workflow("w")
+        workflow.checkpoint(Watched(1))
+        assert (threads, workflow.restore()) == ({threading.current_thread()}, {"number": 1})
