@@ -389,4 +389,4 @@ def test_a_sync_client_encodes_a_state_on_the_thread_of_its_caller(tmp_path: Pat
     with raftstate.connect(f"embedded:{tmp_path / 'store'}") as store:
         workflow = store.workflow("w")
         workflow.checkpoint(Watched(1))
-        assert (threads, workflow.restore()) == ({threading.current_thread()}, {"number": 1})
+        assert (threads, workflow.restore().state) == ({threading.current_thread()}, {"number": 1})
