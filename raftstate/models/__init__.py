@@ -35,9 +35,11 @@ from raftstate.models.queue.worker import AsyncWorker
 from raftstate.models.web_session.web_session import AsyncWebSession, WebSession
 from raftstate.models.workflow.checkpoints import Checkpoint
 from raftstate.models.workflow.events import AsyncEvents, Event, Events, NewEvent
+from raftstate.models.workflow.lists import WorkflowSummary
 from raftstate.models.workflow.reports import Report
 from raftstate.models.workflow.rows import Damaged
 from raftstate.models.workflow.run import AsyncWorkflowRun
+from raftstate.models.workflow.runs import Run
 from raftstate.models.workflow.steps import Step
 from raftstate.models.workflow.sync import Workflow, WorkflowRun
 from raftstate.models.workflow.workflow import AsyncWorkflow, Merged, Restored
@@ -89,6 +91,7 @@ __all__ = [
     "Remembered",
     "Report",
     "Restored",
+    "Run",
     "StateStats",
     "Step",
     "Summary",
@@ -99,6 +102,7 @@ __all__ = [
     "Worker",
     "Workflow",
     "WorkflowRun",
+    "WorkflowSummary",
     "conversations",
     "names",
 ]

@@ -140,9 +140,10 @@ class MemoryStore:
         if isinstance(operation, Delete):
             end = operation.range_end or operation.key + b"\x00"
             gone = [key for key in self.rows if operation.key <= key < end]
+            before = tuple(self.rows[key] for key in gone if operation.prev_kv)
             for key in gone:
                 self._undo.append((self.revision, key, self.rows.pop(key)))
-            return DeleteResult(self.revision, len(gone))
+            return DeleteResult(self.revision, len(gone), before)
         old = self.rows.get(operation.key)
         self._undo.append((self.revision, operation.key, old))
         self.rows[operation.key] = KeyValue(
@@ -152,7 +153,7 @@ class MemoryStore:
             mod_revision=self.revision,
             version=old.version + 1 if old else 1,
         )
-        return PutResult(self.revision)
+        return PutResult(self.revision, old if operation.prev_kv else None)
 
     def _as_of(self, revision: int | None) -> dict[bytes, KeyValue]:
         rows = self.rows if revision is None else dict(self.rows)

@@ -35,6 +35,9 @@ class _Unaware(WorkflowExpiry):
     async def refresh(self, timeout: float | None) -> None:
         return None
 
+    async def _is_indexed(self, timeout: float | None) -> bool:
+        return False
+
     def stamping(self, store: Any) -> Any:
         return store
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import pickle
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from tempfile import SpooledTemporaryFile
 
@@ -16,8 +17,11 @@ from raftstate.client import AsyncClient, Put, where
 from raftstate.encryption.key_rows import KEYS, SWEPT
 from raftstate.encryption.sealing import ID, is_sealed
 from raftstate.errors import InvalidArgumentError, NeededKeyMissingError, PermissionDeniedError
+from raftstate.models.base.index.rows import CHECKED
 from raftstate.models.base.ttl import WRITTEN
 from raftstate.models.base.tuples import pack, unpack
+from raftstate.models.maintenance.langgraph_expiry import INDEX as THREAD_INDEX
+from raftstate.models.workflow.expiry import INDEX as WORKFLOW_INDEX
 from raftstate.protocol import wrapped_keys
 from raftstate.protocol.backup_note import PREFIX
 
@@ -86,6 +90,9 @@ async def restore_into(
     )
     for records in _batches(_workflows_in_order(wanted)):
         await _write(client, records, done, overwrite=overwrite, is_encrypted=is_encrypted)
+    for index in (WORKFLOW_INDEX, THREAD_INDEX):  # the next list then looks for things that it lacks
+        with suppress(PermissionDeniedError):  # `upkeep` finds them
+            await client.delete(pack((index, CHECKED)))
     return done
 
 

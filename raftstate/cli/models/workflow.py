@@ -44,6 +44,13 @@ MetadataOption = Annotated[
         show_default=False,
     ),
 ]
+OutcomeOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="done|failed|abandoned", help="Only those whose last run has ended so.", show_default=False
+    ),
+]
+OwnerOption = Annotated[str | None, typer.Option(help="Only this owner's.", show_default=False)]
 _TIME = "%Y-%m-%d %H:%M:%S"
 
 
@@ -55,19 +62,54 @@ def list_workflows(
     metadata: MetadataOption = None,
     since: SinceOption = None,
     until: UntilOption = None,
+    outcome: OutcomeOption = None,
+    owner: OwnerOption = None,
+    newest_first: bool = False,
 ) -> None:
     """Print the names of workflows.
 
-    --metadata looks at the newest checkpoint; --since and --until at the last checkpoint, step or event.
+    --metadata looks at the newest checkpoint; --since and --until at the last checkpoint, step, event or
+    failed run.
 
     Args:
         status: Only those that a worker has claimed, or only the others.
         tag: Only those that have a checkpoint with this tag.
+        newest_first: Sort them by time, and not by name.
     """
     filters: dict[str, Any] = {"status": status, "tag": tag, **_filters(metadata, since, until)}
+    filters |= {"outcome": outcome, "owner": owner, "newest_first": newest_first}
     with options.client() as client:
         for name in client.workflows(**filters):
             options.report(name, printable(name.encode()))
+
+
+@app.command()
+def recent(
+    options: ClusterOptions,
+    outcome: OutcomeOption = None,
+    owner: OwnerOption = None,
+    since: SinceOption = None,
+    until: UntilOption = None,
+    limit: Annotated[int, typer.Option(min=1)] = 20,
+) -> None:
+    """Show the newest workflows, and how each has ended. With --json, one object per line.
+
+    Args:
+        limit: Maximum number of workflows.
+    """
+    filters: dict[str, Any] = {"outcome": outcome, "owner": owner, **period_of(since, until)._asdict()}
+    with options.client() as client:
+        found = client.recent_workflows(limit, **filters)
+    table = new_table("workflow", "last active", "outcome", "error")
+    for each in found:
+        if options.json:
+            print_json(msgspec.to_builtins(each))
+            continue
+        at = "" if each.updated_at is None else f"{each.updated_at:{_TIME}}"
+        state = "running" if each.status == "running" else each.outcome or ""
+        table.add_row(cell(each.name), at, state, cell(each.error or ""))
+    if table.rows:
+        print_table(table)
 
 
 @app.command()
@@ -80,7 +122,7 @@ def show(
     since: SinceOption = None,
     until: UntilOption = None,
 ) -> None:
-    """Show who has claimed a workflow, its finished steps, and its newest checkpoints.
+    """Show who has claimed a workflow, how its last run ended, its steps, and its newest checkpoints.
 
     The filters choose among the checkpoints.
 
@@ -95,17 +137,23 @@ def show(
             workflow.steps(),
             workflow.list(limit, tag=tag, **filters),
         )
+        runs = workflow.runs()
     if options.json:
         print_json(
             {
                 "name": name,
                 "owner": owner,
+                "runs": [msgspec.to_builtins(run) for run in runs],
                 "steps": [msgspec.to_builtins(step) for step in steps],
                 "checkpoints": [msgspec.to_builtins(each, enc_hook=str) for each in checkpoints],
             }
         )
         return
     print_text(f"claimed by {owner}" if owner else "claimed by nobody")
+    if runs and runs[0].outcome is not None:
+        print_text(f"run {runs[0].number}: {runs[0].outcome}, {runs[0].at:{_TIME}}")
+        for line in (runs[0].traceback or "").splitlines():
+            print_text(line)
     table = new_table("step", "done", "took", "result", right=["took"])
     for step in steps:
         took = "" if step.seconds is None else f"{step.seconds:,.3f} s"
@@ -162,7 +210,7 @@ def timeline(
     name: NameArgument,
     limit: Annotated[int, typer.Option(min=1)] = 100,
 ) -> None:
-    """Show the steps and checkpoints of a workflow, or of a thread of LangGraph, in order of time.
+    """Show the steps, checkpoints and outcomes of a workflow, or of a thread of LangGraph, in order.
 
     Args:
         limit: Maximum number of checkpoints.
@@ -172,13 +220,15 @@ def timeline(
         if not _exists(workflow):
             _print_thread(client, name, limit, options.json)
             return
-        steps, checkpoints = workflow.steps(), workflow.list(limit)
+        steps, checkpoints, runs = workflow.steps(), workflow.list(limit), workflow.runs(limit)
     rows = [(step.revision, step.done_at, "step", step.name, _result(step)) for step in steps]
     rows += [(each.revision, each.created_at, "checkpoint", each.id, each.tag or "") for each in checkpoints]
+    rows += [(run.revision, run.at, "run", run.outcome, run.error or "") for run in runs if run.outcome]
     table = new_table("time", "what", "name", "")
     for revision, time, what, which, more in sorted(rows):
         if options.json:
-            print_json({"revision": revision, "at": time.isoformat(), "what": what, "name": which})
+            row = {"revision": revision, "at": time.isoformat(), "what": what, "name": which}
+            print_json(row | ({"error": more or None} if what == "run" else {}))
         else:
             table.add_row(f"{time:{_TIME}}", what, cell(which), cell(more))
     if not options.json:
@@ -343,7 +393,8 @@ def _open(client: Client, name: str) -> Workflow:
 
 
 def _exists(workflow: Workflow) -> bool:
-    return bool(workflow.list(1) or workflow.owner() or workflow.steps() or workflow.events.list(limit=1))
+    is_begun = workflow.list(1) or workflow.owner() or workflow.steps() or workflow.runs(1)
+    return bool(is_begun or workflow.events.list(limit=1))
 
 
 def _unknown(name: str) -> OutOfRangeError:

@@ -19,14 +19,13 @@ from raftstate.integrations.langgraph.reading import Reader
 from raftstate.integrations.langgraph.rows import (
     CheckpointEntry,
     Namespace,
-    made_at,
     namespace_of,
     unpack_time,
 )
 from raftstate.integrations.langgraph.values import Tree, unpack_tree
 from raftstate.models.base.store import Store
 from raftstate.models.base.tuples import prefix_range, unpack
-from raftstate.models.maintenance.langgraph_expiry import HEAD, KIND
+from raftstate.models.maintenance.langgraph_expiry import HEAD, KIND, made_at
 
 FROM_OUTSIDE = "(caller)"
 """Stands for the node of writes that no node has made, such as the answer to an interrupt."""

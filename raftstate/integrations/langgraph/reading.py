@@ -19,7 +19,6 @@ from raftstate.integrations.langgraph.rows import (
     Write,
     chunk_name,
     content_of,
-    made_at,
     read_checkpoint,
     read_writes,
     span,
@@ -29,10 +28,14 @@ from raftstate.integrations.langgraph.transcript_rows import Entries
 from raftstate.integrations.langgraph.transcript_rows import read as read_transcript
 from raftstate.integrations.langgraph.values import Chunks, Tree, fill, grow, names_in
 from raftstate.models.base.chain import Link, Loaded, load
-from raftstate.models.base.names import asked, names
+from raftstate.models.base.filters import ALL, Selection
+from raftstate.models.base.index.rows import TIME
+from raftstate.models.base.names import asked, each_of, names
 from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Row, Store
-from raftstate.models.maintenance.langgraph_expiry import KIND, ThreadExpiry
+from raftstate.models.base.tuples import pack
+from raftstate.models.maintenance.langgraph_expiry import KIND, ThreadExpiry, made_at, thread_index
+from raftstate.protocol.sealed import checked_owner, owner_needs_keys
 
 _RECENT_MAX = 32
 """Number of places whose newest checkpoint is kept in memory. The next one is stored as the difference
@@ -209,15 +212,30 @@ class Reader:
         """Return all threads."""
         return [name async for name in names(self.store, KIND)]
 
-    async def summaries(self) -> AsyncIterator[ThreadSummary]:
-        """Yield the threads that have a checkpoint, in the order of their names. No checkpoint is read."""
+    async def summaries(
+        self, selection: Selection = ALL, owner: str | None = None
+    ) -> AsyncIterator[ThreadSummary]:
+        """Yield threads that have a checkpoint; see `AsyncRaftSaver.athreads`. No checkpoint is read."""
+        if owner is not None and self.store.encryption is None:
+            raise owner_needs_keys(checked_owner(owner))
 
-        async def newest(thread: str) -> str | None:
-            return None if await self.has_expired(thread) else (await self.head(Namespace(thread, ""))).id
+        async def look(thread: str) -> ThreadSummary | None:
+            key = Namespace(thread, "").head_key()
+            head, has_expired = await asyncio.gather(self.store.get(key), self.has_expired(thread))
+            if head is None or has_expired or owner not in (None, head.owner):
+                return None
+            return ThreadSummary(thread, head.value.decode(), made_at(head.value.decode()))
 
-        async for thread, checkpoint_id in asked(names(self.store, KIND), newest):
-            if checkpoint_id is not None:
-                yield ThreadSummary(thread, checkpoint_id, made_at(checkpoint_id))
+        index, named = thread_index(self.store), names(self.store, KIND)
+        if (selection.needs_times or owner is not None) and await index.is_usable():
+            listed = (TIME,) if owner is None else index.rows.of_owner(owner)
+            named = (each.name async for page in index.entries(listed, selection.period) for each in page)
+            if not selection.newest_first:
+                named = each_of(sorted([name async for name in named], key=lambda name: pack((name,))))
+            selection = Selection(selection.period)  # they are in order
+        found = ((each, each.updated_at) async for _, each in asked(named, look) if each is not None)
+        async for summary in selection.among(found):
+            yield summary
 
     async def links(self, thread: str, *namespace: str) -> dict[Namespace, dict[str, Link]]:
         """Return all checkpoints of a thread, or of one namespace, by id, the newest of each place first."""

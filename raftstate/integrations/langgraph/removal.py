@@ -66,6 +66,7 @@ async def remove(threads: Threads, place: Namespace, ids: Collection[str]) -> No
             pass  # another one was stored meanwhile
         while not await _try_sweep(store, place):
             pass
+        await ThreadExpiry(threads.store, place.thread).update_entry(None)
 
 
 async def _unchanged(store: Store, place: Namespace) -> tuple[str | None, raftstate.Compare]:
@@ -179,3 +180,4 @@ async def copy_thread(threads: Threads, source: str, target: str) -> None:
     await commit_all(store, heads)
     if heads and (stamp := threads.stamp(target)):
         await store.txn().then(*stamp).commit()
+    await ThreadExpiry(threads.store, target).update_entry(None)

@@ -9,6 +9,7 @@
     ("graph", thread, "w", namespace, id, task)    what a task wrote after a checkpoint
     ("graph", thread, "written")                   how long it is kept, see `base.ttl`
     ("langgraph-ended", digest)                    nothing that follows this checkpoint is stored
+    ("langgraph-index", ...)                       lists threads by time, owner and deadline, see `base.index`
     ("langgraph-run", id, thread)                  the threads of a run
 
 Ids are stored in keys so that the newest comes first. A checkpoint is stored as the difference to an earlier
@@ -19,7 +20,7 @@ from __future__ import annotations
 
 import re
 from contextlib import suppress
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 from functools import lru_cache
 from typing import Any, NamedTuple, cast
 from uuid import UUID
@@ -32,12 +33,11 @@ from raftstate.models.base.chain import Link, Loaded
 from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import Element, pack, prefix_range, span_behind, unpack
 from raftstate.models.codec.codec import decode_row
-from raftstate.models.maintenance.langgraph_expiry import HEAD, KIND, RUNS, digest, ended_key
+from raftstate.models.maintenance.langgraph_expiry import HEAD, KIND, RUNS, digest, ended_key, time_in
 from raftstate.models.workflow.checkpoints import ROW_BYTES_MAX
 
 CHECKPOINT, CHUNK, TRANSCRIPT, WRITE = "c", "p", "t", "w"
 """Kinds of a thread's rows. The names are short because many keys contain them."""
-_UUID_EPOCH = datetime(1582, 10, 15, tzinfo=UTC)
 _UUID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _INVERSES = bytes(reversed(range(256)))
 _WORKER = pack(("worker",))
@@ -187,7 +187,7 @@ def pack_time(checkpoint_id: str, time: Any) -> Any:
     as it is.
     """
     with suppress(ValueError, TypeError, OverflowError):
-        offset = (datetime.fromisoformat(time) - _time_of(checkpoint_id)) // _MICROSECOND
+        offset = (datetime.fromisoformat(time) - time_in(checkpoint_id)) // _MICROSECOND
         if unpack_time(checkpoint_id, offset) == time:
             return offset
     return time
@@ -195,21 +195,7 @@ def pack_time(checkpoint_id: str, time: Any) -> Any:
 
 def unpack_time(checkpoint_id: str, time: Any) -> Any:
     """Return what was given to `pack_time`."""
-    return (_time_of(checkpoint_id) + time * _MICROSECOND).isoformat() if isinstance(time, int) else time
-
-
-def made_at(checkpoint_id: str) -> datetime | None:
-    """Return when a checkpoint was made; None: its id is not one of LangGraph's, which hold the time."""
-    with suppress(ValueError):
-        if UUID(checkpoint_id).version == 6:
-            return _time_of(checkpoint_id)
-    return None
-
-
-def _time_of(checkpoint_id: str) -> datetime:
-    """Return the time in a UUID of version 6: its first 60 bits without the version, in units of 100 ns."""
-    high = UUID(checkpoint_id).int >> 64
-    return _UUID_EPOCH + ((high >> 16 << 12) + (high & 0xFFF)) // 10 * _MICROSECOND
+    return (time_in(checkpoint_id) + time * _MICROSECOND).isoformat() if isinstance(time, int) else time
 
 
 class Write(NamedTuple):

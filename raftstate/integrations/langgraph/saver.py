@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Iterator, Sequence
+from datetime import datetime
 from functools import partial
 from secrets import token_hex
 from types import TracebackType
@@ -71,6 +72,7 @@ from raftstate.integrations.langgraph.values import (
     unpack_tree,
 )
 from raftstate.models.base.delta import in_thread
+from raftstate.models.base.filters import Selection
 from raftstate.models.base.ttl import Keep, keep_ms_of
 from raftstate.models.maintenance.langgraph_expiry import delete_thread
 
@@ -185,11 +187,24 @@ class AsyncRaftSaver(BaseCheckpointSaver):
                 yield self._tuple(entry, begins=is_replay(config))
             limit = None if limit is None else limit - len(entries)
 
-    async def athreads(self) -> AsyncIterator[ThreadSummary]:
-        """Yield all threads in the order of their ids, each with the time of its newest checkpoint. Unlike
-        `alist`, this reads no checkpoints.
+    async def athreads(
+        self,
+        *,
+        since: datetime | None = None,
+        until: datetime | None = None,
+        newest_first: bool = False,
+        owner: str | None = None,
+    ) -> AsyncIterator[ThreadSummary]:
+        """Yield threads in the order of their ids, each with the time of its newest checkpoint. Unlike
+        `alist`, this reads no checkpoints, and an index serves the filters.
+
+        Args:
+            since: only those whose newest checkpoint is from this moment on.
+            until: only those whose newest checkpoint is from before this moment.
+            newest_first: sort them by that time.
+            owner: only this owner's. Threads have owners only with keys.
         """
-        found = self._threads.summaries()
+        found = self._threads.summaries(Selection.of(since, until, newest_first), owner)
         while (thread := await self._do(_next(found))) is not None:
             yield thread
 
@@ -499,9 +514,16 @@ class RaftSaver(WithClient, AsyncRaftSaver):
                 yield self._tuple(entry, begins=is_replay(config))
             limit = None if limit is None else limit - len(entries)
 
-    def threads(self) -> Iterator[ThreadSummary]:
+    def threads(
+        self,
+        *,
+        since: datetime | None = None,
+        until: datetime | None = None,
+        newest_first: bool = False,
+        owner: str | None = None,
+    ) -> Iterator[ThreadSummary]:
         """See `AsyncRaftSaver.athreads`."""
-        found = self._threads.summaries()
+        found = self._threads.summaries(Selection.of(since, until, newest_first), owner)
         while (thread := self.client._run(_next(found))) is not None:
             yield thread
 

@@ -21,6 +21,7 @@ from raftstate.client import AsyncClient
 from raftstate.errors import ConflictError, InvalidArgumentError
 from raftstate.integrations._shared.batches import parts
 from raftstate.integrations._shared.retry import RetryingStore
+from raftstate.integrations.langgraph.listing import Listings
 from raftstate.integrations.langgraph.reading import Reader
 from raftstate.integrations.langgraph.rows import (
     CHECKPOINT,
@@ -172,6 +173,7 @@ class Threads(Reader):
     def __init__(self, client: AsyncClient, keep_ms: int | None = None) -> None:
         super().__init__(RetryingStore(client))
         self._things = OwnedThings(self.store, "thread")
+        self._listings = Listings(self.store)
         self._keep_ms = keep_ms
         self.unfinished = unfinished_of(client)
         self._early: dict[tuple[Namespace, str], list[EarlyWrites]] = {}
@@ -189,9 +191,9 @@ class Threads(Reader):
         async def get() -> CheckpointEntry | None:
             if place.namespace:  # the graph around it has looked at the thread
                 return await self._at(place, checkpoint_id, await self.look(place, checkpoint_id))
-            expiry = ThreadExpiry(self.store, place.thread)
-            look, has_expired = await asyncio.gather(
-                self.look(place, checkpoint_id, through), expiry.clear(None)
+            expiry = self._listings.of(place.thread)
+            look, has_expired, _ = await asyncio.gather(
+                self.look(place, checkpoint_id, through), expiry.clear(None), expiry.read_entry(None)
             )
             if self._keep_ms is not None and expiry.seen is None:
                 await expiry.clear_others()
@@ -229,7 +231,7 @@ class Threads(Reader):
         named = self._named(place, draft.owner)
         with self.unfinished.storing(place):
             if not draft.heads and draft.parent is None:  # no run, so nobody has called `begin`
-                await ThreadExpiry(self.store, place.thread).clear(None)
+                await self._listings.of(place.thread).look(None)
                 if not draft.within:
                     self._things.keep(*named)
             steps = (draft.parent, draft.worker), (draft.id, draft.worker)
@@ -261,7 +263,8 @@ class Threads(Reader):
                 raise
             stands = expected.compares()
             there, beside = await self._put_chunks(store, place, change, stands)
-            txn = store.txn().when(*stands, *change.compares, *there).then(*change.puts, *beside)
+            txn = self._listings.storing(store, place, draft.id).txn()
+            txn = txn.when(*stands, *change.compares, *there).then(*change.puts, *beside)
             txn = txn.then(
                 raftstate.Put(place.head_key(), draft.id.encode()),
                 raftstate.Delete(place.ended_key(draft.id)),

@@ -29,6 +29,11 @@ from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Get, Put
 
 
+def this_worker() -> str:
+    """Return this process and its machine, as readable text."""
+    return f"process {os.getpid()} on {socket.gethostname()}"
+
+
 class _LoopMonitor:
     """Notices when an event loop stands still, because something in it blocks."""
 
@@ -103,8 +108,7 @@ class Claim:
         await lease.__aenter__()
         is_taken = False
         try:
-            owner = f"process {os.getpid()} on {socket.gethostname()}"
-            put = Put(self._key, owner.encode(), lease=lease.id)
+            put = Put(self._key, this_worker().encode(), lease=lease.id)
             txn = self._store.txn().when(where(self._key).missing()).then(put)
             done = await txn.otherwise(Get(self._key)).commit()
             is_taken = done.succeeded

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import suppress
 from typing import TypeVar
 
@@ -12,6 +12,7 @@ import msgspec
 from raftstate.models.base.store import Store
 from raftstate.models.base.tuples import pack, prefix_range, unpack
 
+N = TypeVar("N")
 T = TypeVar("T")
 
 _PAGE_KEYS = 100
@@ -65,15 +66,19 @@ async def _full_name(store: Store, start: bytes, end: bytes, timeout: float | No
     return None
 
 
-async def asked(
-    named: AsyncIterator[str], ask: Callable[[str], Awaitable[T]]
-) -> AsyncIterator[tuple[str, T]]:
+async def asked(named: AsyncIterator[N], ask: Callable[[N], Awaitable[T]]) -> AsyncGenerator[tuple[N, T]]:
     """Yield each name with the result of `ask`, in order. Several are asked at once, to share requests."""
     is_over = False
     while not is_over:
-        some: list[str] = []
+        some: list[N] = []
         while len(some) < _ASKED_TOGETHER and (name := await anext(named, None)) is not None:
             some.append(name)
         is_over = len(some) < _ASKED_TOGETHER
         for pair in zip(some, await asyncio.gather(*map(ask, some)), strict=True):
             yield pair
+
+
+async def each_of(items: Iterable[N]) -> AsyncIterator[N]:
+    """Yield items that are at hand, for `asked`."""
+    for item in items:
+        yield item

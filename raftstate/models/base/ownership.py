@@ -88,6 +88,12 @@ async def fits(store: Store, row: Row, timeout: float | None) -> bool:
     return not isinstance(store, OwnedStore) or row.owner == (await store.owner(timeout) or None)
 
 
+async def owner_of(store: Store, timeout: float | None) -> str | None:
+    """Return the name of the owner under whose key the next write of a thing goes; None: under nobody's."""
+    owner = await store.owner(timeout) if isinstance(store, OwnedStore) else None
+    return str(owner) if owner else None
+
+
 async def hash_key(store: Store) -> bytes:
     """Return a key for hashing the texts of a thing; empty: they are written in clear."""
     if not isinstance(store, OwnedStore) or (owner := await store.owner(None)) is None:

@@ -66,9 +66,14 @@ class Stamp(msgspec.Struct, array_like=True, frozen=True, tag=1):
     written_ms: int
 
     @property
+    def due_ms(self) -> int:
+        """When its time is over; 0: never."""
+        return 0 if self.keep_ms == FOR_EVER else self.written_ms + self.keep_ms
+
+    @property
     def is_due(self) -> bool:
         """Whether its time is over, by this machine's clock."""
-        return self.keep_ms != FOR_EVER and self.written_ms + self.keep_ms <= records.now_ms()
+        return 0 < self.due_ms <= records.now_ms()
 
 
 def keep_ms_of(keep: Keep) -> int | None:
@@ -185,9 +190,11 @@ class Expiry:
 
     def takes_stamp(self, change: Change) -> bool:
         """Return whether a change writes to the thing, and leaves its stamp in place."""
-        return any(isinstance(each, Put) for each in change.operations) and not any(
-            _is_range(each) and each.key <= self._key < each.range_end for each in change.operations
-        )
+        return any(isinstance(each, Put) for each in change.operations) and not self.ends(change)
+
+    def ends(self, change: Change) -> bool:
+        """Return whether a change is the last step of the thing's delete, which takes the stamp."""
+        return any(_is_range(each) and each.key <= self._key < each.range_end for each in change.operations)
 
     def _what(self) -> str:
         return f"the time to keep {self._name!r}"

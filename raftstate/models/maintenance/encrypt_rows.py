@@ -15,8 +15,9 @@ from msgspec.structs import replace
 from raftstate.errors import ConflictError, InvalidArgumentError
 from raftstate.models.agent.rows import AgentRows
 from raftstate.models.base import records
-from raftstate.models.base.arguments import owner_component
+from raftstate.models.base.arguments import name_component, owner_component
 from raftstate.models.base.change import Change, commit_all, unmoved
+from raftstate.models.base.index.rows import CHECKED, ENTRY, OWNER, Entry, IndexRows, entry_in
 from raftstate.models.base.log.rows import LogHead
 from raftstate.models.base.records import Records
 from raftstate.models.base.scan import delete_in_batches, scan
@@ -40,6 +41,7 @@ from raftstate.models.memory.rows import MemoryRows, head_of
 from raftstate.models.queue.record import JobRecord, group_component, lists_of, with_owner
 from raftstate.models.queue.rows import RUNNING, WAITING, JobRows
 from raftstate.models.web_session.rows import SessionRows
+from raftstate.models.workflow.expiry import INDEX as WORKFLOW_INDEX
 from raftstate.models.workflow.owner import ABOUT
 from raftstate.models.workflow.owner import owner_named_in as owner_of_workflow
 from raftstate.protocol.compare import where
@@ -84,6 +86,8 @@ class Mover:
             return await self._record_list(self._sessions, row)
         if names[:2] == ("agent", "by") and _is_name(names[2]):
             return await self._record_list(self._agents, row)
+        if names[:2] == (WORKFLOW_INDEX, OWNER) and _is_name(names[2]):
+            return await self._workflow_list(row, names)
         if kind == MEMORY and _is_name(names[1]):
             return await self._memory(row, names[1])
         if kind == "queue" and (is_clear or row.owner is None):
@@ -116,6 +120,8 @@ class Mover:
             return (await self._of_summary(head, row) if is_summary else None) or owner_named_in(head)
         if kind in ("workflow", "workflow events"):
             return await self._of_workflow(second)
+        if kind == WORKFLOW_INDEX and second != CHECKED:
+            return await self._of_listed(row, second)
         if kind == "file":
             return await self._of_file(row, names)
         if kind == "log" and third in ("entry", "id", "reads"):
@@ -133,6 +139,21 @@ class Mover:
     async def _of_workflow(self, name: Element) -> str | None:
         about = await self._store.get(pack(("workflow", name, ABOUT)))
         return None if about is None else owner_of_workflow(about)
+
+    async def _of_listed(self, row: Row, list_name: Element) -> str | None:
+        """Return the owner of the workflow that a row of the index stands for."""
+        entry = entry_in(row) if list_name == ENTRY else Entry(row.value.decode(errors="replace"))
+        return await self._of_workflow(name_component(entry.name)) if entry and entry.name else None
+
+    async def _workflow_list(self, row: Row, names: tuple[Element, ...]) -> Change:
+        """Replace a row that lists a workflow under its owner's name by one under the hash."""
+        change = Change((unmoved(row.key, row),), (Delete(row.key),))
+        if (owner := await self._of_listed(row, OWNER)) is None:
+            return change
+        index = IndexRows(self._store, WORKFLOW_INDEX)
+        return change + Change(
+            (), (Put(index.key(*index.of_owner(owner), *names[3:5]), row.value, owner=owner),)
+        )
 
     async def _of_file(self, row: Row, names: tuple[Element, ...]) -> str | None:
         heads = self._files.heads

@@ -8,7 +8,6 @@ from collections.abc import Awaitable, Callable
 from raftstate.errors import ConflictError, FailedPreconditionError
 from raftstate.models.agent.agent import agents
 from raftstate.models.base.arguments import owner_component
-from raftstate.models.base.filters import ALL
 from raftstate.models.base.store import Store, refuse_missing_keys
 from raftstate.models.codec.codec import decode_row
 from raftstate.models.conversation.conversation import AsyncConversation
@@ -21,8 +20,8 @@ from raftstate.models.queue.queue import queues
 from raftstate.models.queue.record import owner_hash
 from raftstate.models.queue.rows import JobRows
 from raftstate.models.web_session.rows import SessionRows
-from raftstate.models.workflow.expiry import WorkflowExpiry, owned_workflow
-from raftstate.models.workflow.lists import workflows
+from raftstate.models.workflow.expiry import WorkflowExpiry, owned_workflow, workflow_index
+from raftstate.models.workflow.lists import Wanted, workflows
 from raftstate.models.workflow.workflow import AsyncWorkflow
 
 log = logging.getLogger("raftstate.models.forget")
@@ -48,7 +47,8 @@ async def _jobs(store: Store, owner: str, timeout: float | None) -> int:
 
 
 async def _workflows(store: Store, owner: str, timeout: float | None) -> int:
-    names = [name async for name in workflows(store, None, None, None, ALL, owner)]
+    await workflow_index(store).clear(timeout, checks=True)  # a list may be late, and a forget must not be
+    names = [name async for name in workflows(store, Wanted(owner=owner), None, None, False)]
     for name in names:
         own = owned_workflow(store, name, owner)
         await AsyncWorkflow(own, name, expiry=WorkflowExpiry(own, name, owner=owner)).delete(timeout=timeout)

@@ -1,4 +1,4 @@
-"""Deletes threads of LangGraph: on request, or when they have outlived their `keep`.
+"""Deletes threads of LangGraph: on request, or when they have outlived their `keep`. Describes their index.
 
 `langgraph.rows` describes their rows. The part that a delete needs is here, so that `upkeep`
 works where LangGraph is not installed.
@@ -6,27 +6,61 @@ works where LangGraph is not installed.
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
+from contextlib import suppress
+from datetime import UTC, datetime
+from uuid import UUID
 
+from raftstate.models.base.arguments import plain_owner
 from raftstate.models.base.change import Change, commit_all, unmoved
-from raftstate.models.base.names import names
+from raftstate.models.base.filters import MICROSECOND, microseconds
+from raftstate.models.base.index.lists import Index
+from raftstate.models.base.index.rows import Entry
+from raftstate.models.base.index.things import Indexed
 from raftstate.models.base.scan import PART_KEYS, scan
 from raftstate.models.base.store import Store
-from raftstate.models.base.ttl import Expiry, clear_all, clear_few
+from raftstate.models.base.ttl import Interval, clear_few
 from raftstate.models.base.tuples import Element, pack, prefix_range, unpack
 from raftstate.protocol.compare import Compare
 from raftstate.protocol.operations import Delete, Put
 
 KIND, HEAD, RUN = "graph", "head", "run"
 RUNS = "langgraph-run"
+INDEX = "langgraph-index"
 _ENDED = "langgraph-ended"
+_UUID_EPOCH = datetime(1582, 10, 15, tzinfo=UTC)
+_GRAPH_HEAD = pack((HEAD, ""))
 
 
-class ThreadExpiry(Expiry):
-    """How long a thread is kept; see `base.ttl`."""
+class ThreadExpiry(Indexed):
+    """How long a thread is kept, and where it is listed; see `base.ttl` and `base.index`.
+
+    Only the checkpoints of the graph itself move the entry. So the deadline there may be early, which
+    `upkeep` corrects.
+    """
+
+    PLACE = INDEX
 
     def __init__(self, store: Store, thread: str) -> None:
         super().__init__(store, (KIND, thread), thread)
+
+    def entry_after(self, change: Change, checkpoint_id: str, owner: str | None) -> Entry:
+        """Return the entry that goes with a change, which stores the thread's newest checkpoint."""
+        at = made_at(checkpoint_id)
+        return Entry(self._name, 0 if at is None else microseconds(at), owner, self.due_after(change))
+
+    async def describe(self, timeout: float | None) -> Entry:
+        """See `Indexed.describe`."""
+        key = pack(self._prefix) + _GRAPH_HEAD
+        head, _ = await asyncio.gather(self._store.get(key, timeout=timeout), self.refresh(timeout))
+        if head is None:
+            return self.entry_after(Change(), "", None)
+        return self.entry_after(Change(), head.value.decode(errors="replace"), plain_owner(head.owner))
+
+    async def _described_by(self, timeout: float | None) -> list[Interval]:
+        key = pack(self._prefix) + _GRAPH_HEAD
+        return [(key, key + b"\x00")]
 
     async def clear_others(self) -> None:
         """Look at a few threads, and delete those that have expired."""
@@ -35,20 +69,28 @@ class ThreadExpiry(Expiry):
         )
 
     async def _delete(self, store: Store, timeout: float | None) -> None:
-        await delete_thread(store, self._name, timeout)
+        await _delete_rows(store, self._name, timeout)
+
+
+def thread_index(store: Store) -> Index:
+    """Return the index of a store's threads."""
+    return Index(store, INDEX, (KIND,), ThreadExpiry, _GRAPH_HEAD.__eq__)
 
 
 async def clear_threads(store: Store, timeout: float | None) -> int:
     """Delete all threads that have expired, and return how many there were."""
-    return await clear_all(
-        names(store, KIND, timeout=timeout), lambda name: ThreadExpiry(store, name).clear(timeout)
-    )
+    return await thread_index(store).clear(timeout)
 
 
 async def delete_thread(store: Store, thread: str, timeout: float | None = None) -> None:
     """Delete a thread with all its namespaces. A run that works on it can't store checkpoints from then
     on.
     """
+    await _delete_rows(store, thread, timeout)
+    await ThreadExpiry(store, thread).update_entry(timeout)
+
+
+async def _delete_rows(store: Store, thread: str, timeout: float | None) -> None:
     (start, end), head_key = prefix_range((KIND, thread)), pack((KIND, thread, HEAD, ""))
     while True:
         head = await store.get(head_key, timeout=timeout)
@@ -92,3 +134,17 @@ def run_keys(run: Element, thread: str) -> tuple[bytes, bytes]:
 def digest(name: bytes) -> bytes:
     """Return what stands for a name of any length in a key."""
     return hashlib.blake2b(name, digest_size=16).digest()
+
+
+def made_at(checkpoint_id: str) -> datetime | None:
+    """Return when a checkpoint was made; None: its id is not one of LangGraph's, which hold the time."""
+    with suppress(ValueError):
+        if UUID(checkpoint_id).version == 6:
+            return time_in(checkpoint_id)
+    return None
+
+
+def time_in(checkpoint_id: str) -> datetime:
+    """Return the time in a UUID of version 6: its first 60 bits without the version, in units of 100 ns."""
+    high = UUID(checkpoint_id).int >> 64
+    return _UUID_EPOCH + ((high >> 16 << 12) + (high & 0xFFF)) // 10 * MICROSECOND

@@ -23,8 +23,9 @@ from raftstate._util.inherited import leave_to_parent
 from raftstate._util.threads import Workers
 from raftstate.errors import FailedPreconditionError, RaftstateError
 from raftstate.models.base.change import Change
+from raftstate.models.base.failures import Failure, failure_of
 from raftstate.models.base.middleware import MiddlewareStore
-from raftstate.models.queue.failures import Failure, encoded_result, failure_of, raised
+from raftstate.models.queue.failures import encoded_result, raised
 from raftstate.models.queue.forks import ForksEnd, flush
 from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.pool import Calls

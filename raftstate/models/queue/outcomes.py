@@ -11,8 +11,8 @@ import random
 
 from msgspec.structs import replace
 
+from raftstate.models.base.failures import Failure
 from raftstate.models.base.records import now_ms
-from raftstate.models.queue.failures import Failure
 from raftstate.models.queue.job import Rules
 from raftstate.models.queue.limits import QueueLimits, is_counted
 from raftstate.models.queue.record import JobRecord

@@ -14,7 +14,8 @@ from collections.abc import Callable, Coroutine
 from typing import Any, NamedTuple
 
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError
-from raftstate.models.queue.failures import Failure, encoded_result, raised
+from raftstate.models.base.failures import Failure
+from raftstate.models.queue.failures import encoded_result, raised
 from raftstate.models.queue.forks import ForksEnd
 from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.rows import log

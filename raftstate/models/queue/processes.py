@@ -24,9 +24,9 @@ from typing import Any, NamedTuple
 from raftstate._util import job_process
 from raftstate._util.inherited import leave_to_parent
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError, RaftstateError
+from raftstate.models.base.failures import Failure
 from raftstate.models.base.middleware import send
 from raftstate.models.base.store import Store
-from raftstate.models.queue.failures import Failure
 from raftstate.models.queue.job import AsyncJob, Rules
 from raftstate.models.queue.pool import STOP_S, Calls, Late, Pool, cannot_start
 from raftstate.models.queue.record import JobRecord

@@ -11,11 +11,11 @@ import msgspec
 from msgspec.structs import replace
 
 from raftstate.models.base.arguments import owner_component
+from raftstate.models.base.failures import Failure
 from raftstate.models.base.filters import time_of
 from raftstate.models.base.records import ListRow, Record, id_component, now_ms
 from raftstate.models.base.store import Store, is_moving, load_keys
 from raftstate.models.base.tuples import Element, pack
-from raftstate.models.queue.failures import Failure
 from raftstate.protocol.sealed import Owner
 
 Status = Literal["scheduled", "waiting", "running", "done", "dead", "cancelled"]

@@ -5,8 +5,8 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from raftstate.errors import DataLossError, InvalidArgumentError
+from raftstate.models.base.failures import Failure
 from raftstate.models.queue import outcomes
-from raftstate.models.queue.failures import Failure
 from raftstate.models.queue.job import AsyncJob, Rules
 from raftstate.models.queue.pool import Pool
 from raftstate.models.queue.record import ENDED, JobRecord

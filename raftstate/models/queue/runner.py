@@ -34,11 +34,11 @@ from raftstate.errors import (
     SessionExpiredError,
 )
 from raftstate.models.base.change import Change
+from raftstate.models.base.failures import Failure, failure_of
 from raftstate.models.base.records import id_component, now_ms
 from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Lease, Row
 from raftstate.models.queue import outcomes
-from raftstate.models.queue.failures import Failure, failure_of
 from raftstate.models.queue.finder import JobFinder
 from raftstate.models.queue.job import AsyncJob, Rules
 from raftstate.models.queue.limits import admit, is_counted

@@ -14,7 +14,8 @@ from contextvars import Context
 from functools import partial
 from queue import SimpleQueue
 
-from raftstate.models.queue.failures import Failure, encoded_result, raised
+from raftstate.models.base.failures import Failure
+from raftstate.models.queue.failures import encoded_result, raised
 from raftstate.models.queue.forks import ForksEnd
 from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.pool import STOP_S, Calls, Late, Pool, cannot_start

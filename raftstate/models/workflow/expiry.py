@@ -1,33 +1,48 @@
-"""`keep=` for workflows; see `base.ttl`. A workflow does not expire while it is claimed."""
+"""What goes with each write of a workflow: its `keep` (see `base.ttl`), and its entry in the index (see
+`base.index`). A workflow does not expire while it is claimed.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from datetime import UTC, datetime
 from functools import cached_property
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 
 from raftstate._util.loop_lock import LoopLock
-from raftstate.errors import PermissionDeniedError
-from raftstate.models.base.arguments import name_component
-from raftstate.models.base.change import Change
+from raftstate.errors import DataLossError, PermissionDeniedError
+from raftstate.models.base.arguments import name_component, plain_owner
+from raftstate.models.base.change import Change, unmoved
+from raftstate.models.base.filters import microseconds
+from raftstate.models.base.index.lists import Index
+from raftstate.models.base.index.rows import Entry
+from raftstate.models.base.index.things import Indexed
 from raftstate.models.base.middleware import MiddlewareStore, send
-from raftstate.models.base.names import names
-from raftstate.models.base.ownership import owned
+from raftstate.models.base.ownership import owned, owner_of
+from raftstate.models.base.scan import has_many
 from raftstate.models.base.store import Committed, Store
-from raftstate.models.base.ttl import Expiry, Interval, Stamp, clear_all, clear_few
+from raftstate.models.base.ttl import Interval, Stamp, clear_few, not_after
 from raftstate.models.base.tuples import pack, prefix_range
 from raftstate.models.workflow.deletion import delete_workflow
 from raftstate.models.workflow.events import AsyncEvents
 from raftstate.models.workflow.owner import WorkflowOwner, owner_named_in
 from raftstate.models.workflow.rows import CheckpointRows
+from raftstate.models.workflow.runs import Run, decode_run, read_runs
+from raftstate.models.workflow.steps import last_done_at
 from raftstate.protocol.compare import where
+from raftstate.protocol.operations import Put
+
+T = TypeVar("T")
+
+INDEX = "workflow index"
 
 
-class WorkflowExpiry(Expiry):
-    """How long a workflow is kept.
+class WorkflowExpiry(Indexed):
+    """How long a workflow is kept, and where it is listed.
 
     Args:
         store: the store that holds it, without a claim.
@@ -37,6 +52,8 @@ class WorkflowExpiry(Expiry):
             where the owner is checked.
     """
 
+    PLACE = INDEX
+
     def __init__(self, store: Store, name: str, keep_ms: int | None = None, owner: str | None = None) -> None:
         super().__init__(store, ("workflow", name_component(name)), name)
         self.owner = WorkflowOwner(store, name, owner)
@@ -45,6 +62,12 @@ class WorkflowExpiry(Expiry):
         """Whether a first write is still to delete some workflows that have expired."""
         self._has_looked = False
         self._looking = LoopLock()
+        self._written_through = store
+        self._named: str | None = None
+        """The owner that the workflow's rows name."""
+        self._active_at: datetime | None = None
+        self.revision = 0
+        """Of the last write through this object."""
 
     @cached_property
     def _unstamped(self) -> Any:
@@ -82,7 +105,8 @@ class WorkflowExpiry(Expiry):
         async with self._looking.here():
             if self._has_looked and not looks and not (self.seen is not None and self.seen.is_due):
                 return False
-            was_expired = await self.clear(timeout)
+            was_expired, named = await asyncio.gather(self.look(timeout), self.owner.named(timeout))
+            self._named = None if was_expired else named
             self._has_looked = True
         if self._tidies and self.seen is None:
             self._tidies = False
@@ -93,7 +117,7 @@ class WorkflowExpiry(Expiry):
 
     def stamping(self, store: Store) -> Store:
         """Return a store that puts the stamp with each write, if the workflow has a `keep`."""
-        store = self.owner.naming(store, self.takes_stamp)
+        store = self.indexing(store)
 
         async def commit(change: Change, otherwise: Sequence[Any], timeout: float | None) -> Committed:
             if not self.takes_stamp(change):
@@ -103,6 +127,7 @@ class WorkflowExpiry(Expiry):
                 stamps = () if keep_ms is None else (self.stamp(keep_ms),)
                 done = await send(store, change + Change(self._same(known), stamps), timeout, otherwise)
                 if done.succeeded:
+                    self.revision = done.revision
                     for stamp in stamps:
                         self.seen = msgspec.msgpack.decode(stamp.value, type=Stamp)
                     return done
@@ -113,6 +138,86 @@ class WorkflowExpiry(Expiry):
                     return done
 
         return MiddlewareStore(store, commit)
+
+    async def same_stamp(self) -> Change | None:
+        """Return what a write needs to leave the deadline as it is. None: it has none, or that costs too
+        much.
+        """
+        if self.keep_ms is None or (row := await self.refresh(None)) is None:
+            return None
+        intervals = await self._all_rows(None)
+        if intervals is None or await has_many(self._store, *intervals[0], None):
+            return None
+        compares = unmoved(self._key, row), *not_after(row.mod_revision, intervals)
+        return Change(compares, (Put(self._key, row.value),))
+
+    def noting(self, now: Callable[[], datetime]) -> Callable[[], datetime]:
+        """Return a clock for checkpoints, steps and events. The next write enters its time in the index."""
+
+        def noted() -> datetime:
+            self._active_at = now()
+            return self._active_at
+
+        return noted
+
+    def indexing(self, store: Store) -> Store:
+        """Return a store that names the owner and moves the entry with each write, but not the stamp."""
+        store = self.owner.naming(store, self.takes_stamp)
+
+        async def commit(change: Change, otherwise: Sequence[Any], timeout: float | None) -> Committed:
+            if self.takes_stamp(change):
+                owner = await owner_of(self._written_through, timeout) or self.owner.given or self._named
+                if (entry := self._entry_after(change, owner)) is not None:
+                    return await self.commit(store, change, entry, otherwise, timeout)
+            elif self.ends(change):
+                self._named = self._active_at = None
+                return await self.commit(store, change, None, otherwise, timeout)
+            return await send(store, change, timeout, otherwise)
+
+        return MiddlewareStore(store, commit)
+
+    def _entry_after(self, change: Change, owner: str | None) -> Entry | None:
+        """Return the entry that goes with a change; None: it is no checkpoint, step, event or run."""
+        old = self.entry or Entry(self._name)
+        at_us, is_claimed, outcome = old.at_us, old.is_claimed, old.outcome
+        runs = [each for each in change.operations if type(each) is Put and each.key.startswith(self._runs)]
+        if runs:
+            run = decode_run(runs[0].value)
+            is_claimed, outcome = run.ended_at is None, run.outcome
+            if run.ended_at is not None and (outcome != "done" or not at_us):
+                at_us = max(at_us, microseconds(run.ended_at))
+        elif self._active_at is None:
+            return None
+        else:
+            at_us = max(at_us, microseconds(self._active_at))
+        return Entry(self._name, at_us, owner, self.due_after(change), is_claimed, outcome)
+
+    @cached_property
+    def _runs(self) -> bytes:
+        return pack((*self._prefix, "run"))
+
+    async def describe(self, timeout: float | None) -> Entry:
+        """See `Indexed.describe`. A damaged checkpoint, step or run does not keep a workflow out of lists."""
+        rows = CheckpointRows(self._store, self._name)
+        runs, owner, claim, _ = await asyncio.gather(
+            _unless_damaged(read_runs(rows, 1, timeout)),
+            self.owner.stored(timeout),
+            self._store.get(self._owner_key, timeout=timeout),
+            self.refresh(timeout),
+        )
+        run = None if runs is None else runs.last
+        at = await active_at(rows, run)
+        self._named = plain_owner(owner)
+        at_us, outcome = 0 if at is None else microseconds(at), None if run is None else run.outcome
+        return Entry(self._name, at_us, self._named, self.due_after(Change()), claim is not None, outcome)
+
+    async def _described_by(self, timeout: float | None) -> list[Interval]:
+        return await self._all_rows(timeout) or [prefix_range(self._prefix)]
+
+    async def update_entry(self, timeout: float | None) -> None:
+        """See `Indexed.update_entry`."""
+        self._named = None  # the workflow may be gone; if not, `describe` reads it again
+        await super().update_entry(timeout)
 
     def _known_ms(self) -> int | None:
         return None if self.seen is None else self.seen.keep_ms
@@ -130,6 +235,10 @@ class WorkflowExpiry(Expiry):
     async def _intervals(self, timeout: float | None) -> list[Interval] | None:
         if await self._store.get(self._owner_key, timeout=timeout) is not None:
             return None
+        return await self._all_rows(timeout)
+
+    async def _all_rows(self, timeout: float | None) -> list[Interval] | None:
+        """Return where the workflow's rows are; None: this client may not read all of them."""
         events = _events(self._store, self._name)
         if not await events.exist(timeout):
             return [prefix_range(self._prefix)]
@@ -153,11 +262,37 @@ def owned_workflow(store: Store, name: str, owner: str | None) -> Store:
     return owned(store, span, owner, what=f"workflow {name!r}", named=owner_named_in, keeps_owner=True)
 
 
+def workflow_index(store: Store) -> Index:
+    """Return the index of a store's workflows."""
+    return Index(store, INDEX, ("workflow", "workflow events"), WorkflowExpiry)
+
+
 async def clear_workflows(store: Store, timeout: float | None) -> int:
     """Delete all workflows that have expired, and return how many there were."""
-    return await clear_all(
-        names(store, "workflow", timeout=timeout), lambda name: _clear(store, name, timeout)
-    )
+    return await workflow_index(store).clear(timeout)
+
+
+async def active_at(rows: CheckpointRows, run: Run | None) -> datetime | None:
+    """Return the time of a workflow's newest checkpoint, step or event, or of its last `run` if that went
+    wrong later. None: it has only a claim.
+    """
+
+    async def saved_at() -> datetime | None:
+        newest = await rows.newest(None, None)
+        row = None if newest is None else await rows.store.get(rows.key(newest))
+        return None if row is None else rows.read(row)[0].created_at
+
+    asked = saved_at(), last_done_at(rows), _events(rows.store, rows.workflow).last_at()
+    times = [at for at in await asyncio.gather(*map(_unless_damaged, asked)) if at is not None]
+    if run is not None and run.outcome is not None and (run.outcome != "done" or not times):
+        times.append(run.at)
+    return max(times, default=None)
+
+
+async def _unless_damaged(read: Awaitable[T]) -> T | None:
+    with suppress(DataLossError):
+        return await read
+    return None
 
 
 async def _clear(store: Store, name: str, timeout: float | None) -> bool:

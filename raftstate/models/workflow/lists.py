@@ -1,82 +1,239 @@
-"""Finds workflows, and checkpoints of a workflow. There is no index: filters apply while rows are read."""
+"""Finds workflows, and checkpoints of a workflow.
+
+The index names the candidates for an outcome, a claim, an owner or a time; see `base.index`. Each is then
+looked at, because a claim can end without a write. Tags and metadata have no index.
+"""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Mapping
-from datetime import UTC, datetime
-from typing import Any, Literal
+from collections.abc import AsyncGenerator, AsyncIterator, Mapping
+from contextlib import aclosing, suppress
+from datetime import datetime
+from functools import partial
+from typing import Any, Literal, NamedTuple
 
-from raftstate.errors import InvalidArgumentError, OutOfRangeError
-from raftstate.models.base.arguments import Choice, name_component, owner_component
-from raftstate.models.base.filters import MICROSECOND, Period, Selection, has_metadata, wanted_metadata
+import msgspec
+
+from raftstate.errors import DataLossError, InvalidArgumentError, OutOfRangeError, PermissionDeniedError
+from raftstate.models.base.arguments import Choice, check_whole, name_component, owner_component, plain_owner
+from raftstate.models.base.filters import (
+    MICROSECOND,
+    Period,
+    has_metadata,
+    microseconds,
+    moment_of,
+    wanted_metadata,
+)
+from raftstate.models.base.index.lists import Index
+from raftstate.models.base.index.rows import CLAIMED, OUTCOME, TIME, Entry
 from raftstate.models.base.names import asked, names
 from raftstate.models.base.store import Store
-from raftstate.models.base.tuples import pack
+from raftstate.models.base.tuples import Element, pack
 from raftstate.models.workflow.checkpoints import Checkpoint
-from raftstate.models.workflow.events import AsyncEvents
-from raftstate.models.workflow.expiry import WorkflowExpiry
+from raftstate.models.workflow.expiry import WorkflowExpiry, active_at, workflow_index
 from raftstate.models.workflow.rows import TOGETHER, CheckpointRows, with_tag
-from raftstate.models.workflow.steps import last_done_at
+from raftstate.models.workflow.runs import OUTCOMES, Outcome, Runs, claim_key, read_runs
 
 Status = Literal["running", "idle"]
 
+_STALE_MS = 60_000
+"""How late `recent` may see what an earlier release writes to a large store. Pages ask for it again and
+again.
+"""
+
+
+class WorkflowSummary(msgspec.Struct, frozen=True):
+    """A workflow in a list.
+
+    Attributes:
+        name: its name.
+        updated_at: the time of its last checkpoint, step or event, or of its last run if that went wrong
+            later.
+            None: it has only a claim.
+        owner: whose it is, or None.
+        status: "running" while a worker has claimed it, and else "idle".
+        worker: who has claimed it, or None.
+        outcome: that of its last run; see `Run`. None: that still runs, or there is none.
+        error: that of its last run, or None.
+    """
+
+    name: str
+    updated_at: datetime | None
+    owner: str | None
+    status: Status
+    worker: str | None
+    outcome: Outcome | None
+    error: str | None
+
+
+class Wanted(NamedTuple):
+    """The filters that have an index. None: any."""
+
+    status: Status | None = None
+    outcome: Outcome | None = None
+    owner: str | None = None
+    period: Period = Period()
+
+    def checked(self) -> Wanted:
+        """Return this. Raises InvalidArgumentError."""
+        if self.status not in (None, "running", "idle"):
+            raise InvalidArgumentError(
+                f"status must be 'running' or 'idle', got {self.status!r:.80}; outcome= finds how runs have"
+                " ended. To find a status of your own, save it as metadata, and ask for that",
+                field="status",
+            )
+        if self.outcome not in (None, *OUTCOMES):
+            raise InvalidArgumentError(
+                f"outcome must be 'done', 'failed' or 'abandoned', got {self.outcome!r:.80}", field="outcome"
+            )
+        if self.owner is not None:
+            owner_component(self.owner, "workflow")
+        self.period.checked()
+        return self
+
+    def has(self, found: WorkflowSummary) -> bool:
+        """Return whether a workflow passes."""
+        return (
+            self.status in (None, found.status)
+            and self.outcome in (None, found.outcome)
+            and self.owner in (None, found.owner)
+            and (self.period.is_open or (found.updated_at is not None and self.period.has(found.updated_at)))
+        )
+
 
 def workflows(
-    store: Store,
-    status: Status | None,
-    tag: str | None,
-    metadata: Mapping[Any, Any] | None,
-    selection: Selection,
-    owner: str | None,
+    store: Store, wanted: Wanted, tag: str | None, metadata: Mapping[Any, Any] | None, newest_first: bool
 ) -> AsyncIterator[str]:
     """Return the names of workflows; see `AsyncClient.workflows`. Raises InvalidArgumentError at once."""
-    if status not in (None, "running", "idle"):
-        raise InvalidArgumentError(
-            f"status must be 'running' or 'idle', got {status!r:.80}; to find a status of your own, save it"
-            " as metadata, and ask for that",
-            field="status",
-        )
+    wanted.checked()
     if tag is not None:
         name_component(tag, "tag")
-    if owner is not None:
-        owner_component(owner, "workflow")
-    wanted = wanted_metadata(metadata)
+    pairs = wanted_metadata(metadata)
 
-    async def look(name: str) -> tuple[bool, datetime | None]:
-        """Return whether a workflow passes the filters, and its time if that is needed."""
-        rows, expiry = CheckpointRows(store, name), WorkflowExpiry(store, name)
-        if owner is not None and await expiry.owner.stored(None) != owner:
-            return False, None
-        if status is not None:
-            is_claimed = await store.get(pack((*rows.prefix, "owner"))) is not None
-            if is_claimed != (status == "running"):
-                return False, None
+    async def fits(name: str) -> bool:
+        rows = CheckpointRows(store, name)
         if tag is not None and await rows.tagged(tag, None) is None:
-            return False, None
-        newest = await newest_of(rows) if wanted or selection.needs_times else None
-        if not has_metadata(newest and newest.metadata, wanted):
-            return False, None
-        at = await written_at(rows, expiry, newest) if selection.needs_times else None
-        return not await expiry.has_expired(None), at
+            return False
+        newest = await newest_of(rows) if pairs else None
+        return has_metadata(newest and newest.metadata, pairs)
 
-    found = asked(names(store, "workflow"), look)
-    return selection.among((name, at) async for name, (fits, at) in found if fits)
+    async def is_there(name: str) -> bool:
+        """Say whether a workflow passes, if nearly all do: then the index would save nothing."""
+        if wanted.status and await store.get(claim_key(CheckpointRows(store, name))) is not None:
+            return False
+        return not await WorkflowExpiry(store, name).has_expired(None)
+
+    async def candidates() -> AsyncIterator[str]:
+        if newest_first:
+            async for each in _newest(store, wanted):
+                yield each.name
+        elif wanted in (Wanted(), Wanted("idle")):
+            async for name, passes in asked(names(store, "workflow"), is_there):
+                if passes:
+                    yield name
+        else:
+            found = [each.name async for each in _newest(store, wanted)]
+            for name in sorted(found, key=lambda name: pack((name_component(name),))):
+                yield name
+
+    return (name async for name, passes in asked(candidates(), fits) if passes)
+
+
+async def recent(store: Store, wanted: Wanted, limit: int) -> list[WorkflowSummary]:
+    """Return the newest workflows; see `AsyncClient.recent_workflows`."""
+    check_whole(limit, "limit", 1)
+    found: list[WorkflowSummary] = []
+    async with aclosing(_newest(store, wanted.checked(), _STALE_MS, limit)) as summaries:
+        while len(found) < limit and (each := await anext(summaries, None)) is not None:
+            found.append(each)
+    return found
+
+
+async def _newest(
+    store: Store, wanted: Wanted, stale_ms: int = 0, first_page: int = 100
+) -> AsyncGenerator[WorkflowSummary]:
+    """Yield the wanted workflows, the newest first."""
+    look = partial(summary_of, store, reads_owner=wanted.owner is not None)
+
+    async def passing(pages: AsyncIterator[list[Entry]]) -> AsyncIterator[WorkflowSummary]:
+        async for page in pages:
+            for found in await asyncio.gather(*(look(each.name, each) for each in page)):
+                if found is not None and wanted.has(found):
+                    yield found
+
+    index = workflow_index(store)
+    early: list[WorkflowSummary] = []
+    listed: tuple[Element, ...] | None = None
+    if not await index.is_usable(stale_ms):
+        early = [each async for _, each in asked(names(store, "workflow"), look) if each and wanted.has(each)]
+    else:
+        # A claim ends without a write, so its workflow is not yet in the list of the abandoned.
+        if wanted.status == "running" or wanted.outcome == "abandoned":
+            early = [each async for each in passing(index.entries((CLAIMED,)))]
+        listed = None if wanted.status == "running" else _list_of(index, wanted)
+    early.sort(key=_time_us)
+    known = {each.name for each in early}
+    if listed is not None:
+        async for each in passing(index.entries(listed, wanted.period, first_page)):
+            while early and _time_us(early[-1]) > _time_us(each):
+                yield early.pop()
+            if each.name not in known:
+                yield each
+    while early:
+        yield early.pop()
+
+
+def _list_of(index: Index, wanted: Wanted) -> tuple[Element, ...]:
+    """Return the shortest list that has all wanted workflows."""
+    if wanted.owner is not None:
+        return index.rows.of_owner(wanted.owner)
+    return (TIME,) if wanted.outcome is None else (OUTCOME, wanted.outcome)
+
+
+def _time_us(found: WorkflowSummary) -> int:
+    return 0 if found.updated_at is None else microseconds(found.updated_at)
+
+
+async def summary_of(
+    store: Store, name: str, entry: Entry | None = None, *, reads_owner: bool = False
+) -> WorkflowSummary | None:
+    """Return a workflow as a list shows it; None: it does not exist, or has expired.
+
+    `entry`: its time and owner are taken from there, and it is repaired if it is out of date. `reads_owner`:
+    don't trust it for the owner.
+    """
+    rows, expiry = CheckpointRows(store, name), WorkflowExpiry(store, name)
+    exists, has_expired, runs = await asyncio.gather(rows.exists(None), expiry.has_expired(None), _runs(rows))
+    outcome, error = (None, None) if runs.last is None else (runs.last.outcome, runs.last.error)
+    owner = plain_owner(await expiry.owner.stored(None)) if entry is None or reads_owner else entry.owner
+    now = exists, runs.worker is not None, outcome, owner
+    if entry is not None and now != (True, entry.is_claimed, entry.outcome, entry.owner):
+        with suppress(PermissionDeniedError):
+            await expiry.repair(None)
+        entry = None
+    if has_expired or not exists:
+        return None
+    at = (
+        await active_at(rows, runs.last) if entry is None else moment_of(entry.at_us) if entry.at_us else None
+    )
+    status: Status = "idle" if runs.worker is None else "running"
+    return WorkflowSummary(name, at, owner, status, runs.worker, outcome, error)
+
+
+async def _runs(rows: CheckpointRows) -> Runs:
+    """Return the claim and the last run. A damaged run must not end the list."""
+    try:
+        return await read_runs(rows, 1, None)
+    except DataLossError:
+        claim = await rows.store.get(claim_key(rows))
+        return Runs(None if claim is None else claim.value.decode(errors="replace"), [])
 
 
 async def newest_of(rows: CheckpointRows) -> Checkpoint | None:
     """Return a workflow's newest checkpoint; None: it has none."""
     newest = await rows.newest(None, None)
     return None if newest is None else await _fetch(rows, newest, None)
-
-
-async def written_at(
-    rows: CheckpointRows, expiry: WorkflowExpiry, newest: Checkpoint | None
-) -> datetime | None:
-    """Return the time of a workflow's newest checkpoint, step or event; None: it has only a claim."""
-    events = AsyncEvents(rows, lambda: datetime.now(UTC), expiry)
-    times = [None if newest is None else newest.created_at, await last_done_at(rows), await events.last_at()]
-    return max((at for at in times if at is not None), default=None)
 
 
 async def find(

@@ -57,6 +57,13 @@ class WorkflowOwner:
         self._exists = page.more or any(row.key != self._claim_key for row in page.kvs)
         return next((row.owner or owner_named_in(row) for row in page.kvs), None)
 
+    async def named(self, timeout: float | None) -> str | None:
+        """Return the owner as far as a store in clear knows it. Unlike `stored`, this reads no large row."""
+        if self.given is not None:
+            return self.given
+        row = await self._store.get(pack((*self._prefix, ABOUT)), timeout=timeout)
+        return None if row is None else owner_named_in(row)
+
     async def check(self, timeout: float | None) -> None:
         """Raise InvalidArgumentError if the workflow is somebody else's, or nobody's."""
         if self.given is not None and ((owner := await self.stored(timeout)) is not None or self._exists):

@@ -95,10 +95,9 @@ class CheckpointRows:
 
     async def exists(self, timeout: float | None) -> bool:
         """Return whether the workflow has any rows."""
+        span = prefix_range(self.prefix)
         return bool(
-            (
-                await self.store.range(*prefix_range(self.prefix), limit=1, skip_count=True, timeout=timeout)
-            ).kvs
+            (await self.store.range(*span, limit=1, keys_only=True, skip_count=True, timeout=timeout)).kvs
         )
 
     async def newest(self, revision: int | None, timeout: float | None) -> str | None:

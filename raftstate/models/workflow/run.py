@@ -30,6 +30,7 @@ from raftstate.models.base.tuples import pack
 from raftstate.models.codec.migrations import Migrations
 from raftstate.models.workflow.deletion import finish_delete
 from raftstate.models.workflow.expiry import WorkflowExpiry
+from raftstate.models.workflow.recording import Recording
 from raftstate.models.workflow.reports import Listener
 from raftstate.models.workflow.rows import CheckpointRows, Loaded
 from raftstate.models.workflow.steps import (
@@ -78,6 +79,7 @@ class AsyncWorkflowRun(AsyncWorkflow):
         migrations: see `AsyncClient.workflow`.
         on_checkpoint: see `AsyncClient.workflow`.
         expiry: see `AsyncWorkflow`.
+        record: see `AsyncWorkflow.claim`.
     """
 
     def __init__(
@@ -90,6 +92,7 @@ class AsyncWorkflowRun(AsyncWorkflow):
         migrations: Migrations | None,
         on_checkpoint: Listener | None,
         expiry: WorkflowExpiry | None = None,
+        record: bool = True,
     ) -> None:
         key = pack(("workflow", name_component(name), "owner"))
         self._unfenced = store
@@ -111,6 +114,7 @@ class AsyncWorkflowRun(AsyncWorkflow):
         fenced = FencedStore(store, self._claim)
         expiry = expiry or WorkflowExpiry(store, name)
         super().__init__(fenced, name, migrations=migrations, on_checkpoint=on_checkpoint, expiry=expiry)
+        self._recording = Recording(fenced, self._rows, expiry, self._clock) if record else None
 
     @property
     def token(self) -> int:
@@ -130,6 +134,7 @@ class AsyncWorkflowRun(AsyncWorkflow):
                 raise
         try:
             await finish_delete(self._rows, self.events)
+            await (self._recording.start() if self._recording else self._expiry.update_entry(None))
         except BaseException:
             async with self._sigterm.closing_task():
                 await self._claim.release()
@@ -144,8 +149,15 @@ class AsyncWorkflowRun(AsyncWorkflow):
             try:
                 if error is None and self._waiting:
                     await commit(self._rows.store, self._prepare_waiting)
+            except BaseException as refusal:
+                error = refusal
+                raise
             finally:
-                await self._claim.release()
+                try:
+                    if self._recording:
+                        await self._recording.end(error)
+                finally:
+                    await self._claim.release()
 
     async def _prepare_waiting(self) -> Change:
         return Change((), tuple(Put(*row) for row in self._waiting.items()))
@@ -176,6 +188,7 @@ class AsyncWorkflowRun(AsyncWorkflow):
         ttl: float | timedelta = CLAIM_S,
         timeout: float | timedelta | None = None,
         strict: bool = False,
+        record: bool = True,
     ) -> AsyncWorkflowRun:
         """Raise `FailedPreconditionError`: claiming again would wait for ever."""
         raise FailedPreconditionError(f"this run of workflow {self.name!r} has a claim already")

@@ -44,6 +44,7 @@ class Workflow(SyncWrapper[AsyncWorkflow]):
     restore = blocking(AsyncWorkflow.restore)
     list = blocking(AsyncWorkflow.list)
     steps = blocking(AsyncWorkflow.steps)
+    runs = blocking(AsyncWorkflow.runs)
     follow = opening(AsyncWorkflow.follow, Follower)
     owner = blocking(AsyncWorkflow.owner)
     prune = blocking(AsyncWorkflow.prune)
@@ -64,9 +65,12 @@ class Workflow(SyncWrapper[AsyncWorkflow]):
         ttl: float | timedelta = CLAIM_S,
         timeout: float | timedelta | None = None,
         strict: bool = False,
+        record: bool = True,
     ) -> WorkflowRun:
         """Claim this workflow for one worker at a time; see `AsyncWorkflow.claim`."""
-        return WorkflowRun(self._async.claim(ttl=ttl, timeout=timeout, strict=strict), self._run)
+        return WorkflowRun(
+            self._async.claim(ttl=ttl, timeout=timeout, strict=strict, record=record), self._run
+        )
 
 
 class WorkflowRun(SyncBlock[AsyncWorkflowRun], Workflow):

@@ -6,6 +6,7 @@ and `pruning` add and delete them, and `run` has the steps of a claimed workflow
 
 from __future__ import annotations
 
+import asyncio
 import builtins
 import secrets
 import time
@@ -45,6 +46,7 @@ from raftstate.models.workflow.owner import WorkflowOwner
 from raftstate.models.workflow.pruning import Retention, prune
 from raftstate.models.workflow.reports import Listener, Reporter
 from raftstate.models.workflow.rows import CheckpointRows, Damaged, Loaded
+from raftstate.models.workflow.runs import Run, read_runs
 from raftstate.models.workflow.saving import Saver, encode_state
 from raftstate.models.workflow.steps import Step, copy_steps, list_steps
 from raftstate.protocol.limits import as_seconds
@@ -100,8 +102,9 @@ class AsyncWorkflow:
     ) -> None:
         self.name = name
         self._store = store
-        self._now = now
+        self._clock = now
         self._expiry = expiry or WorkflowExpiry(store, name)
+        self._now = now = self._expiry.noting(now)
         self._rows = CheckpointRows(self._expiry.stamping(store), name)
         self._migrations = migrations
         writer = writer or secrets.token_bytes(8)
@@ -342,6 +345,16 @@ class AsyncWorkflow:
         """Return the steps with a stored result, in the order of completion."""
         return [] if await self._expiry.has_expired(timeout) else await list_steps(self._rows, timeout)
 
+    async def runs(self, limit: int = 20, *, timeout: float | None = None) -> builtins.list[Run]:
+        """Return up to `limit` of the last 100 runs, newest first: when each began, and how it ended.
+
+        A run is one `claim`. If it stored nothing and ended well, it is left out, unless the run before it
+        had gone wrong. Earlier releases store no runs.
+        """
+        check_whole(limit, "limit", 1)
+        has_expired = await self._expiry.has_expired(timeout)
+        return [] if has_expired else (await read_runs(self._rows, limit, timeout)).runs
+
     def follow(self, *, after: str | int | None = None) -> AsyncFollower:
         """Return the workflow's steps and checkpoints in order, and then each new one as it is stored.
 
@@ -387,7 +400,9 @@ class AsyncWorkflow:
         ).checked()
         async with self._lock.here():
             await self._expiry.clear(timeout)
-            return await prune(self._rows, retention, self._now(), timeout)
+            count = await prune(self._rows, retention, self._clock(), timeout)
+            await self._expiry.update_entry(timeout)
+            return count
 
     async def verify(self, *, timeout: float | None = None) -> builtins.list[Damaged]:
         """Read every checkpoint, and return those that can't be restored, because they are damaged or depend
@@ -499,7 +514,7 @@ class AsyncWorkflow:
         return AsyncWorkflow(
             store,
             name,
-            now=self._now,
+            now=self._clock,
             migrations=self._migrations,
             on_checkpoint=self._reporter.listener,
             expiry=WorkflowExpiry(store, name, self._expiry.keep_ms, owner),
@@ -519,7 +534,7 @@ class AsyncWorkflow:
         """
         async with self._lock.here():
             await self._expiry.owner.check(timeout)
-            has_events = await self.events.exist(timeout)
+            has_events, _ = await asyncio.gather(self.events.exist(timeout), self._expiry.read_entry(timeout))
             await delete_workflow(self._rows, self.events, timeout)
             if has_events:
                 # Delete what others have added meanwhile. This workflow's own claim, if any, is gone by now.
@@ -532,6 +547,7 @@ class AsyncWorkflow:
         ttl: float | timedelta = CLAIM_S,
         timeout: float | timedelta | None = None,
         strict: bool = False,
+        record: bool = True,
     ) -> AsyncWorkflowRun:
         """Claim this workflow for one worker at a time. Use the result in `async with`.
 
@@ -542,6 +558,8 @@ class AsyncWorkflow:
             strict: refuse a step without a result while there are stored results that this run has not asked
                 for. So renaming a step can't repeat its work. Use it if your code always runs its steps in
                 the same order.
+            record: store how the run ends; see `runs`. False is for tools that repair a workflow: a failed
+                one then stays failed.
 
         Returns:
             A `raftstate.models.AsyncWorkflowRun`, whose steps run only once.
@@ -550,5 +568,5 @@ class AsyncWorkflow:
 
         listener = self._reporter.listener
         return AsyncWorkflowRun(
-            self._store, self.name, ttl, timeout, strict, self._migrations, listener, self._expiry
+            self._store, self.name, ttl, timeout, strict, self._migrations, listener, self._expiry, record
         )

@@ -11,15 +11,15 @@ import msgspec
 from msgspec import Meta
 
 from raftstate.errors import ConflictError, OutOfRangeError
-from raftstate.models import AsyncWorkflow, Checkpoint, Event, Restored, Step
+from raftstate.models import AsyncWorkflow, Checkpoint, Event, Restored, Run, Step
 from raftstate.models.base.filters import Period
 from raftstate.models.base.log.rows import OPEN
 from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import prefix_range
 from raftstate.models.codec.diff import differences, path_text
 from raftstate.models.workflow.checkpoints import is_checkpoint_id
-from raftstate.models.workflow.expiry import WorkflowExpiry
-from raftstate.models.workflow.lists import Status, newest_of, written_at
+from raftstate.models.workflow.expiry import WorkflowExpiry, active_at
+from raftstate.models.workflow.lists import Status, newest_of
 from raftstate.models.workflow.rows import CheckpointRows
 from raftstate.models.workflow.steps import get_step, kept_in, step_key
 from raftstate.ui.logins import Visitor
@@ -116,7 +116,7 @@ async def workflows(
         if status not in (None, _status(worker)):
             return None
         newest = await newest_of(rows)
-        at = await written_at(rows, life, newest)
+        at = await active_at(rows, None)
         if not lists.is_in(period, at) or await life.has_expired(None):
             return None
         id, metadata = (None, None) if newest is None else (newest.id, newest.metadata)
@@ -136,16 +136,19 @@ async def workflow(
     """Show the steps, checkpoints and events of a workflow, the newest first."""
     opened, period = visitor.client.workflow(name), Period(None, lists.moment_in(before, "before"))
     has_events = visitor.readable(opened.events.interval) and visitor.readable(lists.named("log"))
-    worker, steps, checkpoints, events, notes = await asyncio.gather(
+    worker, steps, checkpoints, events, notes, runs = await asyncio.gather(
         opened.owner(),
         opened.steps(),
         opened.list(limit + 1, until=period.until),
         opened.events.list(before=OPEN, limit=limit + 1, until=period.until) if has_events else _no_events(),
         notes_about(visitor, _subject(name)),
+        opened.runs(limit),
     )
-    if not (worker or steps or checkpoints or events or before):
+    if not (worker or steps or checkpoints or events or runs or before):
         raise OutOfRangeError(f"there is no workflow {name!r:.80}", field="name")
-    entries = [each for each in timeline(_entries(steps, checkpoints, events), notes) if period.has(each.at)]
+    entries = [
+        each for each in timeline(_entries(steps, checkpoints, events, runs), notes) if period.has(each.at)
+    ]
     # Entries of one moment stay on one page, or the next page would miss some.
     shown = (
         entries if len(entries) <= limit else [each for each in entries if each.at >= entries[limit - 1].at]
@@ -161,7 +164,9 @@ async def _no_events() -> list[Event]:
     return []
 
 
-def _entries(steps: list[Step], checkpoints: list[Checkpoint], events: list[Event]) -> Iterator[Entry]:
+def _entries(
+    steps: list[Step], checkpoints: list[Checkpoint], events: list[Event], runs: list[Run]
+) -> Iterator[Entry]:
     for step in steps:
         detail = "" if step.seconds is None else f"took {step.seconds:,.2f} s"
         detail = f"failed with {step.error}" if step.error else detail
@@ -171,6 +176,11 @@ def _entries(steps: list[Step], checkpoints: list[Checkpoint], events: list[Even
     for each in reversed(checkpoints):
         origin = f"forked from {each.origin[0]}" if each.origin else ""
         yield Entry(each.created_at, "checkpoint", title_of(each), origin, each.id, each.metadata)
+    for run in reversed(runs):
+        if run.outcome is not None:
+            yield Entry(
+                run.at, "run", run.outcome, run.error or "", None, run.traceback, run.outcome != "done"
+            )
 
 
 def title_of(checkpoint: Checkpoint) -> str:
@@ -270,7 +280,7 @@ class RestoreWorkflow(_OnCheckpoint, frozen=True):
     async def do(self, visitor: Visitor) -> None:
         """See `Action`."""
         # A worker may have come since `will` has looked.
-        async with visitor.client.workflow(self.name).claim(timeout=0) as run:
+        async with visitor.client.workflow(self.name).claim(timeout=0, record=False) as run:
             restored = await _restore(run, self.checkpoint)
             await run.checkpoint(restored.state, restored.checkpoint.metadata)
 

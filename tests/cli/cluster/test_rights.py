@@ -61,6 +61,7 @@ ROWS = (
     Row("lease revoke 8", (WRITE,), "lease 8 has keys that user bob may not write"),
     Row("lock k/lock -- true", (READ, WRITE)),
     Row("workflow list", (READ_WORKFLOWS,)),
+    Row("workflow recent", (READ_WORKFLOWS,)),
     Row("workflow show a", (READ_WORKFLOWS,)),
     Row("workflow timeline a", (READ_WORKFLOWS,)),
     Row("workflow diff a first", (READ_WORKFLOWS,)),

@@ -15,8 +15,8 @@ from langgraph.graph import START, StateGraph
 
 import raftstate
 from raftstate.integrations.langgraph import AsyncRaftSaver, RaftSaver
-from raftstate.integrations.langgraph.rows import made_at
 from raftstate.models.base.tuples import unpack
+from raftstate.models.maintenance.langgraph_expiry import made_at
 from tests.models.older import Clock
 
 
@@ -102,3 +102,26 @@ async def test_threads_are_listed_with_their_newest_checkpoint(async_store: raft
         assert each.updated_at == made_at(newest["id"]) is not None
     assert made_at("1ec9414c-232a-6b00-b3c8-9f6bdeced846") == datetime(2022, 2, 22, 19, 22, 22, tzinfo=UTC)
     assert made_at("chosen by a tool") is None
+
+
+def test_threads_are_listed_by_time_also_those_of_an_earlier_release(store: raftstate.Client) -> None:
+    saver, since, own = RaftSaver(store), datetime.now(UTC), uuid4().hex
+    a, b, c = (f"{own} {name}" for name in "abc")
+
+    def listed(**filters: Any) -> list[str]:
+        found = saver.threads(**{"since": since} | filters)
+        return [each.thread_id for each in found if each.thread_id.startswith(own)]
+
+    for name in (b, c, a, c):
+        say(graph_of(RaftSaver(store)), name, "hi")
+    keys = [row.key for row in store.scan(prefix=b"\x07langgraph-index") if own.encode() in row.key]
+    assert len(keys) == 6  # an entry and a row by time for each, though each run had a saver of its own
+    assert (listed(), listed(newest_first=True)) == ([a, b, c], [c, a, b])
+    at = {each.thread_id: each.updated_at for each in saver.threads(since=since)}
+    assert listed(since=at[a], until=at[c]) == [a]
+    saver.delete_thread(a)
+    saver.copy_thread(b, a)
+    for row in list(store.scan(prefix=b"\x07langgraph-index")):
+        if b.encode() in row.key:
+            store.delete(row.key)
+    assert sorted(listed(until=at[c])) == [a, b]

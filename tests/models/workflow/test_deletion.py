@@ -14,7 +14,7 @@ import raftstate
 from raftstate.models import AsyncWorkflow
 from raftstate.models.base import scan
 from raftstate.models.base.tuples import pack
-from raftstate.models.workflow.deletion import delete_workflow, finish_delete
+from raftstate.models.workflow.deletion import finish_delete
 from raftstate.models.workflow.rows import CheckpointRows
 from raftstate.models.workflow.steps import Kept, encode_step, step_key
 from tests.models.memory_store import MemoryStore, StoppedError
@@ -54,7 +54,7 @@ async def test_a_delete_that_dies_at_any_request_leaves_nothing_half_alive(
             assert left == (0, 0)
         else:
             assert (found.state["steps"], *left) == (steps - 1, steps, events)
-        await delete_workflow(rows, workflow.events, None)
+        await workflow.delete()
         assert store.rows == {}
     assert requests > 2
     assert store.rows == {}

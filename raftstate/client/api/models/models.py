@@ -21,6 +21,7 @@ if TYPE_CHECKING:
         ConversationSummary,
         Queue,
         Workflow,
+        WorkflowSummary,
     )
     from raftstate.models.base.store import Store
     from raftstate.models.codec.migrations import Migrations
@@ -41,22 +42,48 @@ class ModelCalls(AgentCalls, FileCalls, MemoryCalls):
         until: datetime | None = None,
         newest_first: bool = False,
         owner: str | None = None,
+        outcome: Literal["done", "failed", "abandoned"] | None = None,
     ) -> AsyncIterator[str]:
-        """Return the names of workflows, as an async iterator. Filters cost a few reads for each workflow.
+        """Return the names of workflows, as an async iterator.
+
+        An index serves the filters, except `tag` and `metadata`. These cost a few reads for each workflow
+        that passes the others.
 
         Args:
             status: only those that a worker has claimed ("running"), or only the others ("idle").
             tag: only those that have a checkpoint with this tag.
             metadata: only those whose newest checkpoint has these keys and values in its metadata.
-            since: only those whose last checkpoint, step or event is from this moment on.
-            until: only those whose last checkpoint, step or event is from before this moment.
-            newest_first: sort them by that time. This reads all of them first.
+            since: only those whose last checkpoint, step, event or failed run is from this moment on.
+            until: only those whose last checkpoint, step, event or failed run is from before this moment.
+            newest_first: sort them by that time, and not by name.
             owner: only this owner's.
+            outcome: only those whose last run has ended so; see `raftstate.models.Run`.
         """
-        from raftstate.models.base.filters import Selection
-        from raftstate.models.workflow.lists import workflows
+        from raftstate.models.base.filters import Period
+        from raftstate.models.workflow.lists import Wanted, workflows
 
-        return workflows(self, status, tag, metadata, Selection.of(since, until, newest_first), owner)
+        wanted = Wanted(status, outcome, owner, Period(since, until))
+        return workflows(self, wanted, tag, metadata, newest_first)
+
+    async def recent_workflows(
+        self: Store,
+        limit: int = 20,
+        *,
+        outcome: Literal["done", "failed", "abandoned"] | None = None,
+        status: Literal["running", "idle"] | None = None,
+        owner: str | None = None,
+        since: datetime | None = None,
+        until: datetime | None = None,
+    ) -> list[WorkflowSummary]:
+        """Return up to `limit` workflows, the newest first, each with its time, its outcome and its error.
+
+        The filters are those of `workflows`. For the next page, give the last one's `updated_at` as `until`.
+        In a large store, writes of an earlier release may show a minute late.
+        """
+        from raftstate.models.base.filters import Period
+        from raftstate.models.workflow.lists import Wanted, recent
+
+        return await recent(self, Wanted(status, outcome, owner, Period(since, until)), limit)
 
     def workflow(
         self: Store,
@@ -339,6 +366,7 @@ class SyncModelCalls(SyncAgentCalls[M_co], SyncFileCalls[M_co], SyncMemoryCalls[
     """The same for threads."""
 
     workflows = opening(ModelCalls.workflows, SyncIterator[str])
+    recent_workflows = blocking(ModelCalls.recent_workflows)
     workflow = opening(ModelCalls.workflow, _workflow)
     session = opening(ModelCalls.session, _session)
     sessions = opening(ModelCalls.sessions, _sessions)

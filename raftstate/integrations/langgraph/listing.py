@@ -1,0 +1,44 @@
+"""Moves a thread's entry in the index together with each checkpoint of its graph; see `base.index`."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Sequence
+from typing import Any
+
+from raftstate.integrations.langgraph.rows import Namespace
+from raftstate.models.base.change import Change
+from raftstate.models.base.middleware import MiddlewareStore
+from raftstate.models.base.ownership import owner_of
+from raftstate.models.base.store import Committed, Store
+from raftstate.models.maintenance.langgraph_expiry import ThreadExpiry
+
+_THREADS_KEPT = 10_000
+
+
+class Listings:
+    """The entries of recently used threads. A run reads its entry when it begins, beside its other reads."""
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self._recent: OrderedDict[str, ThreadExpiry] = OrderedDict()
+
+    def of(self, thread: str) -> ThreadExpiry:
+        """Return the object that knows a thread's entry and stamp."""
+        expiry = self._recent[thread] = self._recent.get(thread) or ThreadExpiry(self._store, thread)
+        self._recent.move_to_end(thread)
+        if len(self._recent) > _THREADS_KEPT:
+            self._recent.popitem(last=False)
+        return expiry
+
+    def storing(self, store: Store, place: Namespace, checkpoint_id: str) -> Store:
+        """Return the store for the transaction that makes a checkpoint the newest."""
+        if place.namespace:
+            return store
+        expiry = self.of(place.thread)
+
+        async def commit(change: Change, otherwise: Sequence[Any], timeout: float | None) -> Committed:
+            entry = expiry.entry_after(change, checkpoint_id, await owner_of(store, timeout))
+            return await expiry.commit(store, change, entry, otherwise, timeout)
+
+        return MiddlewareStore(store, commit)

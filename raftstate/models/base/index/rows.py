@@ -1,0 +1,98 @@
+"""The rows of an index.
+
+    (place, "entry", id)                       what the index knows about a thing
+    (place, "time", -at, id)                   all things, the newest first
+    (place, "owner", owner, -at, id)           those of an owner
+    (place, "outcome", outcome, -at, id)       those whose last run has ended so
+    (place, "claimed", id)                     those that a worker has claimed
+    (place, "due", ms, id)                     those with a `keep`, by their deadline
+    (place, "checked")                         see `lists`
+
+The rows of the lists follow from the entry, and hold the thing's name. All of it can be rebuilt from the
+things. It stands apart from them, because a new row among a thing's own would restart its `keep`.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import msgspec
+
+from raftstate.models.base.arguments import owner_component
+from raftstate.models.base.records import id_component
+from raftstate.models.base.store import Row, Store
+from raftstate.models.base.tuples import Element, pack, prefix_range
+
+ENTRY, TIME, OWNER, OUTCOME, CLAIMED, DUE = "entry", "time", "owner", "outcome", "claimed", "due"
+CHECKED = "checked"
+
+
+class Entry(msgspec.Struct, array_like=True, frozen=True, tag=1):
+    """What an index knows about a thing.
+
+    `at_us`: when it was last active, in microseconds since 1970; 0: unknown. `due_ms`: the end of its `keep`;
+    0: it has none.
+    """
+
+    name: str
+    at_us: int = 0
+    owner: str | None = None
+    due_ms: int = 0
+    is_claimed: bool = False
+    outcome: str | None = None
+
+
+_decode = msgspec.msgpack.Decoder(Entry).decode
+
+
+def entry_in(row: Row | None) -> Entry | None:
+    """Return the entry in a row. A damaged one counts as missing, so that it is rebuilt."""
+    if row is not None:
+        with suppress(msgspec.DecodeError):
+            return _decode(row.value)
+    return None
+
+
+class IndexRows:
+    """The keys of the index in one place of a store."""
+
+    def __init__(self, store: Store, place: str) -> None:
+        self._store = store
+        self.place = place
+
+    def key(self, *elements: Element) -> bytes:
+        """Return a key of the index."""
+        return pack((self.place, *elements))
+
+    def span(self, *elements: Element) -> tuple[bytes, bytes]:
+        """Return [start, end) for the keys that begin with these elements."""
+        return prefix_range((self.place, *elements))
+
+    def entry_key(self, name: str) -> bytes:
+        """Return the key of a thing's entry."""
+        return self.key(ENTRY, id_of(name))
+
+    def of_owner(self, owner: str) -> tuple[Element, ...]:
+        """Return the name of an owner's list."""
+        return OWNER, owner_component(owner, "workflow", self._store)
+
+    def list_keys(self, entry: Entry | None) -> list[bytes]:
+        """Return the keys that list a thing."""
+        if entry is None:
+            return []
+        rows: list[tuple[Element, ...]] = [(TIME, -entry.at_us)]
+        if entry.owner is not None:
+            rows.append((*self.of_owner(entry.owner), -entry.at_us))
+        if entry.outcome is not None:
+            rows.append((OUTCOME, entry.outcome, -entry.at_us))
+        if entry.is_claimed:
+            rows.append((CLAIMED,))
+        if entry.due_ms:
+            rows.append((DUE, entry.due_ms))
+        id = id_of(entry.name)
+        return [self.key(*row, id) for row in rows]
+
+
+def id_of(name: str) -> Element:
+    """Return a thing's name as it appears in the keys of an index. A thread's name may be empty."""
+    return name and id_component(name, "workflow")

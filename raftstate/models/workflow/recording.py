@@ -1,0 +1,127 @@
+"""Stores the start and the end of a run; see `runs`.
+
+A claim that only reads leaves nothing behind: it makes no workflow, and does not restart a `keep`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import datetime
+
+import msgspec
+
+from raftstate.errors import ConflictError, DataLossError, RaftstateError
+from raftstate.models.base.change import Change, claim_ended
+from raftstate.models.base.claim import this_worker
+from raftstate.models.base.failures import failure_of
+from raftstate.models.base.middleware import send
+from raftstate.models.base.store import Store
+from raftstate.models.base.ttl import not_after
+from raftstate.models.base.tuples import prefix_range
+from raftstate.models.codec.datetimes import real_datetime
+from raftstate.models.workflow.expiry import WorkflowExpiry
+from raftstate.models.workflow.rows import CheckpointRows
+from raftstate.models.workflow.runs import (
+    RUNS_KEPT,
+    Outcome,
+    RunRecord,
+    claim_key,
+    decode_run,
+    number_of,
+    run_key,
+    run_span,
+)
+from raftstate.protocol.operations import Delete, Put
+
+log = logging.getLogger("raftstate.models.runs")
+
+
+class Recording:
+    """The row of one run.
+
+    Args:
+        fenced: a store that writes only while the run has its claim.
+        rows: the workflow's rows, in that store with the stamp of its `keep`.
+        expiry: how long the workflow is kept.
+        now: the clock.
+    """
+
+    def __init__(
+        self, fenced: Store, rows: CheckpointRows, expiry: WorkflowExpiry, now: Callable[[], datetime]
+    ) -> None:
+        self._fenced = fenced
+        self._rows = rows
+        self._expiry = expiry
+        self._now = now
+        self._record: RunRecord | None = None
+        self._key = b""
+        self._revision = 0
+        self._is_first = False
+        """Whether the start has made the workflow."""
+        self._follows_trouble = False
+        """Whether the run before has not ended well."""
+
+    async def start(self) -> None:
+        """Store that the run has begun. The caller has just claimed the workflow."""
+        rows, store = self._rows, self._rows.store
+        first, last, _ = await asyncio.gather(
+            store.range(*prefix_range(rows.prefix), limit=2, keys_only=True, skip_count=True),
+            store.range(*run_span(rows), limit=1, skip_count=True),
+            self._expiry.read_entry(None),
+        )
+        self._is_first, self._follows_trouble = len(first.kvs) < 2, bool(last.kvs)
+        number = number_of(last.kvs[0]) + 1 if last.kvs else 1
+        with suppress(DataLossError):  # a damaged row must not keep the workflow from running
+            self._follows_trouble = bool(last.kvs) and decode_run(last.kvs[0].value).outcome != "done"
+        self._key = run_key(rows, number)
+        record = RunRecord(rows.workflow, this_worker(), real_datetime(self._now()))
+        change = Change((), (Put(self._key, msgspec.msgpack.encode(record)),))
+        if number > RUNS_KEPT:
+            change += Change((), (Delete(run_key(rows, number - RUNS_KEPT), range_end=run_span(rows)[1]),))
+        done = await send(store if self._is_first else self._expiry.indexing(self._fenced), change, None)
+        if not done.succeeded:
+            raise claim_ended()
+        self._record, self._revision = record, done.revision
+
+    async def end(self, error: BaseException | None) -> None:
+        """Store how the run has ended, and give the claim back. This raises no error of the store, because
+        all results are stored, and the program's own exception matters more.
+        """
+        record, self._record = self._record, None
+        if record is None:
+            return
+        try:
+            if error is None and not self._follows_trouble and self._expiry.revision <= self._revision:
+                await self._take_back()
+            else:
+                await self._end(record, error)
+        except ConflictError:
+            return  # the claim is lost, so the run is abandoned; or the workflow is deleted
+        except RaftstateError as why:
+            log.warning("a run of workflow %r will look abandoned: %s", self._rows.workflow, why)
+
+    async def _end(self, record: RunRecord, error: BaseException | None) -> None:
+        outcome: Outcome = (
+            "done" if error is None else "failed" if isinstance(error, Exception) else "abandoned"
+        )
+        record = msgspec.structs.replace(record, ended_at=real_datetime(self._now()), outcome=outcome)
+        if error is not None:
+            failure = failure_of(error)
+            record = msgspec.structs.replace(record, error=failure.text, traceback=failure.traceback)
+        change = Change((), (Put(self._key, msgspec.msgpack.encode(record)), Delete(claim_key(self._rows))))
+        # A failure restarts the `keep`, so that there is time to look at it.
+        same = await self._expiry.same_stamp() if error is None else None
+        unstamped = self._expiry.indexing(self._fenced)
+        if same is None or not (await send(unstamped, change + same, None)).succeeded:
+            await send(self._rows.store, change, None)
+
+    async def _take_back(self) -> None:
+        """Delete what `start` has written."""
+        start, end = prefix_range(self._rows.prefix)
+        everything = Change(tuple(not_after(self._revision, [(start, end)])), (Delete(start, range_end=end),))
+        if not self._is_first or not (await send(self._rows.store, everything, None)).succeeded:
+            await send(self._fenced, Change((), (Delete(self._key), Delete(claim_key(self._rows)))), None)
+            await self._expiry.update_entry(None)
