@@ -67,6 +67,7 @@ nav:
   - Operations:
       - operations/cluster.md
       - operations/docker.md
+      - operations/kubernetes.md
       - operations/nodes.md
       - operations/monitoring.md
       - operations/backup.md

@@ -11,4 +11,4 @@ for line in tomllib.loads(Path("pyproject.toml").read_text())["project"]["depend
     requirement = Requirement(line)
     lowest = next(each.version for each in requirement.specifier if each.operator == ">=")
     marker = f"; {requirement.marker}" if requirement.marker else ""
-    print(f"{requirement.name}=={lowest}{marker}")  # noqa: T201
+    print(f"{requirement.name}=={lowest}{marker}")

@@ -23,6 +23,8 @@ IMAGE = "raftstate"
 BASE = "python:3.13-slim"
 OWN_BASE = "raftstate-base"
 """The base image that docker/base.sh builds if `BASE` can't be pulled."""
+EXTRAS = ("backup", "ui")
+"""The extras that the Dockerfile installs. The Helm chart runs backups and the pages from the same image."""
 ROOT = Path(__file__).resolve().parent.parent
 DOCKER = ROOT / "docker"
 
@@ -135,7 +137,8 @@ def _requirements(python: str) -> Iterator[str]:
     it.
     """
     project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
-    for line in project["dependencies"]:
+    extras = (line for extra in EXTRAS for line in project["optional-dependencies"][extra])
+    for line in (*project["dependencies"], *extras):
         requirement = Requirement(line)
         if requirement.marker is None or requirement.marker.evaluate({"python_version": python}):
             requirement.marker = None

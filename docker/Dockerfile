@@ -5,7 +5,7 @@ COPY wheels /wheels
 # A new volume at /data gets the folder `state` from this image. If the folder is missing because a disk is not
 # mounted, the node refuses to start.
 RUN python3 -m venv /opt/raftstate \
- && /opt/raftstate/bin/pip install --quiet --no-cache-dir --no-index --find-links /wheels raftstate \
+ && /opt/raftstate/bin/pip install --quiet --no-cache-dir --no-index --find-links /wheels 'raftstate[backup,ui]' \
  && ln -s /opt/raftstate/bin/raftstate /usr/local/bin/ \
  && useradd --uid 10001 --no-create-home raftstate \
  && install -d -m 0700 -o raftstate -g raftstate /data /data/state

@@ -13,6 +13,7 @@ ALLOWED = {
     "no transcripts in": "etcd's transcripts are not part of this repository",
     "no recorded streams in": "the providers' recorded streams are not part of this repository",
     "from git": "a source archive has no history, so it can't run an earlier release",
+    "conda-forge has it in": "Debian has no Helm and no kube-apiserver; `.ci/run` installs them if it can",
     "a store without encryption": "these also run without `--with-keys`",
     "with keys, `raftstate keys add`": "this also runs without `--with-keys`",
     "another node was elected meanwhile": "the test needs a leader that stays",

@@ -16,6 +16,8 @@ from tests.system.docs.pages import PAGES, ROOT, commands, words_of
 
 OTHER_PROGRAMS = {
     "docker",
+    "helm",
+    "kubectl",
     *(
         "chown",
         "cp",

@@ -76,7 +76,8 @@ def test_the_requirements_of_an_image_depend_on_its_python_version() -> None:
         return {re.split(r"[>=]", line)[0] for line in image._requirements(python)}
 
     assert names("3.13") - names("3.14") == {"backports.zstd"}
-    assert "grpcio" in names("3.14")
+    assert {"grpcio", "obstore", "uvicorn"} <= names("3.14")
+    assert f"raftstate[{','.join(image.EXTRAS)}]" in (DOCKER / "Dockerfile").read_text()
 
 
 def test_a_base_image_without_glibc_is_refused() -> None:

@@ -1,0 +1,7 @@
+apiVersion: v2
+name: raftstate
+description: A replicated state store for Python, with its backups and its pages
+type: application
+version: 0.2.0
+appVersion: "0.2.0"
+kubeVersion: ">=1.25.0-0"
