@@ -11,7 +11,7 @@ FIND_PYTHON := for p in python3.14 python3.13 python3.12 python3.11 python3; do 
 	if $$p -c 'import sys, venv, ensurepip; sys.exit(sys.version_info < (3, 11))' >/dev/null 2>&1; then echo $$p; break; fi; done
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo docker test test-slow test-keys test-all prove chaos coverage verify fix proto docs site bench record-sim record-chaos test-peers test-ui test-integrations mutants cases clean
+.PHONY: help setup demo docker test test-slow test-keys test-all prove chaos coverage verify fix proto docs site bench record-sim record-chaos test-peers test-ui test-integrations mutants cases release clean
 
 help:  ## List the targets.
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 18
@@ -156,6 +156,14 @@ bench: $(VENV)/.peers  ## Measure beside etcd, Redis, SQLite and PostgreSQL (som
 	@$(PY) -m bench all --json bench/results.json
 	@$(PY) -m bench.plots
 	@$(PY) docs/generate.py
+
+$(VENV)/.release: $(VENV)/.run
+	@echo "installing what builds a release"
+	@$(PY) -m pip install $(PIP_FLAGS) -c constraints.txt -e '.[release]'
+	@touch $@
+
+release: $(VENV)/.release  ## Build the sdist and the wheel in dist/, check them, and run the demo from the installed wheel.
+	@$(PY) .ci/release.py
 
 clean:  ## Remove .venv and everything generated that is not tracked.
 	@rm -rf $(VENV) build dist site *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis .coverage

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import importlib.metadata
 import re
 import subprocess
 import sys
@@ -185,7 +186,7 @@ def test_importing_the_package_does_not_import_grpc() -> None:
         "import sys, raftstate; raftstate.NoLeaderError; print('grpc' in sys.modules, raftstate.__version__)"
     )
     done = run(script, "")
-    assert (done.stdout, done.stderr) == ("False 0.1.0\n", "")
+    assert (done.stdout, done.stderr) == (f"False {importlib.metadata.version('raftstate')}\n", "")
 
 
 def test_every_public_name_exists() -> None:
