@@ -1,7 +1,7 @@
 """Creates clients from URLs: it chooses their transport, and the thread of a sync client.
 
-Only this module knows that the store may be a cluster, a node within this process, or an etcd. The client
-just gets a transport. The last two kinds are imported when a URL asks for them.
+Only this module knows that the store may be a cluster, a node within this process, an etcd or a
+PostgreSQL. The client just gets a transport. The last three kinds are imported when a URL asks for them.
 """
 
 from __future__ import annotations
@@ -68,7 +68,8 @@ def connect_async(
     Args:
         url: `[raftstate://]host:port[,host:port...][?cluster=ID&tls=PATH]`. One reachable node is enough;
             list several, so that one may be down. `embedded:DIR` runs a node within this process.
-            `etcd://host:port[,host:port...]` uses an etcd. None: the environment variable RAFTSTATE_URL, or
+            `etcd://host:port[,host:port...]` uses an etcd. `postgresql://user@host/database` uses a
+            PostgreSQL, and needs the extra `postgres`. None: the environment variable RAFTSTATE_URL, or
             else 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003.
         timeout: the default timeout of all calls, in seconds. While a call waits for others of this client,
             it begins anew whenever the cluster has answered one of them. The timeout of a single call does
@@ -136,7 +137,7 @@ def _token_for(engine: Engine, given: str | None) -> Token:
         what = (
             "an embedded store belongs to its program"
             if engine is EMBEDDED
-            else "an etcd has users of its own"
+            else f"{engine.name} has users of its own"
         )
         raise InvalidArgumentError(f"{what}; leave out token=", field="token")
     return NO_TOKEN
@@ -156,6 +157,14 @@ def _transport(
         from raftstate.engines.embedded import EmbeddedTransport
 
         return partial(EmbeddedTransport, parsed.endpoints[0])
+    if parsed.postgres is not None:
+        if tls:
+            raise InvalidArgumentError(
+                "a PostgreSQL takes sslmode= and sslrootcert= in its URL; leave out tls=", field="tls"
+            )
+        from raftstate.engines.postgres import PostgresStore
+
+        return PostgresStore(parsed.postgres)
     if tls is None:
         tls = certificates_for(parsed)
     certificates = Certificates(Path(tls).expanduser().absolute()) if tls else None

@@ -15,6 +15,7 @@ from raftstate import supervisor
 from raftstate.encryption.keyring import KEYS_FILE_VARIABLE, KEYS_VARIABLE, new_master_key
 from raftstate.models.base import sigterm
 from tests.support.commands import run  # noqa: F401 (a fixture)
+from tests.support.postgres_server import postgres  # noqa: F401 (a fixture)
 
 pytest_plugins = ["tests.support.skips"]
 

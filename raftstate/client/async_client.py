@@ -14,13 +14,13 @@ from raftstate.client.api.models.models import ModelCalls
 from raftstate.client.api.nodes import NodeCalls
 from raftstate.client.api.times import TimeCalls
 from raftstate.client.api.users import UserCalls
-from raftstate.client.connection.engine import require_nodes
+from raftstate.client.connection.engine import require_history
 from raftstate.client.connection.methods import LEASES
 from raftstate.client.coordination.election import AsyncElection
 from raftstate.client.coordination.lease import AsyncLease
 from raftstate.client.coordination.lock import AsyncLock
 from raftstate.client.coordination.lock_queue import TTL_S_DEFAULT, wait_s
-from raftstate.client.together import AsyncTogether
+from raftstate.client.together import AsyncTogether, joinable
 from raftstate.client.watch.inbox import EventKind
 from raftstate.client.watch.mirror import AsyncMirror
 from raftstate.client.watch.watch import AsyncWatch, watch_request
@@ -173,7 +173,7 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
             InvalidArgumentError: an argument is out of its limits.
             UnimplementedError: the store is an etcd.
         """
-        require_nodes(self.endpoints, "tell a mirror how old it is; watch it")
+        require_history(self.endpoints, "tell a mirror how old it is; watch it")
         return AsyncMirror(self, prefix, max_lag_ms)
 
     def lock(
@@ -215,7 +215,11 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
     # ---- across the models
 
     async def together(
-        self, function: Callable[[AsyncTogether], Awaitable[T]], *, timeout: float | None = None
+        self,
+        function: Callable[[AsyncTogether], Awaitable[T]],
+        *,
+        connection: object = None,
+        timeout: float | None = None,
     ) -> T:
         """Call a function, and commit all that it has written in one step, or nothing.
 
@@ -231,6 +235,10 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
 
         Args:
             function: a coroutine function that takes a `raftstate.AsyncTogether`.
+            connection: for a store in PostgreSQL: a connection of psycopg, Django or SQLAlchemy to its
+                database, or a session of SQLAlchemy. The writes then commit with that connection's
+                transaction, which needs READ COMMITTED. If something that the function has read changes
+                before, that commit fails with a serialization failure. None: commit now.
             timeout: in seconds, for the requests that begin and commit; None: the client's.
 
         Returns:
@@ -244,10 +252,13 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
             RaftstateError: otherwise as `put`.
         """
         attempts = count()
+        transaction = None if connection is None else joinable(self).join_async(connection)
         while True:
             attempt = AsyncTogether(self, timeout)
             try:
                 await attempt.begin(next(attempts))
+                if transaction is not None:
+                    attempt.continue_after(await transaction.begin())
                 running = function(attempt)
                 if not inspect.isawaitable(running):
                     raise InvalidArgumentError(
@@ -255,6 +266,10 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
                         field="function",
                     )
                 result = await running
+                if transaction is not None:
+                    if (addition := await attempt.as_command()) is not None:
+                        await transaction.add(*addition)
+                    return result
                 if await attempt.commit():
                     return result
             except Exception:
@@ -264,7 +279,13 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
                 attempt.end()
 
     async def forget(
-        self, owner: str, *, sweep: bool = True, plain: bool = False, timeout: float | None = None
+        self,
+        owner: str,
+        *,
+        sweep: bool = True,
+        plain: bool = False,
+        copies_expire: bool = False,
+        timeout: float | None = None,
     ) -> ForgetResult:
         """Destroy an owner's key, and with it all that was encrypted under it. This needs a client with keys.
 
@@ -280,11 +301,14 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
                 False: leave that to the next `upkeep`. Until then, the store's clients are slower.
             plain: on a store without encryption, delete the owner's things instead. `rows` of the result is
                 their number. History and backups still have them, which a logged warning says.
+            copies_expire: needed for a store in PostgreSQL, whose WAL, backups and free pages keep the key.
+                True says that you expire those yourself.
             timeout: in seconds, for each request; None: the client's.
 
         Raises:
             FailedPreconditionError: the client has no keys, or the store still has values in clear. With
-                `plain`: all is deleted but conversations of which others have forks.
+                `plain`: all is deleted but conversations of which others have forks. On PostgreSQL:
+                `copies_expire` is missing.
             ConflictError: with `plain`, a program keeps writing for the owner.
             ConfigError: with `plain`, the store is encrypted, and the client has no keys.
             UnimplementedError: the store is an encrypted etcd.

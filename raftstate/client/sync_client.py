@@ -27,7 +27,7 @@ from raftstate.client.runtime.cluster_thread import share_thread
 from raftstate.client.runtime.greenlets import require_threads
 from raftstate.client.runtime.loop_thread import LoopThread, SharedLoop
 from raftstate.client.scan import Scan
-from raftstate.client.together import AsyncTogether, Together
+from raftstate.client.together import AsyncTogether, Together, joinable
 from raftstate.client.txn import Txn
 from raftstate.client.watch.mirror import Mirror
 from raftstate.client.watch.sync import Watch
@@ -168,7 +168,9 @@ class Client(SyncModelCalls[AsyncClient]):
     forget = blocking(AsyncClient.forget)
     upkeep = blocking(AsyncClient.upkeep)
 
-    def together(self, function: Callable[[Together], T], *, timeout: float | None = None) -> T:
+    def together(
+        self, function: Callable[[Together], T], *, connection: object = None, timeout: float | None = None
+    ) -> T:
         """Call a function, and commit all that it has written in one step; see `AsyncClient.together`. The
         function runs on the calling thread.
         """
@@ -178,11 +180,18 @@ class Client(SyncModelCalls[AsyncClient]):
                 field="function",
             )
         attempts = count()
+        transaction = None if connection is None else joinable(self._async).join(connection)
         while True:
             attempt = AsyncTogether(self._async, timeout)
             try:
                 self._run(attempt.begin(next(attempts)))
+                if transaction is not None:
+                    attempt.continue_after(transaction.begin())
                 result = function(Together(attempt, self._run))
+                if transaction is not None:
+                    if (addition := self._run(attempt.as_command())) is not None:
+                        transaction.add(*addition)
+                    return result
                 if self._run(attempt.commit()):
                     return result
             except Exception:

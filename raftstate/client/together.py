@@ -10,6 +10,9 @@ Each commit also moves a small row, its mark:
 
 If the answer is lost, an attempt to move the mark tells whether the commit was done, and makes sure that it
 won't be done later. A client uses its marks again until the day ends. A new mark deletes those of past days.
+
+With `connection=`, the commit is a part of the application's own transaction. That needs no mark: the
+application learns the outcome as for its other writes.
 """
 
 from __future__ import annotations
@@ -19,7 +22,7 @@ import os
 import random
 import time
 from secrets import token_bytes
-from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, Protocol, runtime_checkable
 from weakref import WeakKeyDictionary
 
 from raftstate._util.sync_wrapper import blocking
@@ -29,6 +32,7 @@ from raftstate.errors import (
     ConflictError,
     FailedPreconditionError,
     IndefiniteError,
+    InvalidArgumentError,
     NeededKeyMissingError,
     OutOfRangeError,
     RaftstateError,
@@ -61,6 +65,51 @@ class OutdatedError(Exception):
     """
 
 
+Written = dict[bytes, KeyValue | None]
+"""Rows by their keys; None: deleted."""
+
+
+class Transaction(Protocol):
+    """An application's transaction in the database that holds the store."""
+
+    def begin(self) -> Written:
+        """Return what earlier calls of `together` have written in it. Raises if it can't be joined."""
+
+    def add(self, command: TxnCommand, written: Written) -> None:
+        """Run a command during its commit, which fails unless all compares hold. `written`: for `begin`."""
+
+
+class AsyncTransaction(Protocol):
+    """A `Transaction` for asyncio."""
+
+    async def begin(self) -> Written:
+        """See `Transaction.begin`."""
+
+    async def add(self, command: TxnCommand, written: Written) -> None:
+        """See `Transaction.add`."""
+
+
+@runtime_checkable
+class Joinable(Protocol):
+    """A maker of transports whose store can commit with an application's transaction."""
+
+    def join(self, connection: object) -> Transaction:
+        """Return the transaction of a blocking connection."""
+
+    def join_async(self, connection: object) -> AsyncTransaction:
+        """Return the transaction of a connection for asyncio."""
+
+
+def joinable(client: AsyncClient) -> Joinable:
+    """Return what joins transactions for a client. Raises `InvalidArgumentError` if its store can't."""
+    if not isinstance(client._transport, Joinable):
+        raise InvalidArgumentError(
+            "only a store in PostgreSQL can commit with your transaction; leave out connection=",
+            field="connection",
+        )
+    return client._transport
+
+
 class _Mark(NamedTuple):
     key: bytes
     revision: int
@@ -87,7 +136,9 @@ class AsyncTogether(ModelCalls):
         self._steps = 0
         self._seen: dict[bytes, KeyValue | None] = {}
         self._ranges: set[tuple[bytes, bytes]] = set()
-        self._written: dict[bytes, KeyValue | None] = {}
+        self._written: Written = {}
+        self._earlier: Written = {}
+        """The part of `_written` that earlier calls have added to the application's transaction."""
         self._is_open = True
         self._is_committed = False
         self.is_outdated = False
@@ -298,6 +349,28 @@ class AsyncTogether(ModelCalls):
             await asyncio.sleep(random.uniform(0, min(_PAUSE_S_MAX, 0.001 * 2**attempt)))
         page = await self._client.range(_MARKS, _MARKS + b"\x00", skip_count=True, timeout=self._timeout)
         self._revision = page.revision
+
+    def continue_after(self, earlier: Written) -> None:
+        """Let the function see what earlier calls have added to the application's transaction."""
+        self._earlier, self._written = earlier, dict(earlier)
+        self._steps = max((row.mod_revision - _UNCOMMITTED for row in earlier.values() if row), default=0)
+
+    async def as_command(self) -> tuple[TxnCommand, Written] | None:
+        """End the function's part. Return the arguments for `Transaction.add`; None: it has written nothing.
+
+        Raises `OutdatedError` if it has to run again.
+        """
+        self._is_open = False
+        if self.is_outdated:
+            raise OutdatedError
+        self._is_committed, earlier = True, self._earlier
+        self._written = {
+            k: row for k, row in self._written.items() if k not in earlier or earlier[k] is not row
+        }
+        if not self._written:
+            return None
+        command = TxnCommand(tuple(self._compares()), tuple(self._writes()), ())
+        return await self._client._as_sent(command, self._timeout), self._written
 
     def end(self) -> None:
         """End the attempt."""

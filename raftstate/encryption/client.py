@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 from raftstate.client.api.kv import PORTION, KvCalls
 from raftstate.client.async_client import AsyncClient
 from raftstate.client.connection.connections import Connections, to_nodes
-from raftstate.client.connection.engine import require_nodes
+from raftstate.client.connection.engine import POSTGRES, engine_of, require_nodes
 from raftstate.client.connection.transport import Transport
 from raftstate.client.txn import TxnCommand
 from raftstate.client.watch.watch import AsyncWatch
@@ -21,6 +21,7 @@ from raftstate.encryption.answers import check_rows
 from raftstate.encryption.keyring import Keyring
 from raftstate.encryption.keys import Keys
 from raftstate.encryption.watching import OpeningWatch
+from raftstate.errors import FailedPreconditionError
 from raftstate.pb.v1 import common_pb2, kv_pb2, watch_pb2
 from raftstate.protocol import limits
 from raftstate.protocol.limits import TIMEOUT_S_DEFAULT
@@ -107,6 +108,9 @@ class EncryptingClient(AsyncClient):
         assert isinstance(operation, Put | Delete)
         return await writing.write(keys, operation, timeout)
 
+    async def _as_sent(self, command: TxnCommand, timeout: float | None) -> TxnCommand:
+        return await writing.as_sent(self.encryption, command, timeout)
+
     # ---- on the way in
 
     async def _opened(self, key: bytes, pair: KeyValue | None, timeout: float | None) -> KeyValue | None:
@@ -125,15 +129,31 @@ class EncryptingClient(AsyncClient):
     # ---- forgetting
 
     async def forget(
-        self, owner: str, *, sweep: bool = True, plain: bool = False, timeout: float | None = None
+        self,
+        owner: str,
+        *,
+        sweep: bool = True,
+        plain: bool = False,
+        copies_expire: bool = False,
+        timeout: float | None = None,
     ) -> ForgetResult:
         """See `AsyncClient.forget`."""
         if plain and await self.encryption.phase(timeout) == "announced":
             return await super().forget(owner, plain=plain, timeout=timeout)
-        require_nodes(
-            self.endpoints,
-            "can forget: an etcd would keep the owner's key in its history, its free pages and its snapshots",
-        )
+        limits.check_flag(copies_expire, "copies_expire")
+        if engine_of(self.endpoints) is not POSTGRES:
+            require_nodes(
+                self.endpoints,
+                "can forget: an etcd would keep the owner's key in its history, its free pages and its"
+                " snapshots",
+            )
+        elif not copies_expire:
+            raise FailedPreconditionError(
+                "nobody was forgotten: PostgreSQL would keep the owner's key in its WAL, its backups and its"
+                " free pages, which raftstate can't reach. If you expire those yourself, say so with"
+                " copies_expire=True, or --copies-expire",
+                field="copies_expire",
+            )
         limits.check_flag(sweep, "sweep")
         return await forgetting.forget(self.encryption, str(checked_owner(owner)), sweep, timeout)
 

@@ -116,6 +116,15 @@ async def commit(
     return replace(done, responses=tuple(responses))
 
 
+async def as_sent(keys: Keys, command: TxnCommand, timeout: float | None) -> TxnCommand:
+    """Return a transaction with its values sealed; see `ValueCalls._as_sent`."""
+    cache = keys.trusted() or await keys.fresh(timeout)
+    if not cache.is_swept:
+        await delete_forgotten(keys, {(each.key, each.range_end) for each in command.compares}, timeout)
+    then = [await _parts(keys, cache, each, timeout) for each in command.success]
+    return TxnCommand(command.compares, _flat(then), ())
+
+
 def _flat(parts: list[tuple[TxnOperation, ...]]) -> tuple[TxnOperation, ...]:
     return tuple([operation for each in parts for operation in each])
 

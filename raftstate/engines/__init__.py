@@ -1,1 +1,1 @@
-"""What can stand behind a client in place of a cluster: a node in a local folder, or an etcd."""
+"""What can stand behind a client in place of a cluster: a node in a local folder, an etcd, a PostgreSQL."""

@@ -7,7 +7,7 @@ import time
 from raftstate.admin.backup.layout import Moment
 from raftstate.admin.backup.locations import place_name
 from raftstate.client import AsyncClient
-from raftstate.client.connection.engine import require_nodes
+from raftstate.client.connection.engine import require_history
 from raftstate.errors import RaftstateError
 from raftstate.protocol.backup_note import LAST_KEY, FailedBackup, LastBackup, encode, failed_key
 
@@ -31,7 +31,7 @@ async def note_failure(client: AsyncClient, place: str, error: Exception) -> Non
 
     Raises the errors of `AsyncClient.put`, or `UnimplementedError` if the store is an etcd.
     """
-    require_nodes(client.endpoints, "note failed backups")
+    require_history(client.endpoints, "note failed backups")
     why = error.message if isinstance(error, RaftstateError) else repr(error)
     nodes = [node for node in await client.status() if not node.error]
     note = FailedBackup(time.time_ns() // 1_000_000, why, nodes[0].cluster_id)

@@ -39,7 +39,7 @@ from raftstate.admin.backup.pending import SETTLE_S, PendingChanges, memory_byte
 from raftstate.admin.backup.status_notes import note_success
 from raftstate.admin.backup.times import Times, latest
 from raftstate.client import AsyncClient, AsyncLock
-from raftstate.client.connection.engine import require_nodes
+from raftstate.client.connection.engine import require_history
 from raftstate.errors import (
     DataLossError,
     DeadlineError,
@@ -521,7 +521,7 @@ async def begin_backup(
         StorageError: the place failed.
         RaftstateError: the cluster did not answer.
     """
-    require_nodes(client.endpoints, "support these backups; use `etcdctl snapshot save`")
+    require_history(client.endpoints, "support these backups; use `etcdctl snapshot save`")
     nodes = [node for node in await client.status() if not node.error]
     client.timeout_s = max(client.timeout_s, TIMEOUT_S)
     followers = [node for node in nodes if node.role != "leader"]

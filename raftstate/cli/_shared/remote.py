@@ -26,7 +26,8 @@ UrlOption = Annotated[
         help="The cluster: \\[raftstate://]host:port,host:port,... Add ?cluster=ID to ignore nodes of"
         " other clusters (`raftstate status` shows the id), and ?tls=DIR to use TLS with the certificates in"
         " DIR, which RAFTSTATE_TLS can name, too. embedded:DIR: a store in a directory, which"
-        " processes can share. etcd://host:port,host:port,...: an etcd.",
+        " processes can share. etcd://host:port,host:port,...: an etcd."
+        " postgresql://user@host/database: a PostgreSQL.",
         show_default="the three nodes of `raftstate dev`",
     ),
 ]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import datetime
 
 from raftstate.client.api.base import BaseClient
-from raftstate.client.connection.engine import require_nodes
+from raftstate.client.connection.engine import require_history
 from raftstate.client.connection.methods import REVISION_AT
 from raftstate.errors import InvalidArgumentError
 from raftstate.pb.v1 import kv_pb2
@@ -39,7 +39,7 @@ class TimeCalls(BaseClient):
             UnimplementedError: some nodes still run an older release, or the store is an etcd.
             RaftstateError: otherwise as `get`.
         """
-        require_nodes(self.endpoints, "know which revision was when")
+        require_history(self.endpoints, "know which revision was when")
         reply = await self._read(REVISION_AT, kv_pb2.RevisionAtRequest(time_ms=time_ms(time)), timeout)
         return RevisionAt(
             reply.found.revision,

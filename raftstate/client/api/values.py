@@ -39,11 +39,7 @@ class ValueCalls(BaseClient):
 
     async def _write(self, operation: Operation[T], timeout: float | None) -> T:
         """Run a put, a delete, an erase or a transaction."""
-        for each in (
-            operation.success + operation.failure if isinstance(operation, TxnCommand) else (operation,)
-        ):
-            if isinstance(each, Put) and each.owner:
-                raise owner_needs_keys(each.owner)
+        _refuse_owners(operation)
         result = await self._execute(operation, timeout)
         if not self._is_raw:
             try:
@@ -51,6 +47,11 @@ class ValueCalls(BaseClient):
             except ConfigError as error:
                 raise IndefiniteError(f"the call was run, but {error.message}") from error
         return result
+
+    async def _as_sent(self, command: TxnCommand, timeout: float | None) -> TxnCommand:
+        """Return a transaction as `_write` would send it. It must compare no values, and have no failure."""
+        _refuse_owners(command)
+        return command
 
     async def _opened(self, key: bytes, pair: KeyValue | None, timeout: float | None) -> KeyValue | None:
         """Return the pair of a get of `key` as its caller gets it."""
@@ -67,6 +68,12 @@ class ValueCalls(BaseClient):
         if not self._is_raw:
             refuse_sealed(page.kvs)
         return page, reply.header
+
+
+def _refuse_owners(operation: object) -> None:
+    for each in operation.success + operation.failure if isinstance(operation, TxnCommand) else (operation,):
+        if isinstance(each, Put) and each.owner:
+            raise owner_needs_keys(each.owner)
 
 
 def _pairs_in(result: object) -> Iterator[KeyValue | None]:

@@ -7,10 +7,11 @@ from typing import Literal, NamedTuple
 
 from raftstate.errors import UnimplementedError
 
-Capability = Literal["nodes", "users", "addresses", "folder"]
+Capability = Literal["nodes", "history", "users", "addresses", "folder"]
 """What an engine may have:
 
-- nodes: raftstate's nodes, which have a status, mirrors, times of revisions, backups and `forget`;
+- nodes: raftstate's nodes, which can remove what is erased from all their files;
+- history: a history that raftstate keeps itself, and so a status, mirrors, times of revisions and backups;
 - users: raftstate's users and tokens;
 - addresses: addresses in a network, perhaps with TLS;
 - folder: a local folder.
@@ -29,14 +30,23 @@ class Engine(NamedTuple):
         return capability in self.capabilities
 
 
-CLUSTER = Engine("", "a cluster", ("nodes", "users", "addresses"))
-EMBEDDED = Engine("embedded:", "an embedded store", ("nodes", "folder"))
+CLUSTER = Engine("", "a cluster", ("nodes", "history", "users", "addresses"))
+EMBEDDED = Engine("embedded:", "an embedded store", ("nodes", "history", "folder"))
 ETCD = Engine("etcd://", "an etcd", ("addresses",))
+POSTGRES = Engine("postgresql://", "a PostgreSQL", ("history",))
 
 
 def engine_of(endpoints: Sequence[str]) -> Engine:
     """Return the engine behind a client's endpoints."""
-    return next(each for each in (EMBEDDED, ETCD, CLUSTER) if endpoints[0].startswith(each.scheme))
+    return next(each for each in (EMBEDDED, ETCD, POSTGRES, CLUSTER) if endpoints[0].startswith(each.scheme))
+
+
+def require_history(endpoints: Sequence[str], what: str) -> None:
+    """Raise `UnimplementedError` unless raftstate keeps the store's history. `what`: what needs that."""
+    if not (engine := engine_of(endpoints)).has("history"):
+        raise UnimplementedError(
+            f"this store is {engine.name}, and only nodes of raftstate and PostgreSQL {what}"
+        )
 
 
 def require_nodes(endpoints: Sequence[str], what: str) -> None:

@@ -1,7 +1,7 @@
 """Parses URLs of clusters.
 
 Either `[raftstate://]host:port[,host:port...][?cluster=ID&tls=PATH]`, or `embedded:DIR[?listen=HOST:PORT]`,
-or `etcd://host:port[,host:port...][?cluster=ID&tls=PATH]`.
+or `etcd://host:port[,host:port...][?cluster=ID&tls=PATH]`. For `postgresql://`, see `postgres_url`.
 """
 
 from __future__ import annotations
@@ -13,7 +13,9 @@ from typing import NamedTuple
 from urllib.parse import unquote
 
 from raftstate._util.address import split_address
+from raftstate.client.connection import postgres_url
 from raftstate.client.connection.engine import EMBEDDED, ETCD
+from raftstate.client.connection.postgres_url import PostgresUrl
 from raftstate.errors import ConfigError, InvalidArgumentError
 
 ENVIRONMENT_VARIABLE = "RAFTSTATE_URL"
@@ -24,7 +26,7 @@ _SCHEME = "raftstate://"
 _FORM = (
     "a URL is [raftstate://]host:port[,host:port...][?cluster=ID], for example"
     " raftstate://127.0.0.1:7001,127.0.0.1:7002, or embedded:DIR, for example embedded:./state, or"
-    " etcd://host:port[,host:port...]"
+    " etcd://host:port[,host:port...], or postgresql://user@host/database"
 )
 
 _CLUSTER_ID_END = 1 << 63
@@ -40,19 +42,20 @@ _CLUSTER_FORM = "a cluster's id is 16 hexadecimal digits, as `raftstate status` 
 class StoreUrl(NamedTuple):
     """The contents of a URL: the nodes' host:port addresses and their cluster's id; 0: any cluster.
 
-    `tls`: the path of the certificates; empty: not in the URL.
+    `tls`: the path of the certificates; empty: not in the URL. `postgres`: all parts of a PostgreSQL's URL.
     """
 
     endpoints: tuple[str, ...]
     cluster_id: int
     tls: str = ""
+    postgres: PostgresUrl | None = None
 
 
 def parse_url(url: str | None, cluster: str | int | None = None) -> StoreUrl:
     """Parse a URL: return its endpoints in order, without duplicates, and the cluster's id.
 
     An embedded node has one endpoint with an absolute path: `embedded:/path`. An etcd's endpoints begin with
-    `etcd://`.
+    `etcd://`. A PostgreSQL has one endpoint: its URL without the password.
 
     Args:
         url: None: the environment variable RAFTSTATE_URL, or else the three nodes of `raftstate dev`.
@@ -72,6 +75,8 @@ def parse_url(url: str | None, cluster: str | int | None = None) -> StoreUrl:
     is_etcd = url[: len(ETCD.scheme)].lower() == ETCD.scheme
     id_end = _ETCD_ID_END if is_etcd else _CLUSTER_ID_END
     given_id = 0 if cluster is None else _cluster_id(cluster, id_end)
+    if postgres_url.SCHEME.match(url):
+        return _postgres(postgres_url.parse_postgres_url(url, source), given_id, source)
     _refuse_secret(url, source)
     if url.startswith(EMBEDDED.scheme):
         if given_id:
@@ -99,6 +104,15 @@ def parse_url(url: str | None, cluster: str | int | None = None) -> StoreUrl:
             field="cluster",
         )
     return StoreUrl(tuple(dict.fromkeys(endpoints)), url_id or given_id, tls)
+
+
+def _postgres(url: PostgresUrl, given_id: int, source: str) -> StoreUrl:
+    url_id = _cluster_id(url.cluster, _CLUSTER_ID_END) if url.cluster else 0
+    if url_id and given_id not in (0, url_id):
+        raise InvalidArgumentError(
+            f"{source} names another store than cluster= does; give one of them", field="cluster"
+        )
+    return StoreUrl((url.endpoint,), url_id or given_id, postgres=url)
 
 
 def _refuse_secret(url: str, source: str) -> None:

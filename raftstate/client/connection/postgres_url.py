@@ -1,0 +1,68 @@
+"""Parses URLs of PostgreSQL. No message repeats a part of one that may be a password."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass, field
+from urllib.parse import unquote
+
+from raftstate.client.connection.engine import POSTGRES
+from raftstate.errors import ConfigError
+
+SCHEME = re.compile(r"postgres(ql)?(\+\w+)?://", re.IGNORECASE)
+"""libpq's two schemes, also with a driver as SQLAlchemy writes it."""
+SCHEMA_DEFAULT = "raftstate"
+
+_FORM = "postgresql://[user[:password]@]host[:port][,host...]/database[?schema=NAME&sslmode=...]"
+_HOSTS = re.compile(r"((\[[0-9a-fA-F:.%\w]+\]|[^:,\[\]]*)(:\d+)?(,|$))+")
+
+
+@dataclass(frozen=True)
+class PostgresUrl:
+    """The parts of a URL.
+
+    Attributes:
+        server: the URL without its password and its options.
+        schema: the schema that holds the store.
+        poll_s: how often watches look for changes; None: they listen, if they can.
+        cluster: the store's id, as it was given; empty: any.
+        options: for libpq, including the password.
+    """
+
+    server: str
+    schema: str
+    poll_s: float | None
+    cluster: str
+    options: dict[str, str] = field(repr=False)
+
+    @property
+    def endpoint(self) -> str:
+        """The store's name in messages."""
+        return self.server if self.schema == SCHEMA_DEFAULT else f"{self.server}?schema={self.schema}"
+
+
+def parse_postgres_url(url: str, source: str) -> PostgresUrl:
+    """Parse a URL that begins with `SCHEME`. `source`: its name in messages. Raises `ConfigError`."""
+    place, _, query = url.partition("://")[2].partition("?")
+    authority, slash, database = place.partition("/")
+    login, _, hosts = authority.rpartition("@")
+    user, has_password, password = login.partition(":")
+    pairs = [part.partition("=") for part in query.split("&") if part]
+    # With a bare / or ? in a password, a part of it would pass for the host or the database, and be shown.
+    is_cut = "@" in database or ("@" in query and ":" in hosts and not login and not slash)
+    is_garbled = not all(re.fullmatch("[a-z_]+", name) and equals for name, equals, _ in pairs)
+    if is_cut or is_garbled or "\0" in unquote(url) or not _HOSTS.fullmatch(hosts):
+        raise ConfigError(
+            f"{source} is not {_FORM}. In a password, write / as %2F, ? as %3F, & as %26 and % as %25",
+            field="url",
+        )
+    options = {name: unquote(value) for name, _, value in pairs}
+    if has_password:
+        options["password"] = unquote(password)
+    schema, poll = options.pop("schema", SCHEMA_DEFAULT), options.pop("poll", None)
+    if not re.fullmatch("[a-z_][a-z0-9_]{0,62}", schema):
+        raise ConfigError(f"{source}: a schema's name has up to 63 small letters, digits and _", field="url")
+    if poll is not None and not (re.fullmatch(r"\d*\.?\d+", poll) and 0 < float(poll) <= 10):
+        raise ConfigError(f"{source}: poll must be a number of seconds above 0 and at most 10", field="url")
+    server = POSTGRES.scheme + (f"{user.replace('@', '%40')}@" if user else "") + hosts + slash + database
+    return PostgresUrl(server, schema, float(poll) if poll else None, options.pop("cluster", ""), options)

@@ -1,0 +1,240 @@
+"""One connection to the database, on an event loop.
+
+psycopg only opens it. Statements go through its wrapper of libpq, because psycopg cancels a statement when
+its task is cancelled. A cancelled wait for a standby would count as a commit, although the standby lacks it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+import msgspec
+
+from raftstate._util.inherited import leave_to_parent
+from raftstate._util.threads import to_thread
+from raftstate.engines.postgres.database import Database, Seen
+from raftstate.engines.postgres.messages import Pairs, Reply, unpack
+from raftstate.errors import ClosedError
+
+R = TypeVar("R", bound=Reply)
+
+_SQLSTATE, _MESSAGE, _DETAIL = b"CMD"
+"""libpq's codes for the fields of an error."""
+_BINARY = 1
+_FLUSH_S = 0.001
+"""The pause while the socket takes no more of a large request."""
+
+
+class SessionEndedError(Exception):
+    """The database does not know the session of a write. Nothing was run."""
+
+
+class OverLimitError(Exception):
+    """A command exceeded a limit while it ran. Nothing of its call was applied."""
+
+    def __init__(self, serial: int, refusal: str) -> None:
+        super().__init__(refusal)
+        self.serial = serial
+        self.refusal = refusal
+
+
+class Connection:
+    """A connection that opens when it is needed, and again after it broke. Calls take turns.
+
+    A cancelled call goes on in the database, and the next one waits for its end. Closing the connection would
+    not end a wait for a standby, and retries would use up the server's connections.
+
+    Args:
+        database: where to connect.
+        on_notify: called with the text of each notification about changes, and with "" if the connection
+            breaks. None: don't listen.
+    """
+
+    def __init__(self, database: Database, on_notify: Callable[[str], None] | None = None) -> None:
+        self._database = database
+        self._on_notify = on_notify
+        self._loop = asyncio.get_running_loop()
+        self._turn = asyncio.Lock()
+        self._has_input = asyncio.Event()
+        self._opening: asyncio.Future[Any] | None = None
+        self._psycopg: Any = None
+        self._socket = -1
+        self._busy_since: float | None = None
+        self._warning = ""
+        self._is_closed = False
+        self.is_listening = False
+        """Whether notifications arrive. They don't through a pooler."""
+
+    async def open(self) -> None:
+        """Connect, if necessary. Raises `ClosedError`, and the errors of `Database.connect`."""
+        self._database.check()
+        if self._psycopg is None and not self._is_closed:
+            if self._opening is None:
+                self._opening = to_thread(self._connect)
+                self._opening.add_done_callback(self._adopt)
+            await asyncio.shield(self._opening)
+        if self._is_closed:
+            raise ClosedError("the client was closed")
+
+    async def call(self, routine: str, request: dict[str, Any], kind: type[R]) -> tuple[R, Pairs]:
+        """Call a function or the procedure of the schema. Return its reply, and the pairs that this names.
+
+        Raises `RpcFailure`, `SessionEndedError`, `OverLimitError`, or a `RaftstateError`.
+        """
+        database = self._database
+        async with self._turn:
+            if self._busy_since is not None:
+                await self._result()
+            await self.open()
+            seen = database.seen
+            message = msgspec.json.encode(
+                {"seen": {"epoch": seen.epoch, "revision": seen.revision}, **request}
+            )
+            verb = "call" if routine == "write" else "select * from"
+            self._send(f'{verb} "{database.url.schema}".{routine}($1)'.encode(), message)
+            result = await self._result()
+        if not result.ntuples:
+            raise self._error_of(result)
+        if self._warning:
+            raise database.unavailable(self._warning)
+        reply = msgspec.json.decode(result.get_value(0, 0), type=kind)
+        self._note(reply, seen)
+        return reply, unpack(result.get_value(0, 1) or b"")
+
+    def drop_if_silent(self, seconds: float) -> None:
+        """Disconnect if a statement has run for this long. The next call connects again."""
+        if self._busy_since is not None and self._loop.time() - self._busy_since >= seconds:
+            self._disconnect()
+
+    def close(self) -> None:
+        """Disconnect for good."""
+        self._is_closed = True
+        self._disconnect()
+
+    async def wait_closed(self) -> None:
+        """Wait for an attempt to connect that is still under way, so that it leaves no connection behind."""
+        if self._opening is not None and self._loop is asyncio.get_running_loop():
+            await asyncio.wait([self._opening], timeout=1)
+
+    def _note(self, reply: Reply, asked_with: Seen) -> None:
+        """Remember the revision of a reply, before anybody is shown it."""
+        database, head = self._database, reply.head
+        seen = database.seen
+        if head.epoch != seen.epoch and seen != asked_with and seen.revision:
+            # Two replies from different epochs have crossed, so nobody has checked the one against the other.
+            raise database.unavailable("the server has restarted")
+        database.store_id = head.store
+        if head.revision >= max(1, seen.revision):
+            database.seen = Seen(head.epoch, head.revision)
+
+    def _connect(self) -> Any:
+        """Runs on a thread."""
+        import psycopg
+
+        database = self._database
+        connection = database.connect()
+        try:
+            if self._on_notify is not None and database.url.poll_s is None:
+                asked = f'select channel, pg_backend_pid() from "{database.url.schema}".meta'
+                channel, pid = connection.execute(asked).fetchone()
+                # A pooler invents a pid. It would give our notifications to whoever gets the connection next.
+                self.is_listening = pid == connection.info.backend_pid
+                if self.is_listening:
+                    connection.execute(f"listen {channel}")
+        except psycopg.Error as error:
+            connection.close()
+            raise database.error_of(error.sqlstate or "", str(error)) from None
+        if self._is_closed:  # the event loop may have ended, too
+            connection.close()
+        return connection
+
+    def _adopt(self, opening: asyncio.Future[Any]) -> None:
+        self._opening = None
+        if opening.cancelled() or opening.exception() is not None:
+            return  # `open` raises it
+        connection = opening.result()
+        if self._is_closed:
+            connection.close()
+            return
+        self._psycopg, self._socket = connection, connection.fileno()
+        connection.pgconn.notice_handler = self._on_notice
+        leave_to_parent(connection)
+        self._loop.add_reader(self._socket, self._on_readable)
+
+    def _disconnect(self) -> None:
+        connection, self._psycopg, self._busy_since = self._psycopg, None, None
+        if connection is not None:
+            if not self._loop.is_closed():
+                self._loop.remove_reader(self._socket)
+                self._has_input.set()
+            connection.close()
+
+    def _on_notice(self, notice: Any) -> None:
+        if notice.error_field(_SQLSTATE) == b"01000":  # as when somebody cancels the wait for a standby
+            self._warning = notice.error_field(_MESSAGE).decode(errors="replace")
+
+    def _on_readable(self) -> None:
+        import psycopg
+
+        link, texts = self._psycopg.pgconn, []
+        try:
+            link.consume_input()
+            while notification := link.notifies():
+                texts.append(notification.extra.decode())
+        except psycopg.Error:
+            self._disconnect()
+            texts.append("")
+        self._has_input.set()
+        if self._on_notify is not None:
+            for text in texts:
+                self._on_notify(text)
+
+    def _send(self, statement: bytes, message: bytes) -> None:
+        import psycopg
+
+        if self._psycopg is None:
+            raise self._database.unavailable("the connection broke")
+        self._warning, self._busy_since = "", self._loop.time()
+        try:
+            self._psycopg.pgconn.send_query_params(statement, [message], result_format=_BINARY)
+        except psycopg.Error:
+            self._disconnect()  # `_result` reports it
+
+    async def _result(self) -> Any:
+        """Wait for the end of the running statement. Raises `RpcFailure` if the connection breaks."""
+        import psycopg
+
+        connection, result = self._psycopg, None
+        try:
+            while connection is not None and connection is self._psycopg:
+                link = connection.pgconn
+                if link.flush():
+                    await asyncio.sleep(_FLUSH_S)
+                elif link.is_busy():
+                    self._has_input.clear()
+                    await self._has_input.wait()
+                elif (latest := link.get_result()) is not None:
+                    result = latest  # an error may follow the rows, if the commit fails
+                else:
+                    self._busy_since = None
+                    return result
+        except psycopg.Error:
+            self._disconnect()
+        if self._is_closed:
+            raise ClosedError("the client was closed")
+        raise self._database.unavailable("the connection broke")
+
+    def _error_of(self, result: Any) -> Exception:
+        sqlstate, text, detail = (
+            (result.error_field(field) or b"").decode(errors="replace")
+            for field in (_SQLSTATE, _MESSAGE, _DETAIL)
+        )
+        if sqlstate == "RS002":
+            return SessionEndedError()
+        if sqlstate == "RS003":
+            return OverLimitError(int(detail), text)
+        if sqlstate == "25006":  # the server has become a standby, and another one may lead
+            self._disconnect()
+        return self._database.error_of(sqlstate, text or "the connection broke")

@@ -1,0 +1,135 @@
+"""A store's database: how to connect to it, and what a client has seen of it."""
+
+from __future__ import annotations
+
+from importlib.util import find_spec
+from typing import Any, NamedTuple
+
+import grpc
+
+from raftstate.client.connection.errors import RpcFailure
+from raftstate.client.connection.postgres_url import PostgresUrl
+from raftstate.engines.postgres import schema
+from raftstate.errors import (
+    ConfigError,
+    FailedPreconditionError,
+    PermissionDeniedError,
+    RaftstateError,
+    StorageError,
+    UnauthenticatedError,
+    WrongClusterError,
+)
+
+_DEFAULTS = {
+    "target_session_attrs": "read-write",
+    "connect_timeout": "3",
+    "fallback_application_name": "raftstate",
+    # A write waits for as long as its connection lives. So a dead host must be noticed within seconds.
+    "keepalives_idle": "4",
+    "keepalives_interval": "1",
+    "keepalives_count": "4",
+    "tcp_user_timeout": "8000",
+}
+"""Options of libpq. The URL can override them."""
+_PASSING = ("08", "25006", "40", "53300", "55P03", "57")
+"""The beginnings of SQLSTATEs after which another attempt may succeed."""
+_NO_SCHEMA = ("3F000", "42883", "42P01")
+
+
+class Seen(NamedTuple):
+    """The highest revision that a client has been shown, and the store's epoch at that time."""
+
+    epoch: int = 0
+    revision: int = 0
+
+
+class Database:
+    """What all connections of a client share, on all its event loops and in its forked children.
+
+    Raises `ConfigError` if psycopg is not installed.
+    """
+
+    def __init__(self, url: PostgresUrl) -> None:
+        if find_spec("psycopg") is None:
+            raise ConfigError(
+                f"{url.endpoint} needs the extra `postgres`: run `pip install '.[postgres]'` in a clone of"
+                " raftstate's repository",
+                field="url",
+            )
+        self.url = url
+        self.seen = Seen()
+        self.store_id = 0
+        self._is_prepared = False
+        self._is_lost = False
+
+    def connect(self, *, prepares: bool = True) -> Any:
+        """Return a new connection of psycopg, in autocommit. This blocks.
+
+        `prepares`: make or upgrade the schema, once. Raises `RpcFailure` if another attempt may succeed, and
+        otherwise a `RaftstateError`.
+        """
+        import psycopg
+
+        try:
+            # PgBouncer may give each statement another connection, which lacks the prepared ones.
+            options = _DEFAULTS | self.url.options
+            connection = psycopg.connect(self.url.server, autocommit=True, prepare_threshold=None, **options)
+        except psycopg.ProgrammingError as error:
+            raise ConfigError(f"{self.url.endpoint}: {_one_line(error)}", field="url") from None
+        except psycopg.Error as error:
+            raise self._not_connected(_one_line(error)) from None
+        try:
+            if prepares and not self._is_prepared:
+                schema.prepare(connection, self.url.schema)
+                self._is_prepared = True
+        except BaseException as error:
+            connection.close()
+            if isinstance(error, psycopg.Error):
+                raise self.error_of(error.sqlstate or "", _one_line(error)) from None
+            raise
+        return connection
+
+    def check(self) -> None:
+        """Raise `WrongClusterError` if the database has ever lacked something that this client had seen."""
+        if self._is_lost:
+            raise self._lost()
+
+    def error_of(self, sqlstate: str, text: str) -> RpcFailure | RaftstateError:
+        """Return the exception for a failed statement. An empty SQLSTATE means a broken connection."""
+        where = self.url.endpoint
+        if sqlstate == "RS001":
+            self._is_lost = True
+            return self._lost()
+        if not sqlstate or sqlstate.startswith(_PASSING):
+            return self.unavailable(text)
+        if sqlstate == "42501":
+            return PermissionDeniedError(
+                f"{where}: {text}; the role must own the schema {self.url.schema}, or be allowed to create it"
+            )
+        if sqlstate in _NO_SCHEMA and self._is_prepared:
+            return WrongClusterError(f"{where}: this client's store is gone: {text}; connect again")
+        kind = StorageError if sqlstate.startswith(("53", "58", "XX")) else FailedPreconditionError
+        return kind(f"{where}: {text} (SQLSTATE {sqlstate})")
+
+    def unavailable(self, text: str) -> RpcFailure:
+        """Return the failure after which the client tries again."""
+        return RpcFailure(self.url.endpoint, grpc.StatusCode.UNAVAILABLE, text, None)
+
+    def _lost(self) -> WrongClusterError:
+        return WrongClusterError(
+            f"{self.url.endpoint} has lost commits: this client has seen revision {self.seen.revision:,},"
+            " which is not in the database's history. A standby that was behind was promoted, or an old copy"
+            " was restored. Check what is missing, and connect again"
+        )
+
+    def _not_connected(self, text: str) -> RpcFailure | RaftstateError:
+        """libpq has no SQLSTATE for these. If the server speaks another language, calls time out instead."""
+        if any(sign in text for sign in ("authentication failed", "no password supplied", "pg_hba.conf")):
+            return UnauthenticatedError(f"{self.url.endpoint}: {text}")
+        if "FATAL" in text and ("does not exist" in text or "no such database" in text):
+            return ConfigError(f"{self.url.endpoint}: {text}", field="url")
+        return self.unavailable(text)
+
+
+def _one_line(error: Exception) -> str:
+    return " ".join(str(error).split())

@@ -1,0 +1,265 @@
+"""Converts the client's messages to the JSON that `sql/tables.sql` describes, and the replies back."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from struct import Struct
+from typing import Any, NamedTuple
+
+import msgspec
+
+from raftstate.engines.postgres.refusals import refusal
+from raftstate.pb.v1 import common_pb2, kv_pb2, pipeline_pb2, txn_pb2
+from raftstate.protocol import backup_note, wrapped_keys
+from raftstate.protocol.limits import ALL_KEYS, KEY_BYTES_MAX, PAGE_PAIRS_MAX
+
+POSITION_BITS = 24
+"""The id of a change is its revision, shifted by this, plus its position in the revision."""
+REVISION_MAX = 1 << 38
+"""No store gets this far, and the ids of higher revisions would not fit."""
+
+_AFTER_ALL_KEYS = b"\xff" * (KEY_BYTES_MAX + 1)
+_NEVER_ENCRYPTED = (wrapped_keys.PREFIX[:-1], backup_note.PREFIX)
+_RESULTS = ("=", "!=", ">", "<")
+_SORT_TARGETS = ("key", "version", "create_revision", "mod_revision", "value")
+_PAIR = Struct(">qqqqQii")
+
+Json = dict[str, Any]
+
+
+class Head(msgspec.Struct):
+    """The state of the store; see the type `head`."""
+
+    store: int
+    epoch: int
+    revision: int
+    last: int
+    compacted: int
+    swept: int
+    lease_due_ms: int
+
+    def header(self) -> common_pb2.ResponseHeader:
+        """Return the header of a response."""
+        return common_pb2.ResponseHeader(
+            cluster_id=self.store,
+            node_id=1,
+            term=1,
+            revision=self.revision,
+            applied_index=self.revision,
+            staleness_bound_us=0,
+        )
+
+
+class Reply(msgspec.Struct):
+    """What all replies have."""
+
+    head: Head
+
+
+class Result(msgspec.Struct):
+    """The result of an operation; see the type `result`."""
+
+    place: int | None = None
+    count: int | None = None
+    more: bool | None = None
+    ids: list[int] | None = None
+    lease: int | None = None
+    refusal: str | None = None
+
+
+class Answer(msgspec.Struct):
+    """The answer to a command; see the type `answer`."""
+
+    serial: int
+    revision: int
+    refusal: str | None
+    subject: int | None
+    succeeded: bool | None
+    results: list[Result] | None
+
+
+class Change(NamedTuple):
+    """A row of the log. `pair`: None if it is erased. `prev`: the id of the put that it replaced, or 0."""
+
+    pair: common_pb2.KeyValue | None
+    prev: int
+
+
+Pairs = dict[int, Change]
+"""Changes by their ids."""
+
+
+def signed(number: int) -> int:
+    """Return the int8 that stands for an unsigned number of 64 bits."""
+    return number - (1 << 64) if number >> 63 else number
+
+
+def unsigned(number: int) -> int:
+    """Undo `signed`."""
+    return number % (1 << 64)
+
+
+def bytea(value: bytes) -> str:
+    """Return bytes as PostgreSQL reads them."""
+    return "\\x" + value.hex()
+
+
+def end_of(key: bytes, range_end: bytes) -> bytes:
+    """Return the first key after a range."""
+    return key + b"\x00" if not range_end else _AFTER_ALL_KEYS if range_end == ALL_KEYS else range_end
+
+
+# ---- requests
+
+
+def _span(key: bytes, range_end: bytes) -> Json:
+    if range_end:
+        return {"key": bytea(key), "range_end": bytea(end_of(key, range_end))}
+    return {"key": bytea(key)}
+
+
+def get_json(request: kv_pb2.GetRequest) -> Json:
+    """Return a get as an operation."""
+    return {
+        "key": bytea(request.key),
+        "row_limit": 1,
+        "revision": min(request.revision, REVISION_MAX) or None,
+    }
+
+
+def range_json(request: kv_pb2.RangeRequest | txn_pb2.RangeOp) -> Json:
+    """Return a range as an operation."""
+    # In a transaction, one pair more than the limit shows that there are too many.
+    pairs_max = PAGE_PAIRS_MAX + isinstance(request, txn_pb2.RangeOp)
+    found = _span(request.key, request.range_end)
+    found |= {"kind": "range", "row_limit": min(request.limit or pairs_max, pairs_max)}
+    if request.revision:
+        found["revision"] = min(request.revision, REVISION_MAX)
+    descending = request.sort_order == txn_pb2.SORT_ORDER_DESCEND
+    if descending or request.sort_target:
+        found |= {"sort_by": _SORT_TARGETS[request.sort_target], "descending": descending}
+    for flag in ("keys_only", "count_only", "skip_count"):
+        if getattr(request, flag, False):
+            found[flag] = True
+    return found
+
+
+def _compare_json(compare: txn_pb2.Compare) -> Json:
+    target = compare.WhichOneof("target")
+    assert target is not None
+    found = _span(compare.key, compare.range_end) | {"target": target, "result": _RESULTS[compare.result]}
+    if target == "value":
+        found["value"] = bytea(compare.value)
+    else:
+        found["number"] = signed(getattr(compare, target))
+    return found
+
+
+def _operation_json(message: pipeline_pb2.Command | txn_pb2.RequestOp, command: Json) -> Json:
+    """Return an operation, and note in its command what that means for encryption."""
+    kind = message.WhichOneof("op") or ""
+    op = getattr(message, kind)
+    if kind == "range":
+        return range_json(op)
+    if kind == "compact":
+        return {"kind": kind, "revision": min(op.revision, REVISION_MAX)}
+    if kind == "erase":
+        return {"kind": kind, "key": bytea(op.key), "keep_other_history": op.keep_other_history}
+    if kind.startswith("lease"):
+        return {"kind": kind, "lease": signed(op.id) or None, "ttl_ms": getattr(op, "ttl_ms", None)}
+    key = op.key
+    if kind == "delete":
+        found = _span(key, op.range_end) | {"kind": kind}
+        if key.startswith(wrapped_keys.PREFIX):
+            command.setdefault("wrapped_keys", []).append(bytea(key))
+    else:
+        found = {"kind": kind, "key": bytea(key), "value": bytea(op.value)}
+        if op.lease:
+            found["lease"] = signed(op.lease)
+        if op.needs:
+            if (needed := bytea(op.needs)) not in command.setdefault("needs", []):
+                command["needs"].append(needed)
+        elif not key.startswith(_NEVER_ENCRYPTED):
+            command["is_clear"] = True
+    if op.prev_kv:
+        found["prev_kv"] = True
+    return found
+
+
+def command_json(command: pipeline_pb2.Command) -> Json:
+    """Return a checked command as a transaction."""
+    found: Json = {"serial": command.serial}
+    if not command.HasField("txn"):
+        found["success"] = [_operation_json(command, found)]
+        return found
+    txn = command.txn
+    if txn.compares:
+        found["compares"] = [_compare_json(each) for each in txn.compares]
+    found["success"] = [_operation_json(each, found) for each in txn.success]
+    found["failure"] = [_operation_json(each, found) for each in txn.failure]
+    return found
+
+
+# ---- replies
+
+
+def unpack(packed: bytes) -> Pairs:
+    """Return the changes that the function `pack` has packed."""
+    found: Pairs = {}
+    at = 0
+    while at < len(packed):
+        id, prev, created, version, lease, key_bytes, value_bytes = _PAIR.unpack_from(packed, at)
+        start = at + _PAIR.size
+        middle = start + key_bytes
+        at = middle + max(0, value_bytes)
+        pair = common_pb2.KeyValue(
+            key=packed[start:middle],
+            value=packed[middle:at],
+            create_revision=created,
+            mod_revision=abs(id) >> POSITION_BITS,
+            version=version,
+            lease=lease,
+        )
+        found.setdefault(id, Change(pair if value_bytes >= 0 else None, prev))
+    return found
+
+
+def pairs_of(ids: Iterable[int] | None, pairs: Pairs) -> list[common_pb2.KeyValue]:
+    """Return the pairs with these ids, except those that are erased or swept."""
+    return [pair for id in ids or () if id in pairs and (pair := pairs[id].pair) is not None]
+
+
+def answer_of(command: pipeline_pb2.Command, answer: Answer, pairs: Pairs, head: Head) -> pipeline_pb2.Answer:
+    """Return the answer to a command."""
+    results = {result.place: result for result in answer.results or ()}
+    kvs = {place: pairs_of(result.ids, pairs) for place, result in results.items()}
+    # A stored answer has only the ids of its pairs, and they may be gone when it is asked for again.
+    is_stale = any(len(kvs[place]) != len(result.ids or ()) for place, result in results.items())
+    if answer.refusal or is_stale:
+        error = refusal(
+            answer.refusal or "stale", unsigned(answer.subject or 0), head.compacted, answer.revision
+        )
+        return pipeline_pb2.Answer(serial=answer.serial, error=error)
+    found = pipeline_pb2.Answer(serial=answer.serial, revision=answer.revision)
+    if not command.HasField("txn"):
+        result = results.get(0, Result())
+        if result.lease is not None:
+            found.lease.id, found.lease.ttl_ms = unsigned(result.lease), result.count or 0
+        else:
+            found.deleted = result.count or 0
+            found.prev_kvs.extend(kvs.get(0, ()))
+        return found
+    found.txn.succeeded = bool(answer.succeeded)
+    for place, op in enumerate(command.txn.success if answer.succeeded else command.txn.failure):
+        response = found.txn.responses.add()
+        if op.HasField("put"):
+            response.put.SetInParent()
+            if place in kvs:
+                response.put.prev_kv.CopyFrom(kvs[place][0])
+        elif op.HasField("delete"):
+            response.delete.deleted = results[place].count or 0
+            response.delete.prev_kvs.extend(kvs[place])
+        else:
+            response.range.count, response.range.more = results[place].count or 0, bool(results[place].more)
+            response.range.kvs.extend(kvs[place])
+    return found

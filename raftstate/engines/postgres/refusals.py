@@ -1,0 +1,97 @@
+"""The errors for the refusals that the SQL functions name. Codes and fields are those of the nodes."""
+
+from __future__ import annotations
+
+from raftstate.pb.v1 import common_pb2 as pb
+from raftstate.server.machine import limits
+
+_EXHAUSTED = pb.ERROR_CODE_RESOURCE_EXHAUSTED
+_REFUSALS: dict[str, tuple[pb.ErrorCode, str, str]] = {
+    "no revision": (
+        pb.ERROR_CODE_OUT_OF_RANGE,
+        "revision",
+        "revision {subject} {where}; valid are {oldest} to {last}; leave it out for the latest",
+    ),
+    "no compaction": (
+        pb.ERROR_CODE_OUT_OF_RANGE,
+        "revision",
+        "revision {subject} {where}; nothing compacted; it must be above {compacted}, and at most {last}",
+    ),
+    "no lease": (
+        pb.ERROR_CODE_LEASE_NOT_FOUND,
+        "lease",
+        "there is no lease {subject}: it was never granted, was revoked, or has expired; not run",
+    ),
+    "lease exists": (pb.ERROR_CODE_FAILED_PRECONDITION, "id", "lease {subject} exists already; not run"),
+    "lease is full": (
+        _EXHAUSTED,
+        "lease",
+        f"a lease holds at most {limits.LEASE_KEYS_MAX} keys; use another one for more keys",
+    ),
+    "needed key missing": (
+        pb.ERROR_CODE_NEEDED_KEY_MISSING,
+        "needs",
+        "a put needs a key that does not exist; nothing was written",
+    ),
+    "encrypted": (
+        pb.ERROR_CODE_FAILED_PRECONDITION,
+        "value",
+        "this store is encrypted, and the client has no keys; nothing was written; set RAFTSTATE_KEYS or"
+        " RAFTSTATE_KEYS_FILE, or pass keys= to connect",
+    ),
+    "wrapped keys": (
+        pb.ERROR_CODE_FAILED_PRECONDITION,
+        "range_end",
+        "this range holds encryption keys, and without them no encrypted value or backup can be read; nothing"
+        " was deleted; delete the ranges before and after them",
+    ),
+    "too many to delete": (
+        _EXHAUSTED,
+        "range_end",
+        f"a command may delete {limits.RANGE_DELETE_KEYS_MAX} keys in ranges; nothing was deleted; delete"
+        " them in parts",
+    ),
+    "too many to read": (
+        _EXHAUSTED,
+        "range_end",
+        f"a compare may cover {limits.TXN_READ_KEYS_MAX} keys; nothing was done; compare a smaller range",
+    ),
+    "too many to sort": (
+        _EXHAUSTED,
+        "sort_target",
+        f"a sorted range may hold {limits.SORT_KEYS_MAX} keys; read it in the order of its keys",
+    ),
+    "too many pairs": (
+        _EXHAUSTED,
+        "range",
+        f"one command may answer {limits.COMMAND_PAIRS_MAX} pairs and {limits.ANSWERS_BYTES_MAX} bytes;"
+        " nothing was done; read or delete in parts, or without the values",
+    ),
+    "reply is full": (pb.ERROR_CODE_WINDOW, "", "the reply to this batch is full; not run; send it again"),
+    "stale": (pb.ERROR_CODE_STALE, "serial", "the answer to this write is no longer stored; not run now"),
+    "given up": (pb.ERROR_CODE_CANCELLED, "serial", "the client gave this write up before it was run"),
+    "no session": (pb.ERROR_CODE_SESSION_EXPIRED, "session", "the client's session has ended; not run"),
+}
+
+
+def refusal(name: str, subject: int = 0, compacted: int = 0, last: int = 0) -> pb.Error:
+    """Return the error for a refusal.
+
+    Args:
+        name: as the SQL function gave it.
+        subject: the lease or the revision that it is about.
+        compacted: the revision of the last compaction.
+        last: the newest revision.
+    """
+    code, field, text = _REFUSALS[name]
+    where = "lies in the future" if subject > last else "is compacted"
+    message = text.format(subject=subject, where=where, compacted=compacted, oldest=compacted or 1, last=last)
+    error = not_applied(code, message, field)
+    if code == pb.ERROR_CODE_OUT_OF_RANGE:
+        error.compacted_revision = compacted
+    return error
+
+
+def not_applied(code: pb.ErrorCode, message: str, field: str = "") -> pb.Error:
+    """Return an error that says that nothing was done."""
+    return pb.Error(code=code, outcome=pb.OUTCOME_NOT_APPLIED, message=message, field=field)

@@ -1,0 +1,314 @@
+-- Runs one command. The caller holds the writers' lock. The rules and limits are those of raftstate's nodes.
+
+-- Refuses a command for a limit that shows only while it runs. That undoes the whole call. The client sends it again,
+-- with the refusal in place of this command. A savepoint for each command would make all writes slower.
+create or replace function raftstate.refuse(serial int8, refusal text) returns void language plpgsql as $$
+begin
+    raise '%', refusal using errcode = 'RS003', detail = serial;
+end $$;
+
+-- Waits for a sweep. Call it before you change `meta` or old rows of `log`; otherwise the two could deadlock.
+create or replace function raftstate.lock_history() returns void language sql as $$
+    select pg_advisory_xact_lock('raftstate.log'::regclass::int, 1)
+$$;
+
+-- Returns whether one of these keys is a wrapped encryption key.
+create or replace function raftstate.has_wrapped_key(first_key bytea, range_end bytea) returns bool
+language plpgsql stable as $$
+begin
+    return exists (
+        select from raftstate.keys
+        where key >= greatest(first_key, '\x076b65797300') and key < least(range_end, '\x076b65797301')
+    );
+end $$;
+
+create or replace function raftstate.holds(result text, got anyelement, wanted anyelement) returns bool
+language sql immutable as $$
+    select case result when '=' then got = wanted when '!=' then got <> wanted when '>' then got > wanted
+        else got < wanted end
+$$;
+
+-- Returns whether all compares hold. Flipping the highest bit makes signed numbers compare like unsigned ones.
+create or replace function raftstate.all_hold(serial int8, compares raftstate.compare[]) returns bool
+language plpgsql as $$
+declare
+    each raftstate.compare;
+    does_hold bool;
+    key_count int8;
+begin
+    foreach each in array compares loop
+        if each.range_end is null and each.target <> 'value' then
+            select case each.target when 'mod_revision' then id >> 24 when 'version' then version
+                when 'create_revision' then created else lease end
+            into key_count from raftstate.keys where key = each.key;
+            does_hold := raftstate.holds(each.result, coalesce(key_count, 0) # (1::int8 << 63), each.number # (1::int8 << 63));
+        else
+            select count(*), bool_and(case each.target
+                when 'value' then raftstate.holds(each.result, (select value from raftstate.log where id = found.id), each.value)
+                else raftstate.holds(each.result, case each.target when 'mod_revision' then id >> 24
+                    when 'version' then version when 'create_revision' then created else lease end # (1::int8 << 63),
+                    each.number # (1::int8 << 63)) end)
+            into key_count, does_hold
+            from (
+                select * from raftstate.keys
+                where key >= each.key and key < coalesce(each.range_end, each.key || '\x00'::bytea) limit 100001
+            ) found;
+            if key_count > 100000 then
+                perform raftstate.refuse(serial, 'too many to read');
+            elsif key_count = 0 then
+                does_hold := each.target <> 'value'
+                    and raftstate.holds(each.result, 1::int8 << 63, each.number # (1::int8 << 63));
+            end if;
+        end if;
+        if not does_hold then
+            return false;
+        end if;
+    end loop;
+    return true;
+end $$;
+
+-- Returns why a command's puts are refused, whichever branch runs; null: they are not.
+create or replace function raftstate.check_needs(command raftstate.command) returns text language plpgsql as $$
+declare
+    needed bytea;
+begin
+    foreach needed in array coalesce(command.needs, '{}') loop
+        if not exists (select from raftstate.keys where key = needed) then
+            return 'needed key missing';
+        end if;
+    end loop;
+    if command.is_clear then
+        if exists (select from raftstate.keys where key = '\x076b65797300'::bytea || 'required'::bytea) then
+            return 'encrypted';
+        end if;
+    end if;
+    return null;
+end $$;
+
+-- Returns why a branch can't run. Leases are checked first, as in etcd.
+create or replace function raftstate.check_branch(
+    branch raftstate.operation[], last int8, out refusal text, out subject int8
+) language plpgsql as $$
+declare
+    op raftstate.operation;
+begin
+    foreach op in array branch loop
+        if op.lease is not null then
+            if exists (select from raftstate.leases where id = op.lease) = (op.kind = 'lease_grant') then
+                refusal := case op.kind when 'lease_grant' then 'lease exists' else 'no lease' end;
+                subject := op.lease;
+                return;
+            end if;
+        elsif op.revision is not null and refusal is null then
+            if op.revision not between (select compacted from raftstate.meta) + (op.kind = 'compact')::int and last then
+                refusal := case op.kind when 'compact' then 'no compaction' else 'no revision' end;
+                subject := op.revision;
+            end if;
+        elsif op.kind = 'delete' and op.range_end is not null and refusal is null then
+            refusal := case when raftstate.has_wrapped_key(op.key, op.range_end) then 'wrapped keys' end;
+        end if;
+    end loop;
+end $$;
+
+-- Puts a key as the change `new_id`. Returns the id of the put that it replaces, or 0.
+create or replace function raftstate.put(serial int8, op raftstate.operation, new_id int8) returns int8
+language plpgsql as $$
+declare
+    prev_id int8;
+    key_count int8;
+begin
+    with put as (
+        insert into raftstate.keys as present values (new_id, 0, new_id >> 24, 1, coalesce(op.lease, 0), op.key)
+        on conflict (key) do update
+        set id = excluded.id, prev = present.id, version = present.version + 1, lease = excluded.lease
+        returning *
+    )
+    insert into raftstate.log select id, prev, created, version, lease, clock_timestamp(), key, op.value from put
+    returning prev into prev_id;
+    if op.lease is not null then
+        update raftstate.leases set attached = attached + 1 where id = op.lease returning attached into key_count;
+        if key_count > 100000 then
+            update raftstate.leases
+            set attached = (select count(*) from raftstate.keys where lease = op.lease and lease <> 0)
+            where id = op.lease returning attached into key_count;
+        end if;
+        if key_count > 100000 then
+            perform raftstate.refuse(serial, 'lease is full');
+        end if;
+    end if;
+    return prev_id;
+end $$;
+
+-- Deletes keys, as the changes from `first_id` on. Returns the ids of their last puts.
+create or replace function raftstate.delete_keys(doomed bytea[], first_id int8) returns int8[] language plpgsql as $$
+declare
+    ids int8[] := '{}';
+    prev_id int8;
+    each bytea;
+begin
+    foreach each in array doomed loop
+        with gone as (delete from raftstate.keys where key = each returning id)
+        insert into raftstate.log select first_id + cardinality(ids), id, 0, 0, 0, clock_timestamp(), each, '' from gone
+        returning prev into prev_id;
+        if found then
+            ids := ids || prev_id;
+        end if;
+    end loop;
+    return ids;
+end $$;
+
+create or replace function raftstate.delete_range(serial int8, op raftstate.operation, first_id int8) returns int8[]
+language plpgsql as $$
+declare
+    doomed bytea[] := array[op.key];
+begin
+    if op.range_end is not null then
+        doomed := array(select key from raftstate.keys where key >= op.key and key < op.range_end order by key limit 100001);
+        if cardinality(doomed) + (first_id & 16777215) > 100000 + 1024 or cardinality(doomed) > 100000 then
+            perform raftstate.refuse(serial, 'too many to delete');
+        end if;
+    end if;
+    return raftstate.delete_keys(doomed, first_id);
+end $$;
+
+-- Ends a lease, and deletes its keys at a revision. Returns their number.
+create or replace function raftstate.end_lease(lease_id int8, revision int8) returns int8 language plpgsql as $$
+begin
+    delete from raftstate.leases where id = lease_id;
+    return cardinality(raftstate.delete_keys(
+        array(select key from raftstate.keys where lease = lease_id and lease <> 0 order by key), revision << 24
+    ));
+end $$;
+
+-- Removes the values from the history of a deleted key, and adds a revision that changes nothing.
+create or replace function raftstate.erase(doomed bytea, revision int8, keeps_other_history bool) returns void
+language plpgsql as $$
+begin
+    perform raftstate.lock_history();
+    update raftstate.log set value = null where key = doomed and version > 0 and value is not null;
+    insert into raftstate.log values (revision << 24, 0, 0, 0, 0, clock_timestamp(), '', '');
+    update raftstate.meta set erased = revision, compacted = case when keeps_other_history then compacted else revision end;
+end $$;
+
+-- Runs an operation that can't be part of a transaction. `revision`: the store's, before and after.
+create or replace function raftstate.run_alone(op raftstate.operation, inout revision int8, out result raftstate.result)
+language plpgsql as $$
+begin
+    result.place := 0;
+    case op.kind
+    when 'lease_grant' then
+        insert into raftstate.leases
+        values (coalesce(op.lease, raftstate.random_id()), op.ttl_ms, clock_timestamp() + op.ttl_ms * interval '1 ms')
+        returning id, ttl_ms into result.lease, result.count;
+    when 'lease_renew' then
+        update raftstate.leases set due = clock_timestamp() + ttl_ms * interval '1 ms' where id = op.lease
+        returning id, ttl_ms into result.lease, result.count;
+    when 'lease_revoke' then
+        result.count := raftstate.end_lease(op.lease, revision + 1);
+        revision := revision + least(result.count, 1);
+    when 'erase' then
+        result.count := cardinality(raftstate.delete_keys(array[op.key], (revision + 1) << 24));
+        revision := revision + result.count + 1;
+        perform raftstate.erase(op.key, revision, op.keep_other_history);
+    when 'compact' then
+        perform raftstate.lock_history();
+        update raftstate.meta set compacted = greatest(compacted, op.revision);
+    end case;
+end $$;
+
+-- Runs the operations of a checked branch. `revision`: the store's, before and after.
+create or replace function raftstate.run_branch(
+    serial int8, branch raftstate.operation[], inout revision int8, out results raftstate.result[]
+) language plpgsql as $$
+declare
+    op raftstate.operation;
+    result raftstate.result;
+    place int := 0;
+    next_id int8 := (revision + 1) << 24;
+    prev_id int8;
+    ids int8[];
+begin
+    foreach op in array branch loop
+        if op.kind = 'put' then
+            prev_id := raftstate.put(serial, op, next_id);
+            next_id := next_id + 1;
+            if op.prev_kv and prev_id > 0 then
+                results := array_append(results, row(place, 0, false, array[prev_id], null, null)::raftstate.result);
+            end if;
+        elsif op.kind = 'delete' then
+            ids := raftstate.delete_range(serial, op, next_id);
+            next_id := next_id + cardinality(ids);
+            results := array_append(results,
+                row(place, cardinality(ids), false, case when op.prev_kv then ids end, null, null)::raftstate.result);
+        elsif op.kind = 'range' then
+            result := raftstate.select_range(op, coalesce(op.revision, revision + 1), revision + 1, 9 << 20);
+            if result.refusal is not null or result.more and cardinality(result.ids) < op.row_limit then
+                perform raftstate.refuse(serial, coalesce(result.refusal, 'too many pairs'));
+            end if;
+            result.place := place;
+            results := array_append(results, result);
+        else
+            select alone.revision, array[alone.result] into revision, results from raftstate.run_alone(op, revision) alone;
+            return;
+        end if;
+        place := place + 1;
+    end loop;
+    revision := revision + least(next_id & 16777215, 1);
+end $$;
+
+-- Runs a command on the store at revision `last`, unless it is refused.
+create or replace function raftstate.run_command(command raftstate.command, last int8) returns raftstate.answer
+language plpgsql as $$
+declare
+    refusal text := coalesce(command.refusal, raftstate.check_needs(command));
+    succeeded bool := true;
+    branch raftstate.operation[] := command.success;
+    outcome record;
+begin
+    if refusal is not null then
+        return row(command.serial, last, refusal, null, null, null)::raftstate.answer;
+    end if;
+    if command.compares is not null then
+        succeeded := raftstate.all_hold(command.serial, command.compares);
+        if not succeeded then
+            branch := command.failure;
+        end if;
+    end if;
+    outcome := raftstate.check_branch(branch, last);
+    if outcome.refusal is not null then
+        return row(command.serial, last, outcome.refusal, outcome.subject, null, null)::raftstate.answer;
+    end if;
+    outcome := raftstate.run_branch(command.serial, branch, last);
+    return row(command.serial, outcome.revision, null, null, succeeded, outcome.results)::raftstate.answer;
+end $$;
+
+-- Erases those of some wrapped keys that were deleted at the newest revision. Returns the newest revision afterwards.
+create or replace function raftstate.erase_deleted(wrapped_keys bytea[], last int8) returns int8 language plpgsql as $$
+declare
+    each bytea;
+begin
+    foreach each in array array(
+        select key from raftstate.log where id >= last << 24 and version = 0 and key || '' = any(wrapped_keys) order by id
+    ) loop
+        last := last + 1;
+        perform raftstate.erase(each, last, true);
+    end loop;
+    return last;
+end $$;
+
+-- Returns the pairs of an answer. Refuses its command if there are too many.
+create or replace function raftstate.pairs_of(answer raftstate.answer) returns bytea language plpgsql as $$
+declare
+    result raftstate.result;
+    ids int8[] := '{}';
+begin
+    foreach result in array answer.results loop
+        ids := ids || result.ids;
+    end loop;
+    if cardinality(ids) = 0 then
+        return '';
+    elsif cardinality(ids) > 10000 or cardinality(ids) > 1 and raftstate.fitting(ids, 9 << 20) <> ids then
+        perform raftstate.refuse(answer.serial, 'too many pairs');
+    end if;
+    return raftstate.pack(ids);
+end $$;

@@ -1,0 +1,71 @@
+-- `together(connection=...)`: commands that run during the commit of an application's own transaction.
+--
+-- The application only inserts a row into `pending`, so it holds no lock of the store while it goes on working. A
+-- deferred trigger runs the commands. From then until the end of its commit, other writers wait.
+
+-- Returns what a client must know before it adds a command to this transaction.
+create or replace function raftstate.joined() returns text language sql as $$
+    select json_build_object(
+        'store', (select store from raftstate.meta),
+        'isolation', current_setting('transaction_isolation'),
+        'pending', (select count(*) from raftstate.pending where transaction_id = pg_current_xact_id_if_assigned())
+    )::text
+$$;
+
+create or replace function raftstate.add_pending(message text) returns void language sql as $$
+    insert into raftstate.pending (place, request)
+    select count(*), message::jsonb from raftstate.pending where transaction_id = pg_current_xact_id()
+$$;
+
+-- Moves the work behind the transaction's other deferred triggers. Those check foreign keys, for which they may wait.
+create or replace function raftstate.run_pending_last() returns trigger language plpgsql as $$
+begin
+    update raftstate.pending set is_due = true where transaction_id = new.transaction_id and place = new.place;
+    return null;
+end $$;
+
+-- Runs all pending commands of this transaction, or makes it fail. Each command has seen the writes of those before
+-- it. So all compares are checked first, against the store without any of these writes.
+create or replace function raftstate.run_pending() returns trigger language plpgsql
+set enable_seqscan = off set enable_bitmapscan = off set jit = off set plan_cache_mode = force_generic_plan as $$
+declare
+    requests raftstate.write_request[] := array(
+        select jsonb_populate_record(null::raftstate.write_request, request)
+        from raftstate.pending where transaction_id = new.transaction_id order by place
+    );
+    each raftstate.write_request;
+    command raftstate.command;
+    answer raftstate.answer;
+    head raftstate.head;
+begin
+    delete from raftstate.pending where transaction_id = new.transaction_id;
+    foreach each in array requests loop
+        head := raftstate.lock_store(each.seen);
+        if not raftstate.all_hold(0, coalesce(each.commands[1].compares, '{}')) then
+            raise 'something that together() has read from raftstate has changed; run the transaction again'
+            using errcode = 'serialization_failure';
+        end if;
+    end loop;
+    answer.revision := head.last;
+    foreach each in array requests loop
+        command := each.commands[1];
+        command.compares := null;
+        answer := raftstate.run_command(command, answer.revision);
+        if answer.refusal is not null then
+            raise 'raftstate has refused the writes of together(): %', answer.refusal
+            using errcode = 'object_not_in_prerequisite_state';
+        end if;
+    end loop;
+    -- Others see the rows of this transaction only after its wait for the disk and the standbys.
+    perform raftstate.commit_synchronously();
+    perform raftstate.publish(head.last, answer.revision);
+    return null;
+end $$;
+
+drop trigger if exists run_pending_last on raftstate.pending;
+create constraint trigger run_pending_last after insert on raftstate.pending deferrable initially deferred
+for each row when (new.place = 0) execute function raftstate.run_pending_last();
+
+drop trigger if exists run_pending on raftstate.pending;
+create constraint trigger run_pending after update on raftstate.pending deferrable initially deferred
+for each row execute function raftstate.run_pending();

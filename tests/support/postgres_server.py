@@ -1,0 +1,218 @@
+"""Starts real PostgreSQL servers for tests, also standbys and PgBouncer. As root, they run as `postgres`."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import shutil
+import signal
+import subprocess
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any, Self
+
+import pytest
+
+from raftstate.supervisor import free_ports
+
+START_TIMEOUT_S = 60.0
+_USER = "postgres" if os.geteuid() == 0 else None
+_PGBOUNCER = shutil.which("pgbouncer", path=f"{os.environ.get('PATH', '')}:/usr/sbin")
+
+
+def _programs() -> Path | None:
+    found = shutil.which("initdb")
+    installed = [Path(found)] if found else sorted(Path("/usr/lib/postgresql").glob("*/bin/initdb"))
+    return installed[-1].resolve().parent if installed else None
+
+
+PROGRAMS = _programs()
+MISSING = (
+    "there is no PostgreSQL; on Debian: apt-get install postgresql"
+    if PROGRAMS is None
+    else "psycopg is not installed: pip install -e '.[postgres]'"
+    if find_spec("psycopg") is None
+    else ""
+)
+needs_postgres = pytest.mark.skipif(bool(MISSING), reason=MISSING)
+needs_pgbouncer = pytest.mark.skipif(
+    _PGBOUNCER is None, reason="there is no pgbouncer; on Debian: apt-get install pgbouncer"
+)
+
+
+def until(condition: Callable[[], object], what: str) -> None:
+    """Wait for something that a server does not announce."""
+    deadline = time.monotonic() + START_TIMEOUT_S
+    while not condition():
+        assert time.monotonic() < deadline, f"waited in vain until {what}"
+        time.sleep(0.02)
+
+
+class PostgresServer:
+    """A server on a free loopback port, with the database `app` of the ordinary role `app`.
+
+    It runs within its `with` block. `primary`: make it a standby of that server. `settings`: for the server.
+    """
+
+    def __init__(self, primary: PostgresServer | None = None, port: int = 0, **settings: object) -> None:
+        self._primary = primary
+        self.port = port or free_ports(1)[0]
+        # Every user of the machine can reach the port, and a superuser can run programs.
+        self.password: str = primary.password if primary else secrets.token_hex()
+        self._settings = {"shared_buffers": "64MB", "max_connections": 200, **settings}
+        self._process: subprocess.Popen[bytes] | None = None
+
+    def __enter__(self) -> Self:
+        # Not in pytest's folders, which the user `postgres` can't enter.
+        self.folder = Path(tempfile.mkdtemp(prefix="raftstate-postgres-"))
+        self._data = self.folder / "data"
+        try:
+            if _USER:
+                shutil.chown(self.folder, _USER)
+            if self._primary is None:
+                self._make()
+            else:
+                copying = f"--dbname={self._primary.admin_url}", f"--pgdata={self._data}", "--checkpoint=fast"
+                self.run("pg_basebackup", *copying, "--write-recovery-conf", "--no-sync")
+                self.start()
+        except BaseException:
+            self.__exit__()
+            raise
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self._end(signal.SIGQUIT)
+        shutil.rmtree(self.folder)
+
+    @property
+    def admin_url(self) -> str:
+        return f"postgresql://admin:{self.password}@127.0.0.1:{self.port}/postgres"
+
+    @property
+    def database_url(self) -> str:
+        return f"postgresql://app:{self.password}@127.0.0.1:{self.port}/app"
+
+    @property
+    def pid(self) -> int:
+        assert self._process is not None
+        return self._process.pid
+
+    def new_url(self) -> str:
+        """Return the URL of a new, empty store."""
+        return f"{self.database_url}?schema=s{secrets.token_hex(6)}"
+
+    def sql(self, statement: str, *arguments: object, admin: bool = False) -> list[Any]:
+        """Run a statement, as the role `app` or as the superuser. Return its rows."""
+        import psycopg
+
+        with psycopg.connect(self.admin_url if admin else self.database_url, autocommit=True) as connection:
+            cursor = connection.execute(statement, arguments or None)
+            return cursor.fetchall() if cursor.description else []
+
+    def configure(self, name: str, value: str) -> None:
+        """Change a setting of the running server."""
+        self.sql(f"alter system set {name} = '{value}'", admin=True)
+        self.sql("select pg_reload_conf()", admin=True)
+        until(lambda: self.sql(f"show {name}", admin=True) == [(value,)], f"{name} is {value}")
+
+    def run(self, program: str, *arguments: str) -> None:
+        """Run one of PostgreSQL's programs."""
+        assert PROGRAMS is not None
+        command = [PROGRAMS / program, *arguments]
+        done = subprocess.run(
+            command, user=_USER, cwd=self.folder, capture_output=True, text=True, check=False
+        )
+        assert done.returncode == 0, done.stderr
+
+    def start(self) -> None:
+        assert PROGRAMS is not None
+        settings = {"listen_addresses": "127.0.0.1", "port": self.port, "unix_socket_directories": ""}
+        options = [f"--{name}={value}" for name, value in (settings | self._settings).items()]
+        self._process = self._spawn(PROGRAMS / "postgres", "-D", self._data, *options)
+        self._wait_for(self._process, self.admin_url)
+
+    def kill(self) -> None:
+        """Kill all processes of the server with SIGKILL. What it has not written to its files is lost."""
+        os.kill(self.pid, signal.SIGSTOP)  # so that it starts no more of them
+        children = [
+            int(each) for each in Path(f"/proc/{self.pid}/task/{self.pid}/children").read_text().split()
+        ]
+        for child in children:
+            with suppress(ProcessLookupError):
+                os.kill(child, signal.SIGKILL)
+        until(lambda: all(map(_is_dead, children)), "the server's processes have ended")
+        self._end(signal.SIGKILL)
+
+    def stop(self) -> None:
+        self._end(signal.SIGINT)
+
+    def promote(self) -> None:
+        assert self.sql("select pg_promote()", admin=True) == [(True,)]
+
+    @contextmanager
+    def pgbouncer(self) -> Iterator[int]:
+        """Run PgBouncer in transaction mode, with three connections to the server. Yield its port."""
+        [port] = free_ports(1)
+        (self.folder / "users").write_text(f'"app" "{self.password}"\n')
+        (self.folder / "pgbouncer.ini").write_text(
+            f"[databases]\napp = host=127.0.0.1 port={self.port}\n[pgbouncer]\nlisten_addr = 127.0.0.1\n"
+            f"listen_port = {port}\nunix_socket_dir =\nauth_type = md5\nauth_file = users\n"
+            "pool_mode = transaction\ndefault_pool_size = 3\nserver_round_robin = 1\n"
+        )
+        with self._spawn(_PGBOUNCER, "pgbouncer.ini") as process:
+            try:
+                self._wait_for(process, self.database_url.replace(f":{self.port}/", f":{port}/"))
+                yield port
+            finally:
+                process.kill()
+
+    def _make(self) -> None:
+        (self.folder / "password").write_text(self.password)
+        options = "--username=admin", "--auth=md5", "--pwfile=password", "--encoding=UTF8", "--no-locale"
+        self.run("initdb", f"--pgdata={self._data}", "--no-sync", *options)
+        self.start()
+        self.sql(f"create role app login createdb password '{self.password}'", admin=True)
+        self.sql("create database app owner app", admin=True)
+
+    def _spawn(self, *command: Any) -> subprocess.Popen[bytes]:
+        with (self.folder / "log").open("ab") as log:
+            return subprocess.Popen(command, user=_USER, cwd=self.folder, stdout=log, stderr=log)
+
+    def _wait_for(self, process: subprocess.Popen[bytes], url: str) -> None:
+        import psycopg
+
+        def serves() -> bool:
+            assert process.poll() is None, (self.folder / "log").read_text()[-2_000:]
+            try:
+                psycopg.connect(url).close()
+            except psycopg.OperationalError:
+                return False
+            return True
+
+        until(serves, "the server serves")
+
+    def _end(self, how: signal.Signals) -> None:
+        process, self._process = self._process, None
+        if process is not None:
+            process.send_signal(how)
+            process.wait()
+
+
+def _is_dead(pid: int) -> bool:
+    try:
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "Z"
+    except (FileNotFoundError, ProcessLookupError):
+        return True
+
+
+@pytest.fixture(scope="session")
+def postgres() -> Iterator[PostgresServer]:
+    """The server that all tests of a process share. They must not stop it, or change its settings."""
+    if MISSING:
+        pytest.skip(MISSING)
+    with PostgresServer() as server:
+        yield server
