@@ -52,6 +52,7 @@ __all__ = [
     "InvalidArgumentError",
     "InvariantError",
     "Job",
+    "JobCancelledError",
     "JobFailedError",
     "KeyValue",
     "Keyring",

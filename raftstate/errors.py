@@ -11,8 +11,9 @@
     │   ├── LeaseNotFoundError          there is no such lease: never granted, revoked or expired
     │   ├── NeededKeyMissingError       the key that a put needs does not exist
     │   ├── LockLostError               a lock, or a leadership, is not held any more
-    │   ├── StepFailedError             a step of a workflow has failed for good
+    │   ├── StepFailedError             a step of a workflow or job has failed for good
     │   ├── JobFailedError              a job was cancelled, or is dead and its exception can't be made again
+    │   ├── JobCancelledError           tells a job's function to undo its work and end
     │   ├── UnauthenticatedError        the cluster has users, and no valid token was given
     │   ├── PermissionDeniedError       the user lacks a right; the message names it
     │   ├── WrongClusterError           the node belongs to another cluster
@@ -94,13 +95,15 @@ class LockLostError(RaftstateError):
 
 
 class StepFailedError(RaftstateError):
-    """A step of a workflow has failed for good. Its failure was kept, as configured, and the step is not
-    repeated.
-    """
+    """A step has failed for good. Its failure was kept, as configured, and the step is not repeated."""
 
 
 class JobFailedError(RaftstateError):
     """A job has no result: it was cancelled, or it is dead and its exception can't be made again."""
+
+
+class JobCancelledError(RaftstateError):
+    """A job was cancelled with `tidy=True`. Its function gets this once, and may still run steps."""
 
 
 class WrongClusterError(RaftstateError):

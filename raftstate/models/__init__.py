@@ -31,6 +31,8 @@ from raftstate.models.queue.queue import AsyncQueue
 from raftstate.models.queue.record import Attempt
 from raftstate.models.queue.stats import QueueStats
 from raftstate.models.queue.sync import Job, Queue, Worker
+from raftstate.models.queue.waits.record import JobLink, Wait
+from raftstate.models.queue.waits.timeline import JobEvent
 from raftstate.models.queue.worker import AsyncWorker
 from raftstate.models.web_session.web_session import AsyncWebSession, WebSession
 from raftstate.models.workflow.checkpoints import Checkpoint
@@ -40,7 +42,7 @@ from raftstate.models.workflow.reports import Report
 from raftstate.models.workflow.rows import Damaged
 from raftstate.models.workflow.run import AsyncWorkflowRun
 from raftstate.models.workflow.runs import Run
-from raftstate.models.workflow.steps import Step
+from raftstate.models.workflow.steps import FailedAttempt, Step
 from raftstate.models.workflow.sync import Workflow, WorkflowRun
 from raftstate.models.workflow.workflow import AsyncWorkflow, Merged, Restored
 
@@ -74,9 +76,12 @@ __all__ = [
     "Edit",
     "Event",
     "Events",
+    "FailedAttempt",
     "FileInfo",
     "Follower",
     "Job",
+    "JobEvent",
+    "JobLink",
     "JobStatus",
     "LogLine",
     "Memory",
@@ -98,6 +103,7 @@ __all__ = [
     "Transition",
     "Undecided",
     "Update",
+    "Wait",
     "WebSession",
     "Worker",
     "Workflow",

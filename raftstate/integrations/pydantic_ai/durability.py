@@ -39,7 +39,8 @@ from raftstate.integrations._shared.retry import RetryingStore
 from raftstate.integrations.pydantic_ai.events import Waiter
 from raftstate.models import AsyncWorkflowRun
 from raftstate.models.base.claim import Claim
-from raftstate.models.workflow.run import last_step, step_depth, with_store
+from raftstate.models.base.steps.runner import last_step, step_depth
+from raftstate.models.workflow.run import with_store
 
 _counts: WeakKeyDictionary[Claim, Counter[str]] = WeakKeyDictionary()
 """For each claim, how often agents have used each name. Repeated names get a number."""

@@ -24,10 +24,11 @@ import raftstate
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError
 from raftstate.integrations._shared.clients import for_asyncio
 from raftstate.models import AsyncWorkflowRun
+from raftstate.models.base.steps.runner import Kept
 from raftstate.models.base.store import Store
 from raftstate.models.workflow.expiry import owned_workflow
 from raftstate.models.workflow.rows import CheckpointRows
-from raftstate.models.workflow.steps import Kept, decode_step, encode_step, step_key
+from raftstate.models.workflow.steps import decode_step, encode_step, step_key
 
 
 async def resolve_external_event(store: raftstate.AsyncClient, token: str, payload: object) -> None:

@@ -1,8 +1,10 @@
-"""What is stored of an exception."""
+"""Stores an exception, and makes it again in another process."""
 
 from __future__ import annotations
 
+import sys
 import traceback
+from contextlib import suppress
 from types import TracebackType
 
 import msgspec
@@ -53,3 +55,18 @@ def from_the_function(trace: TracebackType | None) -> TracebackType | None:
 
 def _storable(text: str) -> str:
     return text.encode(errors="backslashreplace").decode()
+
+
+def made_again(failure: Failure) -> Exception | None:
+    """Return a stored exception; None: this process can't make it again."""
+    # Nothing is imported, so whoever can write to a queue can't make its readers run other code.
+    kind: object = sys.modules.get(failure.module)
+    for name in failure.name.split("."):
+        kind = getattr(kind, "__dict__", {}).get(name)
+    # A coroutine can't raise StopIteration.
+    if isinstance(kind, type) and issubclass(kind, Exception) and not issubclass(kind, StopIteration):
+        with suppress(Exception):  # its constructor wants other arguments; the caller gets JobFailedError
+            error = kind(*codec.decode(failure.arguments))
+            if failure_of(error).text == failure.text:
+                return error
+    return None

@@ -1,17 +1,97 @@
-"""Adds a job or a schedule, or replaces the one that has its id."""
+"""Checks a new job or schedule and adds it, or replaces the one that has its id."""
 
 from __future__ import annotations
+
+from datetime import timedelta
+from secrets import token_hex
+from typing import cast
 
 from msgspec.structs import replace
 
 from raftstate.errors import ConflictError, DataLossError, InvalidArgumentError
+from raftstate.models.base.arguments import duration_s
 from raftstate.models.base.change import Change
 from raftstate.models.base.middleware import send
-from raftstate.models.base.records import id_component
+from raftstate.models.base.records import ID_BYTES_MAX, id_component, now_ms
+from raftstate.models.codec import codec
 from raftstate.models.queue.limits import NO_LIMITS
-from raftstate.models.queue.record import JobRecord
-from raftstate.models.queue.rows import JobRows
+from raftstate.models.queue.record import JobRecord, queued_us
+from raftstate.models.queue.rows import INLINE_BYTES_MAX, JobRows
+from raftstate.protocol.limits import check_count
 from raftstate.protocol.operations import Delete
+
+DATA_BYTES_MAX = 1_000_000
+"""A job must fit into a transaction of any store."""
+_SECONDS_MAX = 100 * 365 * 86_400
+"""Longer times count as this long."""
+_PRIORITY_MAX = 1 << 31
+_NAME_LENGTH_MAX = 50_000
+"""Of an id, a group, a key and an owner. The record has them whole, and must fit beside a result."""
+
+
+def queue_name(name: object) -> str:
+    """Return the name of a queue. Raises InvalidArgumentError."""
+    if id_component(cast(str, name), "queue", "name") != name:
+        raise InvalidArgumentError(
+            f"the queue's name has at most {ID_BYTES_MAX} bytes, got {name!r:.80}", field="name"
+        )
+    return cast(str, name)
+
+
+def check_long_name(name: str, field: str) -> None:
+    """Raise InvalidArgumentError unless this can be the id, group, key or owner of a job."""
+    id_component(name, "job", field)
+    if len(name) > _NAME_LENGTH_MAX:
+        raise InvalidArgumentError(
+            f"the job's {field} has {len(name):,} characters; the limit is {_NAME_LENGTH_MAX:,}."
+            " Use a hash of it",
+            field=field,
+        )
+
+
+def seconds(time: float | timedelta, field: str) -> float:
+    """Return a time in seconds. Raises InvalidArgumentError."""
+    return min(duration_s(time, field), _SECONDS_MAX)
+
+
+def encoded_data(data: object) -> bytes:
+    """Return the data of a job or a message as they are stored. Raises InvalidArgumentError."""
+    encoded = codec.encode(data, "data")
+    if len(encoded) > DATA_BYTES_MAX:
+        raise InvalidArgumentError(
+            f"the data take {len(encoded):,} bytes; the limit is {DATA_BYTES_MAX:,}. Write them to"
+            " store.file(), and give the job its name",
+            field="data",
+        )
+    return encoded
+
+
+def new_job(
+    data: object, id: str | None, delay: float | timedelta, priority: int, group: str | None, key: str | None
+) -> tuple[JobRecord, bytes]:
+    """Return a job and its data for the arguments of `AsyncQueue.add`. Raises InvalidArgumentError."""
+    encoded, now, delay_s = encoded_data(data), now_ms(), seconds(delay, "delay")
+    job = JobRecord(
+        token_hex(8) if id is None else id,
+        data=encoded if len(encoded) <= INLINE_BYTES_MAX else None,
+        created_ms=now,
+        queued_us=queued_us(),
+        due_ms=now + int(delay_s * 1e3) if delay_s else 0,
+        priority=check_count(priority, "priority", -_PRIORITY_MAX, _PRIORITY_MAX),
+        group=group,
+        key=key,
+    )
+    for field, name in (("id", id), ("group", group), ("key", key)):
+        if name is not None:
+            check_long_name(name, field)
+    return job, encoded
+
+
+async def restricted(rows: JobRows, job: JobRecord, timeout: float | None) -> JobRecord:
+    """Return a job as it stands in the lists that workers of earlier releases don't read."""
+    if not rows.limits_revision:
+        await rows.change_limits(lambda same: same, timeout)  # workers look for restricted jobs then
+    return replace(job, is_restricted=True)
 
 
 async def add(
@@ -29,9 +109,7 @@ async def add(
             if await rows.stored(job.id, timeout=timeout) == old:
                 raise DataLossError(f"job {job.id!r:.80} has lost its data; add it with replace=True")
         else:
-            if job.key_hash and not rows.limits_revision:
-                await rows.change_limits(lambda same: same, timeout)  # workers look for restricted jobs then
-            new = replace(job, is_restricted=bool(job.key_hash) or rows.limits != NO_LIMITS)
+            new = await restricted(rows, job, timeout) if job.key_hash or rows.limits != NO_LIMITS else job
             change = rows.same_limits + rows.put_data(new, data)
             if old is None:
                 change += await rows.prepare(None, new, timeout)

@@ -32,6 +32,8 @@ from raftstate.models.queue.pool import Calls
 from raftstate.models.queue.processes import LENGTH, Order, Request, Setup, framed
 from raftstate.models.queue.rows import JobRows
 from raftstate.models.queue.sync import Job
+from raftstate.models.queue.waits.record import Ending
+from raftstate.protocol.limits import TIMEOUT_S_DEFAULT
 from raftstate.protocol.sealed import acting_for
 
 T = TypeVar("T")
@@ -75,6 +77,9 @@ class _ParentStore(MiddlewareStore):
     def __init__(self, parent: _Parent) -> None:
         self._parent = parent
         self._middleware = self._send
+        self.encryption = None  # the parent seals and opens the rows
+        self.outside = self
+        self.timeout_s = TIMEOUT_S_DEFAULT
         self.job: AsyncJob | None = None
 
     async def get(self, key: bytes, /, **named: Any) -> Any:
@@ -172,7 +177,7 @@ def _load(setup: Setup, runner: asyncio.Runner) -> Calls:
     return calls
 
 
-def _do(order: Order, calls: Calls, parent: _Parent, runner: asyncio.Runner) -> bytes | Failure:
+def _do(order: Order, calls: Calls, parent: _Parent, runner: asyncio.Runner) -> bytes | Failure | Ending:
     store = _ParentStore(parent)
     job = store.job = parent.job = AsyncJob(
         JobRows(store, order.rules.name), order.rules, order.record, order.data
@@ -183,18 +188,27 @@ def _do(order: Order, calls: Calls, parent: _Parent, runner: asyncio.Runner) -> 
     try:
         given = job if is_async else Job(job, _run_here)
         with ForksEnd():
-            return encoded_result(_awaited(runner, calls.for_job(given, order.has_ended)))
+            result = calls.for_job(given, order.has_ended)
+            if inspect.iscoroutine(result):
+                result = _awaited(runner, _as_task_of(job, result))
+            return job._run.outcome(encoded_result(result))
     except BaseException as error:  # noqa: BLE001 - it is recorded
-        return raised(error)
+        return job._run.outcome(raised(error))
     finally:
         with parent.lock:
             parent.job = None
         flush()
 
 
+async def _as_task_of(job: AsyncJob, function: Coroutine[Any, Any, T]) -> T:
+    job._run.task = asyncio.current_task()
+    return await function
+
+
 def _run_here(coroutine: Coroutine[Any, Any, T], /) -> T:
     """Run a method of a job on a thread of the store, because the function may run a loop of its own."""
-    return _methods.submit(lambda: asyncio.run(coroutine)).result()
+    context = copy_context()
+    return _methods.submit(lambda: context.run(asyncio.run, coroutine)).result()
 
 
 def main() -> None:

@@ -1,14 +1,11 @@
-"""Stores the error of a job, and raises it again in another process."""
+"""What is stored of the end of a job's function, and the exception that others get for it."""
 
 from __future__ import annotations
-
-import sys
-from contextlib import suppress
 
 import msgspec
 
 from raftstate.errors import InvalidArgumentError, JobFailedError
-from raftstate.models.base.failures import Failure, failure_of, from_the_function
+from raftstate.models.base.failures import Failure, failure_of, from_the_function, made_again
 from raftstate.models.codec import codec
 
 RESULT_BYTES_MAX = 1_000_000
@@ -40,21 +37,7 @@ def raised(error: BaseException) -> Failure:
 
 def exception_of(failure: Failure, what: str) -> Exception:
     """Return the worker's exception if this process can make it again, and else a `JobFailedError`."""
-    error = _made_again(failure) or JobFailedError(f"{what} has failed for good: {failure.text}")
+    error = made_again(failure) or JobFailedError(f"{what} has failed for good: {failure.text}")
     if failure.traceback:
         error.add_note(f"The worker of {what} told:\n{failure.traceback.rstrip()}")
     return error
-
-
-def _made_again(failure: Failure) -> Exception | None:
-    # Nothing is imported, so whoever can write to a queue can't make its readers run other code.
-    kind: object = sys.modules.get(failure.module)
-    for name in failure.name.split("."):
-        kind = getattr(kind, "__dict__", {}).get(name)
-    # A coroutine can't raise StopIteration.
-    if isinstance(kind, type) and issubclass(kind, Exception) and not issubclass(kind, StopIteration):
-        with suppress(Exception):  # its constructor wants other arguments; the caller gets JobFailedError
-            error = kind(*codec.decode(failure.arguments))
-            if failure_of(error).text == failure.text:
-                return error
-    return None

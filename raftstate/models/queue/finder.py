@@ -38,6 +38,17 @@ _MOVED_MAX = 5_000
 """How many due jobs a worker moves before it claims some."""
 
 
+def _in_batches(changes: list[Change]) -> list[Change]:
+    """Combine changes into transactions that an etcd takes. A parked job stands in more lists than others."""
+    batches: list[Change] = []
+    for change in changes:
+        if batches and len(batches[-1].operations) + len(change.operations) <= 4 * JOBS_AT_ONCE:
+            batches[-1] += change
+        else:
+            batches.append(change)
+    return batches
+
+
 class JobFinder:
     """Finds jobs for one worker. `worker`: its id."""
 
@@ -120,8 +131,7 @@ class JobFinder:
         for _ in range(_MOVED_MAX // size):
             page = await rows.page(start, end, size)
             changes = [rows.change(job, job.made_ready()) for job in await self._jobs(list(page.kvs))]
-            batches = (changes[at : at + JOBS_AT_ONCE] for at in range(0, len(changes), JOBS_AT_ONCE))
-            done = await asyncio.gather(*(rows.commit(sum(batch, Change())) for batch in batches))
+            done = await asyncio.gather(*map(rows.commit, _in_batches(changes)))
             if not all(done):  # mostly because another worker was faster
                 await rows.repair(row.key for row in (await rows.page(start, end, size)).kvs)
             elif not page.more:

@@ -3,91 +3,90 @@
 from __future__ import annotations
 
 import asyncio
-import inspect
 from collections.abc import Callable
 from datetime import datetime
 from functools import cached_property
-from typing import Any, NamedTuple
+from typing import Any
 
 from msgspec.structs import replace
 
 from raftstate.errors import (
-    ConflictError,
     DeadlineError,
     FailedPreconditionError,
-    InvalidArgumentError,
     JobFailedError,
     OutOfRangeError,
 )
-from raftstate.models.base.arguments import check_seconds
+from raftstate.models.base.arguments import check_seconds, check_whole
 from raftstate.models.base.change import Change
 from raftstate.models.base.filters import time_of
 from raftstate.models.base.follow import AsyncFollower
-from raftstate.models.base.records import id_component, now_ms
+from raftstate.models.base.records import now_ms
 from raftstate.models.base.scan import scan
 from raftstate.models.codec import codec
+from raftstate.models.queue.adding import encoded_data
 from raftstate.models.queue.failures import exception_of
 from raftstate.models.queue.follow import follow
-from raftstate.models.queue.log import LogLine, encode_line, line_of
-from raftstate.models.queue.record import ENDED, Attempt, JobRecord, Status, queued_us
+from raftstate.models.queue.log import LogLine, line_of
+from raftstate.models.queue.record import ENDED, Attempt, JobRecord, Rules, Status, queued_us
 from raftstate.models.queue.rows import JobRows
-from raftstate.protocol.operations import Put
+from raftstate.models.queue.waits import cancelling, inbox
+from raftstate.models.queue.waits.calls import WorkerCalls
+from raftstate.models.queue.waits.keys import below, check_name
+from raftstate.models.queue.waits.parents import link_in
+from raftstate.models.queue.waits.record import NEVER_MS, JobLink, Wait
+from raftstate.models.queue.waits.timeline import JobEvent, timeline
+from raftstate.protocol.limits import check_flag
+from raftstate.protocol.operations import Delete
 
 
-class Rules(NamedTuple):
-    """How a queue treats its jobs; see `AsyncClient.queue`."""
-
-    name: str
-    retries: int
-    wait_s: float
-    timeout_s: float | None
-    keep_s: float
-    keep_dead_s: float
-
-
-class AsyncJob:
+class AsyncJob(WorkerCalls):
     """A job. Its attributes are as of the moment when it was read; see `refresh`.
 
-    Only the worker that runs it may call `log`, `progress` and `step`. They raise `ConflictError` once the
-    job has been taken from that worker.
+    Only the worker that runs it may call `log`, `progress`, `step`, `sleep`, `receive`, `start`, `join` and
+    `again`. They raise `ConflictError` once the job has been taken from that worker.
     """
 
     def __init__(self, rows: JobRows, rules: Rules, record: JobRecord, data: bytes) -> None:
-        self._rows = rows
-        self._rules = rules
-        self._record = record
-        self._data = data
-        self._lines = 0
-        self._steps: set[str] = set()
+        super().__init__(rows, rules, record, data)
         self.id = record.id
         self.new = False
         """Whether the `add` that returned this has added it. False: there was a job with this id already."""
-        self.token = 0
-        """For its worker: a number that grows with each try. Pass it to other systems that the job writes to.
-        """
-        self._is_stopped = False
-        self._knows_of_stop = False
-        """Whether its function may have ended early, because it has seen `is_stopped`."""
 
     def __repr__(self) -> str:
         return f"<{self._what}: {self.status}>"
 
     @property
     def _what(self) -> str:
-        return f"job {self.id!r:.80} of queue {self._rules.name!r:.80}"
+        return self._run.what
+
+    @property
+    def queue(self) -> str:
+        """The name of its queue."""
+        return self._rules.name
+
+    @property
+    def token(self) -> int:
+        """For its worker: a number that grows with each try. Pass it to other systems that the job writes
+        to.
+        """
+        return self._run.token
+
+    @token.setter
+    def token(self, value: int) -> None:
+        self._run.token = value
 
     @property
     def is_stopped(self) -> bool:
         """For its worker: whether the job was cancelled, has taken too long, or went back to the queue. A
         function on a thread can't be interrupted, so a long one should look at this now and then.
         """
-        is_stopped = self._is_stopped
-        self._knows_of_stop |= is_stopped
+        is_stopped = self._run.is_stopped
+        self._run.knows_of_stop |= is_stopped
         return is_stopped
 
     @is_stopped.setter
     def is_stopped(self, value: bool) -> None:
-        self._is_stopped = value
+        self._run.is_stopped = value
 
     @cached_property
     def data(self) -> Any:
@@ -101,7 +100,7 @@ class AsyncJob:
 
     @property
     def tries(self) -> int:
-        """How often it has begun."""
+        """How often it has begun since its last wait."""
         return self._record.tries
 
     @property
@@ -152,9 +151,20 @@ class AsyncJob:
 
     @property
     def due_at(self) -> datetime | None:
-        """It does not begin before this time; None: it has no delay."""
+        """It does not begin before this time; None: it has no delay, or waits without a timeout."""
         due_ms = self._record.due_ms or self._record.was_due_ms
-        return time_of(due_ms) if due_ms else None
+        return time_of(due_ms) if 0 < due_ms < NEVER_MS else None
+
+    @property
+    def waiting_for(self) -> tuple[Wait, ...]:
+        """What its function waits for, and until when: one `Wait`, or several if its tasks wait at once."""
+        return tuple(each.shown() for each in self._record.waits)
+
+    @property
+    def parent(self) -> JobLink | None:
+        """The job that has started this one; None: `add` has."""
+        parent = self._record.parent
+        return None if parent is None else JobLink(parent.queue, parent.id, parent.name)
 
     @property
     def started_at(self) -> datetime | None:
@@ -225,6 +235,8 @@ class AsyncJob:
             if not limit.expired():
                 raise  # the store's
             hint = "; does a worker run?" if self.status == "waiting" and not self.tries else ""
+            if waits := self._record.waits:
+                hint = f" for {waits[0].name!r:.80}"
             raise DeadlineError(f"{self._what} has not ended in time: it is {self.status}{hint}") from None
         return None
 
@@ -235,16 +247,44 @@ class AsyncJob:
             raise exception_of(record.failure, self._what)
         raise JobFailedError(f"{self._what} was cancelled")
 
-    async def cancel(self, *, timeout: float | None = None) -> bool:
-        """End a job that waits or runs, or a schedule. Its worker stops it. Return False if it had ended."""
-        return await self._cancel(lambda job: job.status not in ENDED, timeout)
+    async def send(
+        self, topic: str, data: object = None, *, id: str | None = None, timeout: float | None = None
+    ) -> bool:
+        """Store a message for the job's `receive`, and wake the job if it waits for it.
 
-    async def _cancel(self, is_meant: Callable[[JobRecord], bool], timeout: float | None) -> bool:
+        Args:
+            topic: what `receive` names.
+            data: plain data of up to 1 MB.
+            id: the job takes one message with this id. So you can repeat the call after any error.
+            timeout: seconds for each request to the store.
+
+        Returns:
+            False if a message with this id was sent before.
+
+        Raises:
+            FailedPreconditionError: the job has ended.
+            OutOfRangeError: it was deleted, or has expired.
+        """
+        check_name(topic, "message", "topic")
+        return await inbox.send(self._rows, self._record, topic, encoded_data(data), id, timeout)
+
+    async def cancel(self, *, tidy: bool = False, timeout: float | None = None) -> bool:
+        """End a job that waits or runs, with all jobs below it, or a schedule. Return False if it had ended.
+
+        Args:
+            tidy: let the functions undo their work. Each gets `JobCancelledError` once, at its next new step
+                or wait, and may run further ones. Otherwise their workers stop them.
+            timeout: seconds for each request to the store.
+        """
+        check_flag(tidy, "tidy")
+        return await self._cancel(lambda job: job.status not in ENDED, timeout, tidy)
+
+    async def _cancel(self, is_meant: Callable[[JobRecord], bool], timeout: float | None, tidy: bool) -> bool:
         while is_meant(job := await self._read(timeout)):
-            noted = job.noted("cancelled") if job.status == "running" else job
-            cancelled = noted.ended("cancelled", self._rules.keep_s)
-            if await self._rows.move(job, cancelled, self._rows.taken_from_worker(job), timeout):
-                self._record = cancelled
+            if (
+                after := await cancelling.cancel(self._rows, job, tidy, self._rules.keep_s, timeout)
+            ) is not None:
+                self._record = after
                 return True
         return False
 
@@ -261,16 +301,22 @@ class AsyncJob:
             again = replace(job, status="waiting", queued_us=queued_us(), tries=0, result=b"", failure=None)
             again = replace(again, due_ms=0, was_due_ms=0, started_ms=0, ended_ms=0, until_ms=0)
             again = replace(again, attempts=job.history, excused=0)
-            if await self._rows.move(job, again, None, timeout):
+            keys = self._rows.keys_of(job)
+            # A job that died while it undid its work goes on with that.
+            marks = () if job.status == "dead" else (Delete(keys.tidy), Delete(keys.of_run("step cancelled")))
+            if await self._rows.move(job, again, Change((), marks), timeout):
                 self._record = again
                 return True
         return False
 
     async def wake(self, *, timeout: float | None = None) -> bool:
-        """End the delay of a job, or its wait for a retry. Return False if it has none."""
-        while (job := await self._read(timeout)).status == "waiting" and job.due_ms > now_ms():
-            ready = job.made_ready()
-            if await self._rows.move(job, ready, None, timeout):
+        """End a job's delay, its sleep, the timeout of its wait, or its wait for a retry. Return False if it
+        has none.
+        """
+        while (job := await self._read(timeout)).status == "waiting" and now_ms() < job.due_ms < NEVER_MS:
+            ready, first = job.made_ready(), min(job.waits, key=lambda each: each.until_ms, default=None)
+            beside = None if first is None else inbox.end_of(self._rows, job, first, None)
+            if await self._rows.move(job, ready, beside, timeout):
                 self._record = ready
                 return True
         return False
@@ -278,6 +324,25 @@ class AsyncJob:
     async def attempts(self, *, timeout: float | None = None) -> list[Attempt]:
         """Return its last 20 tries with their workers, times and errors, the oldest first."""
         return list((await self._read(timeout)).history)
+
+    async def timeline(
+        self, *, after: str | None = None, limit: int = 100, timeout: float | None = None
+    ) -> list[JobEvent]:
+        """Return its tries, steps, failed attempts, waits and children since its last `again`, oldest first.
+
+        Args:
+            after: the id of the last event that you have; None: from the beginning.
+            limit: how many to return at most. An empty list is the end.
+            timeout: seconds for each request to the store.
+        """
+        check_whole(limit, "limit", 1)
+        return await timeline(self._rows, await self._read(timeout), after, limit, timeout)
+
+    async def children(self, *, timeout: float | None = None) -> list[JobLink]:
+        """Return the jobs that it has started, in that order."""
+        span = below(self._rows.keys_of(await self._read(timeout)).of_run("step child"))
+        rows = [row async for row in scan(self._rows.store, *span, timeout=timeout)]
+        return [link_in(row) for row in sorted(rows, key=lambda row: row.create_revision)]
 
     async def delete(self, *, timeout: float | None = None) -> None:
         """Delete the job with all that belongs to it, whatever its status. Its id is free again."""
@@ -306,74 +371,3 @@ class AsyncJob:
         """Return what a worker has last given to `progress`; None: nothing."""
         row = await self._rows.store.get(self._rows.key_in(self.id, "progress"), timeout=timeout)
         return None if row is None else codec.decode(row.value)
-
-    # ---- for its worker
-
-    async def log(self, message: str, *, level: str = "info", type: str = "") -> None:
-        """Add a line to the job's log. `level` and `type` are yours to choose."""
-        self._lines += 1
-        line = encode_line(message, level, type, self.tries)
-        await self._write(self._rows.key_in(self.id, "log", self.token, self._lines), line)
-
-    async def progress(self, value: object) -> None:
-        """Store how far the job has come: plain data, such as 0.4. See `last_progress`."""
-        await self._write(self._rows.key_in(self.id, "progress"), codec.encode(value, "value"))
-
-    async def step(self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Call a function once for this job, and return its result. Later tries get the stored result.
-
-        If the worker dies before the result is stored, the next try calls the function again.
-
-        Args:
-            name: the step's name. A try may use it once.
-            function: a coroutine function or a plain one. It must return plain data.
-            args: its arguments.
-            kwargs: its keyword arguments.
-        """
-        if kept := await self.begin_step(name):
-            return kept[0]
-        try:
-            result = function(*args, **kwargs)
-            return await self.end_step(name, await result if inspect.isawaitable(result) else result)
-        except BaseException:
-            self.forget_step(name)
-            raise
-
-    async def begin_step(self, name: str) -> list[Any]:
-        """Return a list with the stored result of a step; empty: it is still to be done."""
-        self._require_worker()
-        key = self._step_key(name)
-        if name in self._steps:
-            raise InvalidArgumentError(
-                f"step {name!r:.80} was used before in this try; give each step a name of its own",
-                field="name",
-            )
-        self._steps.add(name)
-        row = await self._rows.store.get(key)
-        return [] if row is None else [codec.decode(row.value)]
-
-    async def end_step(self, name: str, result: object) -> Any:
-        """Store the result of a step, and return it as later tries get it."""
-        encoded = codec.encode(result, "result")
-        await self._write(self._step_key(name), encoded)
-        return codec.decode(encoded)
-
-    def forget_step(self, name: str) -> None:
-        """Let this try use the name of a step again, because the step has failed."""
-        self._steps.discard(name)
-
-    def _step_key(self, name: str) -> bytes:
-        return self._rows.key_in(self.id, "step", id_component(name, "step", "name"))
-
-    async def _write(self, key: bytes, value: bytes) -> None:
-        self._require_worker()
-        held = self._rows.unmoved(replace(self._record, revision=self.token))
-        if not await self._rows.commit(Change((held,), (Put(key, value, owner=self._record.sealed_for),))):
-            self.is_stopped = True
-            self._require_worker()
-
-    def _require_worker(self) -> None:
-        if not self.token:
-            raise FailedPreconditionError(f"only the worker that runs {self._what} can write to it")
-        if self.is_stopped:
-            raise ConflictError(f"{self._what} is no longer with this worker; nothing was written")

@@ -13,9 +13,8 @@ from msgspec.structs import replace
 
 from raftstate.models.base.failures import Failure
 from raftstate.models.base.records import now_ms
-from raftstate.models.queue.job import Rules
 from raftstate.models.queue.limits import QueueLimits, is_counted
-from raftstate.models.queue.record import JobRecord
+from raftstate.models.queue.record import JobRecord, Rules, queued_us
 from raftstate.models.queue.rows import log
 
 _PAUSE_S_MAX = 3_600.0
@@ -44,6 +43,17 @@ def after(rules: Rules, job: JobRecord, outcome: bytes | Failure) -> JobRecord:
     # Jobs that have failed together should not all come back together.
     due_ms = now_ms() + int(pause_s * random.uniform(1_000, 1_250)) if pause_s else 0
     return replace(job, status="waiting", worker=0, due_ms=due_ms, was_due_ms=0)
+
+
+def with_retries_back(job: JobRecord) -> JobRecord:
+    """Return a running job whose try has completed a wait. Old failures must not add up over a long life."""
+    return replace(job, tries=1, excused=0)
+
+
+def suspended(job: JobRecord) -> JobRecord:
+    """Return a job as it may run again after a wait or `again`, with all its tries."""
+    job = replace(job, status="waiting", worker=0, slot=0, key_slot=0, tries=0, excused=0, failure=None)
+    return replace(job, due_ms=0, was_due_ms=0, queued_us=queued_us())
 
 
 def lost(rules: Rules, job: JobRecord) -> JobRecord:

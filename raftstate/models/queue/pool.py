@@ -19,6 +19,7 @@ from raftstate.models.queue.failures import encoded_result, raised
 from raftstate.models.queue.forks import ForksEnd
 from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.rows import log
+from raftstate.models.queue.waits.record import Ending
 from raftstate.protocol.sealed import acting_for
 
 STOP_S = 5.0
@@ -76,8 +77,10 @@ class Pool(ABC):
         """Wait for a child process that starts. That time must not count against the timeout of a call."""
 
     @abstractmethod
-    async def call(self, job: AsyncJob, late: Late | None, *, has_ended: bool = False) -> bytes | Failure:
-        """Return the encoded result of `Calls.for_job`, or why there is none."""
+    async def call(
+        self, job: AsyncJob, late: Late | None, *, has_ended: bool = False
+    ) -> bytes | Failure | Ending:
+        """Return the encoded result of `Calls.for_job`, or why there is none. See `JobRun.outcome`."""
 
     @abstractmethod
     async def _stop(self) -> None: ...
@@ -150,6 +153,7 @@ class TaskPool(Pool):
     async def call(self, job: AsyncJob, late: Late | None, *, has_ended: bool = False) -> bytes | Failure:
         """See `Pool.call`."""
         acting_for.set(job._record.sealed_for)
+        job._run.task = asyncio.current_task()
         try:
             with ForksEnd():
                 return encoded_result(await _awaited(self._calls.for_job(job, has_ended)))

@@ -4,8 +4,8 @@ The parent holds the lease and the claims, so no job can cost the lease. Each ch
 a process group of its own: Ctrl-C reaches only the parent, and a kill also ends what the job has started.
 
 Parent and child send each other pickles over a socket. The parent sends the `Setup`, and then one `Order` at
-a time. The child answers each with bytes or a `Failure`. Before that, it may send a `Request` and wait for
-its answer: so `job.log` and `job.step` need no connection of their own.
+a time. The child answers each with bytes, a `Failure` or an `Ending`. Before that, it may send a `Request`
+and wait for its answer: so `job.log` and `job.step` need no connection of their own.
 """
 
 from __future__ import annotations
@@ -27,10 +27,11 @@ from raftstate.errors import FailedPreconditionError, InvalidArgumentError, Raft
 from raftstate.models.base.failures import Failure
 from raftstate.models.base.middleware import send
 from raftstate.models.base.store import Store
-from raftstate.models.queue.job import AsyncJob, Rules
+from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.pool import STOP_S, Calls, Late, Pool, cannot_start
-from raftstate.models.queue.record import JobRecord
+from raftstate.models.queue.record import JobRecord, Rules
 from raftstate.models.queue.rows import log
+from raftstate.models.queue.waits.record import Ending
 
 LENGTH = struct.Struct("!I")
 """Stands before each pickle."""
@@ -116,7 +117,7 @@ class _Child:
         leave_to_parent(self._lifeline)
         self.calls = 0
         self.is_gone = False
-        self.outcome: asyncio.Future[bytes | Failure] = asyncio.get_running_loop().create_future()
+        self.outcome: asyncio.Future[bytes | Failure | Ending] = asyncio.get_running_loop().create_future()
         """That of its start, and then of its present order."""
         self.store: Store | None = None
 
@@ -260,7 +261,9 @@ class ProcessPool(Pool):
             self._changed.set()
             self.on_change()
 
-    async def call(self, job: AsyncJob, late: Late | None, *, has_ended: bool = False) -> bytes | Failure:
+    async def call(
+        self, job: AsyncJob, late: Late | None, *, has_ended: bool = False
+    ) -> bytes | Failure | Ending:
         """See `Pool.call`."""
         await self.ready()
         child = self._idle.pop()

@@ -11,7 +11,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, nullcontext
 from datetime import datetime, timedelta
 from functools import partial
-from secrets import token_hex
 from typing import Any, get_args
 from weakref import WeakValueDictionary
 
@@ -20,20 +19,30 @@ from msgspec import structs
 from raftstate.errors import InvalidArgumentError, OutOfRangeError
 from raftstate.models.base.arguments import check_seconds, check_whole
 from raftstate.models.base.filters import Selection
-from raftstate.models.base.records import ID_BYTES_MAX, id_component, now_ms
+from raftstate.models.base.records import ListRow, id_component, now_ms
 from raftstate.models.base.store import Store
 from raftstate.models.base.tuples import pack, prefix_range, unpack
-from raftstate.models.codec import codec
 from raftstate.models.queue import adding
+from raftstate.models.queue.adding import check_long_name, seconds
 from raftstate.models.queue.cron import doubt_about, next_ms
-from raftstate.models.queue.job import AsyncJob, Rules
+from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.limits import QueueLimits
 from raftstate.models.queue.pool import Calls, Pool, TaskPool
 from raftstate.models.queue.processes import ProcessPool
-from raftstate.models.queue.record import ENDED, JobRecord, Status, owner_hashes, queued_us, with_owner
-from raftstate.models.queue.rows import INLINE_BYTES_MAX, JobRows, Listed, log
+from raftstate.models.queue.record import (
+    ENDED,
+    JobRecord,
+    Rules,
+    Status,
+    lists_of,
+    owner_hashes,
+    with_owner,
+)
+from raftstate.models.queue.rows import JobRows, Listed, log
 from raftstate.models.queue.runner import JobRunner
 from raftstate.models.queue.stats import QueueStats, stats_of
+from raftstate.models.queue.waits.cancelling import finish_cancels
+from raftstate.models.queue.waits.record import WaitingFor
 from raftstate.models.queue.worker import AsyncWorker
 from raftstate.protocol.limits import check_count, check_flag
 
@@ -44,13 +53,7 @@ TTL_S = 10.0
 """How long the jobs of a dead worker wait for it."""
 GRACE_S = 5.0
 """How long jobs may still run when their worker ends. Docker kills a container 10 s after SIGTERM."""
-DATA_BYTES_MAX = 1_000_000
-"""A job must fit into a transaction of any store."""
-_SECONDS_MAX = 100 * 365 * 86_400
-"""Longer times count as this long."""
-_PRIORITY_MAX = _COUNT_MAX = 1 << 31
-_NAME_LENGTH_MAX = 50_000
-"""Of an id, a group, a key and an owner. The record has them whole, and must fit beside a result."""
+_COUNT_MAX = 1 << 31
 _CHANGED_AT_ONCE = 100
 
 
@@ -67,7 +70,12 @@ async def queues(store: Store, timeout: float | None = None) -> AsyncIterator[st
 
 async def clear_queues(store: Store, timeout: float | None) -> int:
     """Delete the expired jobs of all queues, and return how many."""
-    return sum([await JobRows(store, name).clear(timeout) async for name in queues(store, timeout)])
+    count = 0
+    async for name in queues(store, timeout):
+        rows = JobRows(store, name)
+        await finish_cancels(rows, timeout)
+        count += await rows.clear(timeout)
+    return count
 
 
 class AsyncQueue:
@@ -89,20 +97,17 @@ class AsyncQueue:
         rate_per_key: Rate | None = None,
         fair: bool | None = None,
     ) -> None:
-        if id_component(name, "queue", "name") != name:
-            raise InvalidArgumentError(
-                f"the queue's name has at most {ID_BYTES_MAX} bytes, got {name!r:.80}", field="name"
-            )
+        adding.queue_name(name)
         check_whole(retries, "retries", 0)
-        limit_s = None if timeout is None else _seconds(timeout, "timeout")
+        limit_s = None if timeout is None else seconds(timeout, "timeout")
         self.name = name
         self._rules = Rules(
             name,
             retries,
-            _seconds(wait, "wait"),
+            seconds(wait, "wait"),
             limit_s,
-            _seconds(keep, "keep"),
-            _seconds(keep_dead, "keep_dead"),
+            seconds(keep, "keep"),
+            seconds(keep_dead, "keep_dead"),
         )
         self._rows = JobRows(store, name)
         self._unstored = _given_limits(limit, rate, limit_per_key, rate_per_key, fair)
@@ -154,37 +159,19 @@ class AsyncQueue:
             ConflictError: a schedule's id belongs to a job that has not ended, or `replace` would move such a
                 job to another group.
         """
-        encoded = codec.encode(data, "data")
-        if len(encoded) > DATA_BYTES_MAX:
-            raise InvalidArgumentError(
-                f"the data take {len(encoded):,} bytes; the limit is {DATA_BYTES_MAX:,}. Write them to"
-                " store.file(), and give the job its name",
-                field="data",
-            )
-        now, delay_s = now_ms(), _seconds(delay, "delay")
-        job = JobRecord(
-            token_hex(8) if id is None else id,
-            data=encoded if len(encoded) <= INLINE_BYTES_MAX else None,
-            created_ms=now,
-            queued_us=queued_us(),
-            due_ms=now + int(delay_s * 1e3) if delay_s else 0,
-            priority=check_count(priority, "priority", -_PRIORITY_MAX, _PRIORITY_MAX),
-            group=group,
-            key=key,
-        )
-        for field, name in (("id", id), ("group", group), ("key", key), ("owner", owner)):
-            if name is not None:
-                _check_name(name, field)
+        job, encoded = adding.new_job(data, id, delay, priority, group, key)
+        if owner is not None:
+            check_long_name(owner, "owner")
         check_flag(replace, "replace")
         if replace and id is None:
             raise InvalidArgumentError("`replace` needs the id of the job that it replaces", field="replace")
         if cron is not None:
-            if id is None or delay_s:
+            if id is None or job.due_ms:
                 raise InvalidArgumentError("a job with `cron` needs an id, and no delay", field="cron")
             job = structs.replace(
-                job, status="scheduled", cron=cron, zone=zone, due_ms=next_ms(cron, zone, now)
+                job, status="scheduled", cron=cron, zone=zone, due_ms=next_ms(cron, zone, job.created_ms)
             )
-            if doubt := doubt_about(cron, zone, now):
+            if doubt := doubt_about(cron, zone, job.created_ms):
                 log.warning("queue %r: schedule %.200r: %s", self.name, id, doubt)
         turn: AbstractAsyncContextManager[object] = nullcontext()
         if group is not None:
@@ -215,6 +202,8 @@ class AsyncQueue:
         since: datetime | None = None,
         until: datetime | None = None,
         newest_first: bool = False,
+        waiting_for: WaitingFor | None = None,
+        topic: str | None = None,
         timeout: float | None = None,
     ) -> AsyncIterator[AsyncJob]:
         """Return the jobs, as an async iterator. It reads a hundred at a time.
@@ -226,28 +215,41 @@ class AsyncQueue:
             owner: only this owner's jobs, the oldest first.
             since, until: only those that were added from `since` on, and before `until`.
             newest_first: sort them by that time. This reads all of them first.
+            waiting_for: only jobs whose function waits in a "sleep", for a "message" or for its "children", or
+                asks a "question"; the oldest first.
+            topic: only jobs that wait for a message of this topic, the oldest first.
             timeout: seconds for each request to the store.
         """
         if status is not None:
             _check_status(status, get_args(Listed))
         if owner is not None:
-            _check_name(owner, "owner")
-        found = self._jobs(status, owner, timeout)
+            check_long_name(owner, "owner")
+        if waiting_for is not None:
+            _check_status(waiting_for, get_args(WaitingFor), "waiting_for")
+        parked: list[ListRow] = (
+            [] if topic is None else [("parked on", id_component(topic, "message", "topic"))]
+        )
+        parked += [] if waiting_for is None else [("parked", waiting_for)]
+        found = self._jobs(status, owner, parked, timeout)
         return Selection.of(since, until, newest_first).among((job, job.created_at) async for job in found)
 
     async def _jobs(
-        self, status: Listed | None, owner: str | None, timeout: float | None
+        self, status: Listed | None, owner: str | None, parked: list[ListRow], timeout: float | None
     ) -> AsyncIterator[AsyncJob]:
+        """`parked`: the lists of waits in which the jobs must stand."""
         rows = self._rows
-        if owner is None:
+        if owner is not None:
+            spans = [rows.span("owner", each) for each in await owner_hashes(rows.store, owner, timeout)]
+        elif parked:
+            spans = [rows.span(*parked[0])]
+        else:
             spans = [
                 span for each in ([status] if status else get_args(Status)) for span in rows.spans_of(each)
             ]
-        else:
-            spans = [rows.span("owner", each) for each in await owner_hashes(rows.store, owner, timeout)]
         for span in spans:
             async for record in rows.listed(*span, timeout=timeout):
-                if _fits(status, owner, record) and (job := await self._opened(record, timeout)):
+                waits_so = all((*each, record.created_ms) in lists_of(record) for each in parked)
+                if waits_so and _fits(status, owner, record) and (job := await self._opened(record, timeout)):
                     yield job
 
     async def retry_all(
@@ -268,19 +270,27 @@ class AsyncQueue:
         return await _change_all(jobs, lambda job: job._retry(partial(_fits, status, owner), timeout))
 
     async def cancel_all(
-        self, *, status: Listed = "waiting", owner: str | None = None, timeout: float | None = None
+        self,
+        *,
+        status: Listed = "waiting",
+        owner: str | None = None,
+        tidy: bool = False,
+        timeout: float | None = None,
     ) -> int:
         """Cancel all jobs of a status, and return how many; see `AsyncJob.cancel`.
 
         Args:
             status: "waiting", "delayed", "running" or "scheduled".
             owner: only this owner's jobs.
+            tidy: let their functions undo their work.
             timeout: seconds for each request to the store.
         """
         _check_status(status, ("waiting", "delayed", "running", "scheduled"))
         jobs = [job async for job in self.jobs(status=status, owner=owner, timeout=timeout)]
         # The last come first, or each cancel would let the next job of its group begin.
-        return await _change_all(jobs[::-1], lambda job: job._cancel(partial(_fits, status, owner), timeout))
+        return await _change_all(
+            jobs[::-1], lambda job: job._cancel(partial(_fits, status, owner), timeout, tidy)
+        )
 
     async def stats(self, *, timeout: float | None = None) -> QueueStats:
         """Return how many jobs there are of each status, and how long they wait and take."""
@@ -376,7 +386,8 @@ class AsyncQueue:
             renew_after: replace a child process after so many jobs.
             ttl: if this process dies, its jobs begin again elsewhere after so many seconds; at least 1.
             grace: how many seconds jobs may still run when the work ends. The rest goes back to the queue.
-            until_empty: return when no job waits or runs, delayed ones included.
+            until_empty: return when no job waits or runs, delayed ones included. A job that waits
+                for a message or for children counts only if it has a timeout.
             on_start: is called in each thread or child process before its first job; for tasks, once.
             on_stop: is called there when it ends in order.
             on_end: is called with a job after this worker has recorded it as done or dead.
@@ -442,20 +453,10 @@ async def _change_all(jobs: list[AsyncJob], change: Callable[[AsyncJob], Awaitab
     return count + sum([await changed(job) for job in jobs if job.group is not None])
 
 
-def _check_status(status: str, known: tuple[str, ...]) -> None:
+def _check_status(status: str, known: tuple[str, ...], field: str = "status") -> None:
     if status not in known:
         raise InvalidArgumentError(
-            f"status must be one of {', '.join(known)}, got {status!r:.80}", field="status"
-        )
-
-
-def _check_name(name: str, field: str) -> None:
-    id_component(name, "job", field)
-    if len(name) > _NAME_LENGTH_MAX:
-        raise InvalidArgumentError(
-            f"the job's {field} has {len(name):,} characters; the limit is {_NAME_LENGTH_MAX:,}."
-            " Use a hash of it",
-            field=field,
+            f"{field} must be one of {', '.join(known)}, got {status!r:.80}", field=field
         )
 
 
@@ -473,19 +474,13 @@ def _given_limits(
             given[field] = check_count(number, field, 1, _COUNT_MAX)
     for field, pair in (("rate", rate), ("rate_per_key", rate_per_key)):
         if pair is not None:
-            if not isinstance(pair, tuple | list) or len(pair) != 2 or not _seconds(pair[1], field):
+            if not isinstance(pair, tuple | list) or len(pair) != 2 or not seconds(pair[1], field):
                 raise InvalidArgumentError(
                     f"{field} must be a count and a period above 0, such as (100, 60); got {pair!r:.80}",
                     field=field,
                 )
-            given[field] = check_count(pair[0], field, 1, _COUNT_MAX), float(_seconds(pair[1], field))
+            given[field] = check_count(pair[0], field, 1, _COUNT_MAX), float(seconds(pair[1], field))
     if fair is not None:
         check_flag(fair, "fair")
         given["fair"] = fair
     return given
-
-
-def _seconds(time: float | timedelta, field: str) -> float:
-    seconds = time.total_seconds() if isinstance(time, timedelta) else time
-    check_seconds(seconds, field)
-    return min(seconds, _SECONDS_MAX)

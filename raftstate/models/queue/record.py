@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import time
 from datetime import datetime
-from typing import Literal
+from typing import Literal, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -16,6 +16,7 @@ from raftstate.models.base.filters import time_of
 from raftstate.models.base.records import ListRow, Record, id_component, now_ms
 from raftstate.models.base.store import Store, is_moving, load_keys
 from raftstate.models.base.tuples import Element, pack
+from raftstate.models.queue.waits.record import Parent, WaitRecord
 from raftstate.protocol.sealed import Owner
 
 Status = Literal["scheduled", "waiting", "running", "done", "dead", "cancelled"]
@@ -26,6 +27,17 @@ WHOLE_QUEUE = b""
 """Stands where the hash of a key would, in the rows that count for the whole queue."""
 _ATTEMPTS_KEPT, _ATTEMPT_ERROR_MAX = 20, 300
 """The history is a part of the record, which is written again at each step."""
+
+
+class Rules(NamedTuple):
+    """How a queue treats its jobs; see `AsyncClient.queue`."""
+
+    name: str
+    retries: int
+    wait_s: float
+    timeout_s: float | None
+    keep_s: float
+    keep_dead_s: float
 
 
 class Attempt(msgspec.Struct, frozen=True):
@@ -89,6 +101,11 @@ class JobRecord(Record, frozen=True, omit_defaults=True):
     """Its place within the queue's `limit` while it runs, from 1."""
     key_slot: int = 0
     """The same within `limit_per_key`."""
+    waits: tuple[WaitRecord, ...] = ()
+    """What it waits for while it is parked."""
+    parent: Parent | None = None
+    generation: int = 0
+    """How often it has called `again`."""
 
     @property
     def is_under_way(self) -> bool:
@@ -132,12 +149,13 @@ class JobRecord(Record, frozen=True, omit_defaults=True):
     def ended(self, status: Status, keep_s: float) -> JobRecord:
         """Return the job as it ends now."""
         now = now_ms()
-        return replace(self, status=status, worker=0, turn=0, ended_ms=now, until_ms=now + int(keep_s * 1e3))
+        until_ms = now + int(keep_s * 1e3)
+        return replace(self, status=status, worker=0, turn=0, waits=(), ended_ms=now, until_ms=until_ms)
 
     def made_ready(self) -> JobRecord:
         """Return a delayed job as it joins those that may run. A retry keeps its place among them."""
         queued = self.queued_us if self.tries else min(self.due_ms, now_ms()) * 1_000
-        return replace(self, due_ms=0, was_due_ms=min(self.due_ms, now_ms()), queued_us=queued)
+        return replace(self, due_ms=0, was_due_ms=min(self.due_ms, now_ms()), queued_us=queued, waits=())
 
 
 def lists_of(job: JobRecord) -> tuple[ListRow, ...]:
@@ -155,11 +173,22 @@ def lists_of(job: JobRecord) -> tuple[ListRow, ...]:
     elif job.turn and job.group is not None:
         rows = (("waiting turn", group_component(job.group), job.turn),)
     elif job.due_ms:
-        rows = ((waiting, "later", job.due_ms),)
+        rows = ((waiting, "later", job.due_ms), *_lists_of_waits(job))
     else:
         rows = ((waiting, "now", -job.priority, job.queued_us),)
         rows += (("restricted by key", job.key_hash, *rows[0][2:]),) if job.is_restricted else ()
     return (*rows, ("owner", job.owner_hash, job.created_ms)) if job.owner_hash else rows
+
+
+def _lists_of_waits(job: JobRecord) -> list[ListRow]:
+    rows: list[ListRow] = []
+    for each in job.waits:
+        rows.append(("parked", each.kind, job.created_ms))
+        if each.question:
+            rows.append(("parked", "question", job.created_ms))
+        if each.topic is not None:
+            rows.append(("parked on", id_component(each.topic, "message", "topic"), job.created_ms))
+    return list(dict.fromkeys(rows))
 
 
 def group_component(group: str) -> Element:

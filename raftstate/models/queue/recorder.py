@@ -5,12 +5,15 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from raftstate.errors import DataLossError, InvalidArgumentError
+from raftstate.models.base.change import Change
 from raftstate.models.base.failures import Failure
-from raftstate.models.queue import outcomes
-from raftstate.models.queue.job import AsyncJob, Rules
+from raftstate.models.queue import adding, outcomes
+from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.pool import Pool
-from raftstate.models.queue.record import ENDED, JobRecord
-from raftstate.models.queue.rows import JobRows, log
+from raftstate.models.queue.record import ENDED, JobRecord, Rules
+from raftstate.models.queue.rows import INLINE_BYTES_MAX, JobRows, log
+from raftstate.models.queue.waits.record import Again, Ending, Tidied
+from raftstate.protocol.operations import Delete
 
 
 class Recorder:
@@ -20,6 +23,32 @@ class Recorder:
         self._rows = rows
         self._rules = rules
         self._pool = pool
+
+    async def as_counted(self, job: JobRecord) -> JobRecord:
+        """Return a job whose try has failed or was lost, with the tries that count against it."""
+        if job.tries > 1:
+            key = self._rows.keys_of(job).of_run("step waited")
+            found = await self._rows.store.range(key, key + b"\x00", limit=1, keys_only=True, skip_count=True)
+            if any(row.mod_revision > job.revision for row in found.kvs):
+                return outcomes.with_retries_back(job)
+        return job
+
+    async def record_ending(self, job: JobRecord, ending: Ending, data: bytes) -> None:
+        """Park a job, let it begin anew, or end it as cancelled; unless it was taken from this worker."""
+        rows = self._rows
+        if isinstance(ending, Tidied):
+            await self.record(job, job.noted("cancelled").ended("cancelled", self._rules.keep_s), data)
+            return
+        ready = outcomes.suspended(await adding.restricted(rows, job, None))
+        if isinstance(ending, Again):
+            inline = ending.data if len(ending.data) <= INLINE_BYTES_MAX else None
+            ready = replace(ready, data=inline, generation=job.generation + 1, attempts=())
+            stale = Change((), (Delete(rows.key_in(job.id, "data")),))
+            await rows.move(job, ready, rows.put_data(ready, ending.data) if inline is None else stale)
+            return
+        parked = replace(ready, waits=ending.waits, due_ms=min(each.until_ms for each in ending.waits))
+        if not await rows.commit(rows.change(job, parked) + Change(ending.unchanged)):
+            await rows.move(job, ready)  # something has come since the function looked
 
     async def record(self, job: JobRecord, after: JobRecord, data: bytes) -> None:
         """Make a job as it was claimed into `after`, unless it was taken from this worker."""

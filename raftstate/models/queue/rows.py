@@ -11,12 +11,14 @@ that row is queue, claim and list at once:
     ("ended", status, -deadline, id)          it is done, dead or cancelled; the newest come first
 
 Workers of earlier releases ignore limits, and would drop an owner. So a job with an owner, a key or a limit
-is restricted: it stands under "restricted" in place of "waiting", and under "restricted with" in place of
-"with". It can stand in further lists:
+is restricted, and so is a child, and a job that has waited: it stands under "restricted" in place of
+"waiting", and under "restricted with" in place of "with". It can stand in further lists:
 
     ("restricted by key", key, -priority, time, id)   it may run; keys take turns here
     ("slot", key, number, id)                         it runs under a limit; see `limits`
     ("owner", owner, time, id)                        it has an owner
+    ("parked", kind, time, id)                        its function waits; it is a delayed job, too
+    ("parked on", topic, time, id)                    it waits for a message of this topic
 
 The other rows:
 
@@ -25,7 +27,7 @@ The other rows:
     ("workers", "limits")                     the limits. Without this row, the queue has no restricted jobs
     ("starts", key)                           the recent starts under a rate
     ("group", group)                          the turn of the next job, and the owner of the group's jobs
-    ("of", id, ...)                           what belongs to a job: large data, steps, its log, its progress
+    ("of", id, ...)                           a job's large data, log and progress; also see `waits.keys`
 
 All rows of a job and of its group are sealed for its owner, so a forget takes them together.
 
@@ -40,7 +42,7 @@ import logging
 from collections.abc import Callable, Iterable, Sequence
 from datetime import UTC, datetime
 from functools import lru_cache
-from typing import Literal
+from typing import Literal, Protocol
 
 import msgspec
 from msgspec.structs import replace
@@ -64,6 +66,9 @@ from raftstate.models.queue.record import (
     owner_hashes,
     queued_us,
 )
+from raftstate.models.queue.waits.keys import JobKeys
+from raftstate.models.queue.waits.parents import tell_parent
+from raftstate.models.queue.waits.record import NEVER_MS
 from raftstate.protocol.compare import Compare, where
 from raftstate.protocol.operations import Delete, Put
 from raftstate.protocol.types import RangeResult
@@ -83,6 +88,13 @@ _COPIED = (*WAITING, "restricted by key")
 _packed = lru_cache(maxsize=256)(pack)
 
 
+class _OfGeneration(Protocol):
+    @property
+    def id(self) -> str: ...
+    @property
+    def generation(self) -> int: ...
+
+
 class JobRows(Records[JobRecord]):
     """The rows of one queue. `key`: its name as it appears in keys."""
 
@@ -96,6 +108,7 @@ class JobRows(Records[JobRecord]):
         self.limits_revision = 0
         self.same_limits = Change((unmoved(self.limits_key, None),))
         self._limits_read_at = 0
+        self._others: dict[Element, JobRows] = {}
 
     def key(self, *elements: Element) -> bytes:
         """See `Records.key`. Each step of a job names the same few lists, so their prefixes are cached."""
@@ -104,6 +117,16 @@ class JobRows(Records[JobRecord]):
     def key_in(self, id: str, *elements: Element) -> bytes:
         """Return the key of a row that belongs to a job."""
         return self.key("of", id_component(id, "job"), *elements)
+
+    def keys_of(self, job: _OfGeneration) -> JobKeys:
+        """Return the keys of a job's steps, waits and messages."""
+        return JobKeys(self.key_in(job.id), job.generation)
+
+    def of_queue(self, name: Element) -> JobRows:
+        """Return the rows of a queue in the same store."""
+        if name != self.name and name not in self._others:
+            self._others[name] = JobRows(self.store, name)
+        return self._others.get(name, self)
 
     def spans_of(self, status: Listed) -> list[tuple[bytes, bytes]]:
         """Return the intervals that list the jobs of a status."""
@@ -223,13 +246,17 @@ class JobRows(Records[JobRecord]):
     async def prepare(
         self, old: JobRecord | None, new: JobRecord | None, timeout: float | None = None
     ) -> Change:
-        """Return the change that makes one state of a job into another, and moves its group on."""
+        """Return the change that makes one state of a job into another, moves its group on, and tells its
+        parent of its end.
+        """
         was, will = (job is not None and job.is_under_way for job in (old, new))
         change = Change()
         if will and not was and new is not None and new.group is not None:
             new, change = await self._join_group(new, new.group, timeout)
         elif was and not will and old is not None and old.group is not None and not old.turn:
             change = await self._next_turn(old.group, timeout)
+        if was and old is not None and old.parent is not None and not (will and new and new.parent):
+            change += await tell_parent(self, old, new, timeout)
         if old is not None and new is None:
             start, end = self.span("of", id_component(old.id, "job"))
             await self.thin_out(old, timeout)
@@ -387,17 +414,20 @@ class JobRows(Records[JobRecord]):
             await self.commit(same + unused, timeout)
 
     async def is_empty(self) -> bool:
-        """Return whether no job waits or runs. Schedules don't count."""
-        # The names of the lists sort so that two intervals cover them.
+        """Return whether no job waits or runs. Schedules don't count, nor do waits without a timeout."""
+        # The names of the lists sort so that three intervals cover them.
         plain = self.key("waiting", "later"), self.key("workers")
         first = await self.store.range(*plain, limit=1, keys_only=True, skip_count=True)
         if first.kvs:
             return False
-        restricted = self.key("restricted", "later"), self.key("slot")
-        try:  # at the same revision, because a claim can make a plain job a restricted one
-            then = await self.store.range(
-                *restricted, limit=1, revision=first.revision, keys_only=True, skip_count=True
-            )
-        except OutOfRangeError:
-            return False  # compacted; the caller asks again
-        return not then.kvs
+        timed = self.key("restricted", "later"), self.key("restricted", "later", NEVER_MS)
+        for span in (timed, (self.key("restricted", "now"), self.key("slot"))):
+            try:  # at the same revision, because a job can move from one interval to another
+                then = await self.store.range(
+                    *span, limit=1, revision=first.revision, keys_only=True, skip_count=True
+                )
+            except OutOfRangeError:
+                return False  # compacted; the caller asks again
+            if then.kvs:
+                return False
+        return True

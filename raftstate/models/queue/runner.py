@@ -17,7 +17,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
@@ -40,14 +40,18 @@ from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Lease, Row
 from raftstate.models.queue import outcomes
 from raftstate.models.queue.finder import JobFinder
-from raftstate.models.queue.job import AsyncJob, Rules
+from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.limits import admit, is_counted
 from raftstate.models.queue.pool import Pool
-from raftstate.models.queue.record import JobRecord, lists_of
+from raftstate.models.queue.record import JobRecord, Rules, lists_of
 from raftstate.models.queue.recorder import Recorder
 from raftstate.models.queue.rows import RUNNING, JobRows, log
+from raftstate.models.queue.waits.cancelling import finish_cancels
+from raftstate.models.queue.waits.record import Ending
 from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Put
+
+T = TypeVar("T")
 
 OUTAGES = NoLeaderError, DeadlineError, IndefiniteError, ResourceExhaustedError, SessionExpiredError
 """Errors after which a worker tries again. All others end it."""
@@ -186,11 +190,11 @@ class JobRunner:
         if isinstance(error, Exception) and not self.over.done():
             self.over.set_result(error)
 
-    async def _retrying(self, work: Callable[[], Awaitable[object]]) -> None:
+    async def _retrying(self, work: Callable[[], Awaitable[T]]) -> T:
         """Do some work, and retry it during an outage of the store."""
         while True:
             try:
-                await work()
+                result = await work()
             except OUTAGES as error:
                 if not self._is_out:
                     log.warning("queue %r: waiting for the store: %s", self._rules.name, error)
@@ -198,7 +202,7 @@ class JobRunner:
                 await asyncio.sleep(AGAIN_S)
             else:
                 self._is_out = False
-                return
+                return result
 
     # ---- taking jobs
 
@@ -307,6 +311,7 @@ class JobRunner:
             is_shared=self._pool.size > 1 and not outcomes.must_run_alone(job),
             slot=0,
             key_slot=0,
+            waits=(),
         )
         if is_counted(limits):
             if (admitted := await admit(rows, limits, mine)) is None:
@@ -367,10 +372,10 @@ class JobRunner:
 
     async def _run(self, each: _Attempt, job: JobRecord) -> None:
         await self._pool.ready()
-        limit, outcome = asyncio.timeout(self._rules.timeout_s), None
+        limit, run, outcome = asyncio.timeout(self._rules.timeout_s), each.job._run, None
 
         async def record_late(result: bytes) -> None:
-            if not limit.expired() and not each.job._knows_of_stop:
+            if not limit.expired() and not run.knows_of_stop and run.outcome(result) is result:
                 await self._retrying(partial(self._recorder.record_late, job, result, each.job._data))
 
         try:
@@ -380,11 +385,17 @@ class JobRunner:
         except SystemExit:  # it comes from a signal's handler, so it must go on
             self._fatal.add(job.id)
             raise
-        if each.job._is_stopped:
+        if run.is_stopped:
             return  # it may have left its work half done
         if outcome is None or (limit.expired() and isinstance(outcome, Failure)):
             outcome = Failure(f"it took longer than {self._rules.timeout_s} s")
         each.job.is_stopped, each.may_interrupt = True, False
+        outcome = run.outcome(outcome)
+        if isinstance(outcome, Ending):
+            await self._retrying(partial(self._recorder.record_ending, job, outcome, each.job._data))
+            return
+        if isinstance(outcome, Failure):
+            job = await self._retrying(partial(self._recorder.as_counted, job))
         after = outcomes.after(self._rules, job, outcome)
         outcomes.log_failure(self._rules, after)
         if after.status == "done" and not (after.group or job.slot or job.key_slot or self._pool.has_on_end):
@@ -433,7 +444,7 @@ class JobRunner:
         rows = self._rows
         # The worker may have begun after the list of workers was read. One that is gone never comes back.
         if await rows.store.get(rows.key("workers", job.worker)) is None:
-            after = outcomes.lost(self._rules, job)
+            after = outcomes.lost(self._rules, await self._recorder.as_counted(job))
             if await rows.move(job, after):  # all workers try
                 outcomes.log_failure(self._rules, after)
                 if after.status == "dead" and self._pool.has_on_end and (data := await rows.data_of(job)):
@@ -462,6 +473,7 @@ class JobRunner:
 
     async def _tidy_up(self) -> None:
         while True:
+            await finish_cancels(self._rows)
             await self._rows.clear()
             await asyncio.sleep(self._ttl_s)
             await self._check_workers()  # a restore brings claims of dead workers back, and tells nobody

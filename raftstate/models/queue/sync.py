@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextvars
 import inspect
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from datetime import datetime, timedelta
 from typing import Any, ParamSpec, TypeVar
 
@@ -13,12 +13,15 @@ from raftstate.errors import InvalidArgumentError
 from raftstate.models.base.arguments import check_whole
 from raftstate.models.base.follow import Follower
 from raftstate.models.base.sigterm import SyncBlock
+from raftstate.models.base.steps.sync import run_step
 from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.pool import Calls
 from raftstate.models.queue.queue import GRACE_S, TTL_S, AsyncQueue, process_pool
 from raftstate.models.queue.record import Status
 from raftstate.models.queue.rows import Listed
 from raftstate.models.queue.threads import ThreadPool
+from raftstate.models.queue.waits.calls import Time
+from raftstate.models.queue.waits.record import JobLink, Wait, WaitingFor
 from raftstate.models.queue.worker import AsyncWorker
 
 P = ParamSpec("P")
@@ -30,6 +33,7 @@ class Job(SyncWrapper[AsyncJob]):
 
     id: str
     new: bool
+    queue: str
     token: int
     is_stopped: bool
     data: Any
@@ -47,6 +51,8 @@ class Job(SyncWrapper[AsyncJob]):
     due_at: datetime | None
     started_at: datetime | None
     ended_at: datetime | None
+    waiting_for: tuple[Wait, ...]
+    parent: JobLink | None
 
     def __getattr__(self, name: str) -> Any:
         if name not in Job.__annotations__:
@@ -58,26 +64,66 @@ class Job(SyncWrapper[AsyncJob]):
 
     refresh = blocking(AsyncJob.refresh)
     result = blocking(AsyncJob.result)
+    send = blocking(AsyncJob.send)
     cancel = blocking(AsyncJob.cancel)
     retry = blocking(AsyncJob.retry)
     wake = blocking(AsyncJob.wake)
     attempts = blocking(AsyncJob.attempts)
+    timeline = blocking(AsyncJob.timeline)
+    children = blocking(AsyncJob.children)
     delete = blocking(AsyncJob.delete)
     logs = blocking(AsyncJob.logs)
     follow = opening(AsyncJob.follow, Follower)
     last_progress = blocking(AsyncJob.last_progress)
     log = blocking(AsyncJob.log)
     progress = blocking(AsyncJob.progress)
+    sleep = blocking(AsyncJob.sleep)
+    receive = blocking(AsyncJob.receive)
+    again = blocking(AsyncJob.again)
+
+    def with_options(
+        self,
+        *,
+        retries: int = 0,
+        wait: float | timedelta = 1.0,
+        timeout: float | timedelta | None = None,
+        keep_errors: type[Exception] | tuple[type[Exception], ...] = (),
+    ) -> Job:
+        """Return this job with other options for its steps; see `WorkflowRun.with_options`."""
+        changed = self._async.with_options(
+            retries=retries, wait=wait, timeout=timeout, keep_errors=keep_errors
+        )
+        return Job(changed, self._run)
+
+    def start(
+        self,
+        name: str,
+        queue: str | Queue,
+        data: object = None,
+        *,
+        delay: float | timedelta = 0,
+        priority: int = 0,
+        group: str | None = None,
+        key: str | None = None,
+    ) -> Job:
+        """Add a child once, and return it; see `AsyncJob.start`."""
+        starting = self._async.start(name, queue, data, delay=delay, priority=priority, group=group, key=key)
+        return Job(self._run(starting), self._run)
+
+    def join(
+        self, name: str, children: Iterable[Job], *, first: bool = False, timeout: Time | None = None
+    ) -> Any:
+        """Wait until children have ended, and return their results; see `AsyncJob.join`."""
+        if isinstance(children, Iterable):
+            given: Any = [each._async if isinstance(each, Job) else each for each in children]
+        else:
+            given = children  # it is refused
+        return self._run(self._async.join(name, given, first=first, timeout=timeout))
 
     def step(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Call a function once for this job, on the calling thread; see `AsyncJob.step`."""
         _require_plain(function)
-        kept: list[T] = self._run(self._async.begin_step(name))
-        try:
-            return kept[0] if kept else self._run(self._async.end_step(name, function(*args, **kwargs)))
-        except BaseException:
-            self._async.forget_step(name)
-            raise
+        return run_step(self._async._steps, self._run, name, function, *args, **kwargs)
 
 
 class Worker(SyncBlock[AsyncWorker]):
@@ -147,11 +193,20 @@ class Queue(SyncWrapper[AsyncQueue]):
         since: datetime | None = None,
         until: datetime | None = None,
         newest_first: bool = False,
+        waiting_for: WaitingFor | None = None,
+        topic: str | None = None,
         timeout: float | None = None,
     ) -> Iterator[Job]:
         """Return the jobs, as an iterator; see `AsyncQueue.jobs`."""
         found = self._async.jobs(
-            status=status, owner=owner, since=since, until=until, newest_first=newest_first, timeout=timeout
+            status=status,
+            owner=owner,
+            since=since,
+            until=until,
+            newest_first=newest_first,
+            waiting_for=waiting_for,
+            topic=topic,
+            timeout=timeout,
         )
         jobs = SyncIterator(found, self._run)
         return (Job(job, self._run) for job in jobs)

@@ -66,7 +66,7 @@ async def _delete_rest(rows: CheckpointRows, events: AsyncEvents, timeout: float
 
 
 def _steps(rows: CheckpointRows) -> tuple[bytes, bytes]:
-    return prefix_range((*rows.prefix, "step"))
+    return prefix_range((*rows.prefix, "step"))[0], prefix_range((*rows.prefix, "step attempt"))[1]
 
 
 def _ended_key(rows: CheckpointRows) -> bytes:

@@ -11,22 +11,21 @@ from __future__ import annotations
 
 import asyncio
 import copy
-import inspect
-import time
 from collections.abc import Awaitable, Callable
-from contextvars import ContextVar
 from datetime import timedelta
-from functools import partial
 from types import TracebackType
-from typing import Any, ParamSpec, Self, TypeVar, overload
+from typing import Self
 
-from raftstate.errors import FailedPreconditionError, InvalidArgumentError
-from raftstate.models.base.arguments import check_whole, duration_s, name_component
+from raftstate.errors import FailedPreconditionError
+from raftstate.models.base.arguments import duration_s, name_component
 from raftstate.models.base.change import Change, commit
 from raftstate.models.base.claim import Claim, FencedStore
+from raftstate.models.base.failures import Failure
 from raftstate.models.base.sigterm import Sigterm
+from raftstate.models.base.steps.runner import Kept, Options, StepRunner, last_step
+from raftstate.models.base.steps.stored import StoredRows
 from raftstate.models.base.store import Store
-from raftstate.models.base.tuples import pack
+from raftstate.models.base.tuples import pack, prefix_range
 from raftstate.models.codec.migrations import Migrations
 from raftstate.models.workflow.deletion import finish_delete
 from raftstate.models.workflow.expiry import WorkflowExpiry
@@ -34,31 +33,20 @@ from raftstate.models.workflow.recording import Recording
 from raftstate.models.workflow.reports import Listener
 from raftstate.models.workflow.rows import CheckpointRows, Loaded
 from raftstate.models.workflow.steps import (
-    Kept,
-    Options,
-    get_step,
     kept_in,
+    put_attempt,
     put_step,
     step_key,
     step_record,
     step_row,
+    whole_step,
 )
 from raftstate.models.workflow.workflow import CLAIM_S, AsyncWorkflow
 from raftstate.protocol.limits import as_seconds
 from raftstate.protocol.operations import Put
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
-step_depth: ContextVar[int] = ContextVar("raftstate_step_depth", default=0)
-"""How many nested steps the current code runs in."""
-last_step: ContextVar[str] = ContextVar("raftstate_last_step", default="")
-"""The last step that the current task has done, or else the last one of the task that started it. Steps of
-the task that holds the claim are not recorded.
-"""
-
-
-class AsyncWorkflowRun(AsyncWorkflow):
+class AsyncWorkflowRun(AsyncWorkflow, StepRunner):
     """A workflow that only this worker may change. `AsyncWorkflow.claim` makes it.
 
         async with store.workflow("ingest-42").claim() as run:
@@ -99,12 +87,11 @@ class AsyncWorkflowRun(AsyncWorkflow):
         self._claim = Claim(store, key, f"workflow {name!r}", as_seconds(ttl))
         self._timeout_s = None if timeout is None else duration_s(timeout, "timeout")
         self._sigterm = Sigterm()
-        self.options = Options()
-        """The options for steps."""
-        self.task: asyncio.Task[Any] | None = None
-        """The task that has claimed the workflow."""
+        StepRunner.__init__(self, f"workflow {name!r}")
         self._strict = strict
-        self._begun: dict[str, float] = {}
+        self._stored = StoredRows(
+            prefix_range(("workflow", name_component(name), "step")), is_only_writer=False
+        )
         self._results: list[set[str]] = []
         """One set of the steps that already had a result before this run; empty: not read yet. Copies of the
         run share the list.
@@ -197,6 +184,7 @@ class AsyncWorkflowRun(AsyncWorkflow):
         """Delete the workflow; see `AsyncWorkflow.delete`. This run can't write any more."""
         await super().delete(timeout=timeout)
         self._waiting.clear()
+        self._stored.clear()
 
     def _open(self, name: str, store: Store | None = None, owner: str | None = None) -> AsyncWorkflow:
         return super()._open(name, store or self._unfenced, owner)
@@ -226,114 +214,35 @@ class AsyncWorkflowRun(AsyncWorkflow):
                 at once. Without a next checkpoint, the end of the claim's block stores them, unless it ends
                 with an exception: then the steps run again. Use this for a few small results.
         """
-        check_whole(retries, "retries", 0)
-        timeout_s = None if timeout is None else duration_s(timeout, "timeout")
         changed = copy.copy(self)
-        changed.options = Options(retries, duration_s(wait, "wait"), timeout_s, keep_errors, with_checkpoint)
+        changed.options = Options.of(retries, wait, timeout, keep_errors, with_checkpoint)
         return changed
 
-    @overload
-    async def step(
-        self, name: str, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs
-    ) -> T: ...
-    @overload
-    async def step(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
-    async def step(self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Run a step once: call `function(*args, **kwargs)`, store the result and return it. If the result is
-        already stored, return that.
+    def _check_name(self, name: str) -> None:
+        step_key(self._rows, name)
 
-        If the function raises, nothing is stored (unless `with_options` says so), and the step runs again the
-        next time. It also runs again if the worker dies before the result is stored.
+    def _require_claim(self) -> None:
+        self._claim.held()
 
-        Args:
-            name: the step's name, unique within the workflow.
-            function: a plain or a coroutine function. A plain one blocks the event loop; if it is slow, call
-                it with `asyncio.to_thread`.
+    async def _find_result(self, name: str) -> Kept | None:
+        row = await self._stored.get(self._rows.store, step_key(self._rows, name))
+        if (record := await whole_step(self._rows, row, None)) is not None:
+            return kept_in(record)
+        if self._strict:
+            self._require_claim()
+            await self._check_order(name)
+        return None
 
-        Returns:
-            The result as restored from the store, as plain data; see "Plain data" in the manual.
+    async def _store_result(self, kept: Kept, seconds: float | None) -> Kept:
+        record = await step_record(self.name, self._now(), kept, seconds)
+        if self.options.with_checkpoint and kept.error is None:
+            self._waiting[step_key(self._rows, kept.name)] = step_row(record, record.payload)
+        else:
+            await put_step(self._rows, record, None)
+        return kept_in(record)
 
-        Raises:
-            ConflictError: another worker has the workflow. The result was not stored.
-            InvalidArgumentError: this run has already done a step with that name, `function` is not callable,
-                or the result can't be saved.
-            StepFailedError: the step has failed for good; see `with_options`.
-        """
-        kept = await self.begin_step(name, function)
-        if kept is None:
-            depth = step_depth.set(step_depth.get() + 1)
-            try:
-                result = await self._attempt(name, partial(function, *args, **kwargs))
-                kept = await self.end_step(name, result)
-            except BaseException:
-                self.forget_step(name)
-                raise
-            finally:
-                step_depth.reset(depth)
-        if asyncio.current_task() is not self.task:
-            last_step.set(name)
-        return kept.result()
-
-    async def _attempt(self, name: str, function: Callable[[], Any]) -> Any:
-        """Call a function, with retries, and return its result."""
-        attempt = 0
-        while True:
-            attempt += 1
-            limit = asyncio.timeout(self.options.timeout_s)
-            try:
-                async with limit:
-                    result = function()
-                    return await result if inspect.isawaitable(result) else result
-            except Exception as error:  # noqa: BLE001 - raised again after the last attempt
-                failure = self.options.overdue(name) if limit.expired() else error
-                await asyncio.sleep(await self.next_attempt(name, attempt, failure))
-
-    async def next_attempt(self, name: str, attempt: int, error: Exception) -> float:
-        """Return how long to wait before retrying a failed step. Raise the error if there is no retry."""
-        pause_s = self.options.pause_s(attempt, error)
-        if pause_s is not None:
-            self._claim.held()  # don't start work whose result can't be stored
-            return pause_s
-        if not isinstance(error, self.options.keep_errors):
-            raise error
-        kept = Kept(name, str(error), type(error).__qualname__)
-        await put_step(self._rows, await step_record(self.name, self._now(), kept, self._took_s(name)), None)
-        raise kept.failure() from error
-
-    def forget_step(self, name: str) -> None:
-        """Allow this run to repeat a failed step."""
-        self._begun.pop(name, None)
-
-    def _took_s(self, name: str) -> float | None:
-        return time.monotonic() - self._begun[name] if name in self._begun else None
-
-    async def begin_step(self, name: str, function: object) -> Kept | None:
-        """Return the step's stored result. None: call the function now."""
-        key = step_key(self._rows, name)
-        if not callable(function):
-            raise InvalidArgumentError(
-                f"step {name!r} takes a function and then its arguments, as in step({name!r}, load, path);"
-                f" got {function!r:.80}",
-                field="function",
-            )
-        if name in self._begun:
-            raise InvalidArgumentError(
-                f"step {name!r} of workflow {self.name!r} was begun by this run already; give each step a"
-                " name of its own",
-                field="name",
-            )
-        self._begun[name] = time.monotonic()
-        try:
-            record = await get_step(self._rows, key, None)
-            if record is not None:
-                return kept_in(record)
-            self._claim.held()  # don't start work whose result can't be stored
-            if self._strict:
-                await self._check_order(name)
-            return None
-        except BaseException:
-            self.forget_step(name)
-            raise
+    async def _store_attempt(self, name: str, number: int, seconds: float, failure: Failure) -> None:
+        await put_attempt(self._rows, name, number, self._now(), seconds, failure)
 
     async def _check_order(self, name: str) -> None:
         """Raise `FailedPreconditionError` if there are stored results that the code has not asked for yet.
@@ -350,15 +259,6 @@ class AsyncWorkflowRun(AsyncWorkflow):
                 " did not ask for before. If a step was renamed or moved, give it its old name or place; if"
                 " this is meant, claim the workflow without strict=True"
             )
-
-    async def end_step(self, name: str, result: object) -> Kept:
-        """Store the result of a step, and return it as it will be restored."""
-        record = await step_record(self.name, self._now(), Kept(name, result, None), self._took_s(name))
-        if self.options.with_checkpoint:
-            self._waiting[step_key(self._rows, name)] = step_row(record, record.payload)
-        else:
-            await put_step(self._rows, record, None)
-        return kept_in(record)
 
 
 def with_store(run: AsyncWorkflowRun, wrap: Callable[[Store], Store]) -> AsyncWorkflowRun:

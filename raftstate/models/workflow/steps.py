@@ -1,6 +1,7 @@
 """The stored results of a workflow's steps.
 
-    ("workflow", name, "step", step)    a result
+    ("workflow", name, "step", step)                    a result
+    ("workflow", name, "step attempt", time, random)    a failed attempt
 
 A result is written once, in a transaction that compares the claim, and never changes.
 """
@@ -9,15 +10,19 @@ from __future__ import annotations
 
 from datetime import datetime
 from functools import partial
-from typing import Any, NamedTuple
+from secrets import token_bytes
+from typing import Any
 
 import msgspec
 
-from raftstate.errors import DataLossError, DeadlineError, InvalidArgumentError, StepFailedError
+from raftstate.errors import DataLossError, InvalidArgumentError
 from raftstate.models.base import delta
 from raftstate.models.base.arguments import name_component
 from raftstate.models.base.chain import checksum
+from raftstate.models.base.failures import Failure
+from raftstate.models.base.filters import time_of
 from raftstate.models.base.scan import scan
+from raftstate.models.base.steps.runner import Kept
 from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import pack, prefix_range
 from raftstate.models.codec import codec
@@ -36,8 +41,6 @@ NAME_BYTES_MAX = 100
 """In keys, a longer name is replaced by its hash. So it fits beside the longest workflow name, even if it
 consists of zeros, which take two bytes each.
 """
-_PAUSE_S_MAX = 60.0
-"""The longest wait between attempts."""
 
 
 class Step(msgspec.Struct, frozen=True):
@@ -56,6 +59,30 @@ class Step(msgspec.Struct, frozen=True):
     seconds: float | None = None
 
 
+class FailedAttempt(msgspec.Struct, frozen=True):
+    """A call of a step's function that raised, or took too long.
+
+    `number`: counts from 1 in each run. `error`: the exception's class and text.
+    """
+
+    step: str
+    number: int
+    revision: int
+    started_at: datetime
+    ended_at: datetime
+    error: str
+    traceback: str
+
+
+class _AttemptRecord(msgspec.Struct, array_like=True, frozen=True, tag=1):
+    workflow: str
+    step: str
+    number: int
+    ended_ms: int
+    seconds: float
+    failure: Failure
+
+
 class StepRecord(msgspec.Struct, array_like=True, frozen=True, tag=1):
     """The value of a step's row.
 
@@ -71,44 +98,6 @@ class StepRecord(msgspec.Struct, array_like=True, frozen=True, tag=1):
     payload: bytes
     error: str | None = None
     seconds: float | None = None
-
-
-class Kept(NamedTuple):
-    """The stored result of a step, or the message of its error."""
-
-    name: str
-    value: Any
-    error: str | None
-
-    def result(self) -> Any:
-        """Return the result. Raises StepFailedError if it is an error."""
-        if self.error is not None:
-            raise self.failure()
-        return self.value
-
-    def failure(self) -> StepFailedError:
-        """Return the exception for a step whose stored result is an error."""
-        return StepFailedError(f"step {self.name!r} has failed for good: {self.error}: {self.value}")
-
-
-class Options(NamedTuple):
-    """The options for steps; see `AsyncWorkflowRun.with_options`."""
-
-    retries: int = 0
-    wait_s: float = 1.0
-    timeout_s: float | None = None
-    keep_errors: type[Exception] | tuple[type[Exception], ...] = ()
-    with_checkpoint: bool = False
-
-    def pause_s(self, attempt: int, error: Exception) -> float | None:
-        """Return the wait before the next attempt; None: no more attempts."""
-        if attempt > self.retries or isinstance(error, self.keep_errors):
-            return None
-        return min(self.wait_s * 2.0 ** (attempt - 1), _PAUSE_S_MAX)
-
-    def overdue(self, name: str) -> DeadlineError:
-        """Return the error for a step that took too long."""
-        return DeadlineError(f"step {name!r} took longer than {self.timeout_s:g} s")
 
 
 def step_key(rows: CheckpointRows, name: str) -> bytes:
@@ -167,11 +156,17 @@ async def put_step(rows: CheckpointRows, record: StepRecord, timeout: float | No
 
 async def get_step(rows: CheckpointRows, key: bytes, timeout: float | None) -> StepRecord | None:
     """Return a step with its payload, even if that is in chunks; None: it has no result."""
-    while (row := await rows.store.get(key, timeout=timeout)) is not None:
+    return await whole_step(rows, await rows.store.get(key, timeout=timeout), timeout)
+
+
+async def whole_step(rows: CheckpointRows, row: Row | None, timeout: float | None) -> StepRecord | None:
+    """Return the step in a row that was read; see `get_step`."""
+    while row is not None:
         record = _decode(row.value)
         payload = await whole_payload(rows.chunks, row, record.payload, _named(record), timeout)
         if payload is not None:
             return msgspec.structs.replace(record, payload=payload)
+        row = await rows.store.get(row.key, timeout=timeout)
     return None
 
 
@@ -202,6 +197,28 @@ def step_of(row: Row) -> Step:
     """Return the step in a row. Raises DataLossError."""
     record = _decode(row.value)
     return Step(record.name, row.create_revision, record.done_at, record.size, record.error, record.seconds)
+
+
+async def put_attempt(
+    rows: CheckpointRows, step: str, number: int, ended_at: datetime, seconds: float, failure: Failure
+) -> None:
+    """Store a failed attempt of a step."""
+    record = _AttemptRecord(rows.workflow, step, number, int(ended_at.timestamp() * 1_000), seconds, failure)
+    key = pack((*rows.prefix, "step attempt", record.ended_ms, token_bytes(8)))
+    await rows.store.put(key, msgspec.msgpack.encode(record))
+
+
+async def list_attempts(rows: CheckpointRows, timeout: float | None) -> list[FailedAttempt]:
+    """Return the failed attempts of a workflow's steps, the oldest first."""
+    stored = scan(rows.store, *prefix_range((*rows.prefix, "step attempt")), timeout=timeout)
+    return sorted([_attempt_of(row) async for row in stored], key=lambda each: (each.ended_at, each.revision))
+
+
+def _attempt_of(row: Row) -> FailedAttempt:
+    record = codec.decode_row(row.value, _AttemptRecord, "a failed attempt of a step")
+    times = time_of(record.ended_ms - int(record.seconds * 1_000)), time_of(record.ended_ms)
+    told = record.failure.text, record.failure.traceback
+    return FailedAttempt(record.step, record.number, row.create_revision, *times, *told)
 
 
 async def last_done_at(rows: CheckpointRows) -> datetime | None:

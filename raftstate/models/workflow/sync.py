@@ -2,20 +2,14 @@
 
 from __future__ import annotations
 
-import contextvars
-import inspect
-import threading
-import time
 from collections.abc import Callable
 from datetime import timedelta
-from functools import partial
-from queue import Empty, SimpleQueue
-from typing import Any, NamedTuple, ParamSpec, TypeVar
+from typing import ParamSpec, TypeVar
 
 from raftstate._util.sync_wrapper import Run, SyncWrapper, blocking, opening
-from raftstate.errors import InvalidArgumentError
 from raftstate.models.base.follow import Follower
 from raftstate.models.base.sigterm import SyncBlock
+from raftstate.models.base.steps.sync import run_step
 from raftstate.models.workflow.autosave import Autosave
 from raftstate.models.workflow.events import Events
 from raftstate.models.workflow.run import AsyncWorkflowRun
@@ -45,6 +39,7 @@ class Workflow(SyncWrapper[AsyncWorkflow]):
     list = blocking(AsyncWorkflow.list)
     steps = blocking(AsyncWorkflow.steps)
     runs = blocking(AsyncWorkflow.runs)
+    failed_attempts = blocking(AsyncWorkflow.failed_attempts)
     follow = opening(AsyncWorkflow.follow, Follower)
     owner = blocking(AsyncWorkflow.owner)
     prune = blocking(AsyncWorkflow.prune)
@@ -117,57 +112,4 @@ class WorkflowRun(SyncBlock[AsyncWorkflowRun], Workflow):
 
     def step(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Run a step once and return its stored result; see `AsyncWorkflowRun.step`."""
-        kept = self._run(self._async.begin_step(name, function))
-        if kept is None:
-            try:
-                result = self._attempt(name, partial(function, *args, **kwargs))
-                if inspect.iscoroutine(result):
-                    result.close()  # nobody awaits it
-                    raise InvalidArgumentError(
-                        f"step {name!r} got a coroutine function; only workflows of `raftstate.connect_async`"
-                        " take those. Here it must be a plain function",
-                        field="function",
-                    )
-                kept = self._run(self._async.end_step(name, result))
-            except BaseException:
-                self._async.forget_step(name)
-                raise
-        value: T = kept.result()
-        return value
-
-    def _attempt(self, name: str, function: Callable[[], Any]) -> Any:
-        """Call a function, with retries, and return its result."""
-        options = self._async.options
-        attempt = 0
-        while True:
-            attempt += 1
-            limit_s = options.timeout_s
-            outcome = _outcome(function) if limit_s is None else _outcome_within(limit_s, function)
-            if outcome is None:
-                raise options.overdue(name)
-            if outcome.error is None:
-                return outcome.result
-            time.sleep(self._run(self._async.next_attempt(name, attempt, outcome.error)))
-
-
-class _Outcome(NamedTuple):
-    result: Any
-    error: Exception | None
-
-
-def _outcome(function: Callable[[], Any]) -> _Outcome:
-    try:
-        return _Outcome(function(), None)
-    except Exception as error:  # noqa: BLE001 - raised again after the last attempt
-        return _Outcome(None, error)
-
-
-def _outcome_within(limit_s: float, function: Callable[[], Any]) -> _Outcome | None:
-    """Call a function on a thread. Return None if it does not finish in time."""
-    ended: SimpleQueue[_Outcome] = SimpleQueue()
-    context = contextvars.copy_context()
-    threading.Thread(target=lambda: ended.put(context.run(_outcome, function)), daemon=True).start()
-    try:
-        return ended.get(timeout=limit_s)
-    except Empty:
-        return None
+        return run_step(self._async, self._run, name, function, *args, **kwargs)

@@ -48,7 +48,7 @@ from raftstate.models.workflow.reports import Listener, Reporter
 from raftstate.models.workflow.rows import CheckpointRows, Damaged, Loaded
 from raftstate.models.workflow.runs import Run, read_runs
 from raftstate.models.workflow.saving import Saver, encode_state
-from raftstate.models.workflow.steps import Step, copy_steps, list_steps
+from raftstate.models.workflow.steps import FailedAttempt, Step, copy_steps, list_attempts, list_steps
 from raftstate.protocol.limits import as_seconds
 
 if TYPE_CHECKING:
@@ -354,6 +354,10 @@ class AsyncWorkflow:
         check_whole(limit, "limit", 1)
         has_expired = await self._expiry.has_expired(timeout)
         return [] if has_expired else (await read_runs(self._rows, limit, timeout)).runs
+
+    async def failed_attempts(self, *, timeout: float | None = None) -> builtins.list[FailedAttempt]:
+        """Return each call of a step's function that has failed, with its error, the oldest first."""
+        return [] if await self._expiry.has_expired(timeout) else await list_attempts(self._rows, timeout)
 
     def follow(self, *, after: str | int | None = None) -> AsyncFollower:
         """Return the workflow's steps and checkpoints in order, and then each new one as it is stored.

@@ -216,7 +216,7 @@ async def test_the_figures_of_a_queue(store: raftstate.AsyncClient, clock: Clock
 async def test_the_oldest_job_may_have_any_priority(
     store: raftstate.AsyncClient, clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftstate.models.queue.queue.queued_us", lambda: clock.time_ns() // 1_000)
+    monkeypatch.setattr("raftstate.models.queue.adding.queued_us", lambda: clock.time_ns() // 1_000)
     queue = store.queue("q")
     for priority in (0, 9, -3, 0):
         await queue.add(priority=priority)

@@ -13,10 +13,11 @@ import pytest
 import raftstate
 from raftstate.models import AsyncWorkflow
 from raftstate.models.base import scan
+from raftstate.models.base.steps.runner import Kept
 from raftstate.models.base.tuples import pack
 from raftstate.models.workflow.deletion import finish_delete
 from raftstate.models.workflow.rows import CheckpointRows
-from raftstate.models.workflow.steps import Kept, encode_step, step_key
+from raftstate.models.workflow.steps import encode_step, step_key
 from tests.models.memory_store import MemoryStore, StoppedError
 
 

@@ -584,7 +584,7 @@ def test_results_never_change_even_if_workers_are_killed_repeatedly(url: str, ki
 
 def test_a_step_tells_how_long_it_took(store: raftstate.Client, monkeypatch: pytest.MonkeyPatch) -> None:
     clock = Mock(**{"monotonic.return_value": 100.0})
-    monkeypatch.setattr("raftstate.models.workflow.run.time", clock)
+    monkeypatch.setattr("raftstate.models.base.steps.runner.time", clock)
     with store.workflow("w").claim(ttl=600) as run:
         run.step("slow", lambda: clock.configure_mock(**{"monotonic.return_value": 107.5}))
         run.step("quick", int)

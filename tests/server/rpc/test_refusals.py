@@ -45,6 +45,7 @@ ERRORS: list[tuple[type[errors.RaftstateError], grpc.StatusCode, int, int, int]]
     (errors.ListenError, S.INTERNAL, 0, UNKNOWN, NOT_APPLIED),
     (errors.LockLostError, S.INTERNAL, 0, UNKNOWN, NOT_APPLIED),
     (errors.JobFailedError, S.INTERNAL, 0, UNKNOWN, NOT_APPLIED),
+    (errors.JobCancelledError, S.INTERNAL, 0, UNKNOWN, NOT_APPLIED),
     (errors.StepFailedError, S.INTERNAL, 0, UNKNOWN, NOT_APPLIED),
 ]
 

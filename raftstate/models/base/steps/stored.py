@@ -1,0 +1,63 @@
+"""Reads the stored steps of a run by pages, so that a long run resumes with few requests."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from raftstate._util.loop_lock import LoopLock
+from raftstate.errors import DataLossError
+from raftstate.models.base.store import Row, Store
+
+_FIRST_ROWS, _ROWS_MAX = 32, 1_000
+"""The first page is short, because it tells how large the rows are."""
+_PAGE_BYTES, _HELD_BYTES_MAX = 4 << 20, 32 << 20
+
+
+class StoredRows:
+    """The rows of an interval, read ahead at the first `get`. Each answers one call; later calls read again.
+
+    Args:
+        span: the interval.
+        is_only_writer: a row that was missing at first stays missing until this run writes it.
+    """
+
+    def __init__(self, span: tuple[bytes, bytes], *, is_only_writer: bool) -> None:
+        self._span = span
+        self._is_only_writer = is_only_writer
+        self._lock = LoopLock()
+        self._rows: dict[bytes, Row] | None = None
+        self._is_whole = False
+        self._asked: set[bytes] = set()
+
+    async def get(self, store: Store, key: bytes) -> Row | None:
+        """Return a row, or None."""
+        row = (await self.ahead(store)).pop(key, None)
+        is_known = row is not None or (self._is_whole and self._is_only_writer and key not in self._asked)
+        self._asked.add(key)
+        return row if is_known else await store.get(key)
+
+    async def ahead(self, store: Store) -> dict[bytes, Row]:
+        """Return the rows that were read ahead, and that no `get` has taken."""
+        if self._rows is None:
+            async with self._lock.here():
+                if self._rows is None:
+                    self._rows = await self._read(store)
+        return self._rows
+
+    async def _read(self, store: Store) -> dict[bytes, Row]:
+        rows: dict[bytes, Row] = {}
+        (start, end), limit, size = self._span, _FIRST_ROWS, 1
+        with suppress(DataLossError):  # then each row is read alone, and a damaged one costs only its step
+            while size < _HELD_BYTES_MAX:
+                page = await store.range(start, end, limit=limit, skip_count=True)
+                rows |= {row.key: row for row in page.kvs}
+                if not page.more:
+                    self._is_whole = True
+                    break
+                start, size = page.kvs[-1].key + b"\x00", size + sum(len(row.value) for row in page.kvs)
+                limit = max(1, min(_ROWS_MAX, _PAGE_BYTES * len(rows) // size))
+        return rows
+
+    def clear(self) -> None:
+        """Forget what was read, because the rows were deleted."""
+        self._rows, self._is_whole = {}, False

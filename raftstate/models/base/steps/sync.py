@@ -1,0 +1,78 @@
+"""Runs a step on the calling thread; `runner` has the rules."""
+
+from __future__ import annotations
+
+import contextvars
+import inspect
+import threading
+import time
+from collections.abc import Callable
+from functools import partial
+from queue import Empty, SimpleQueue
+from typing import Any, NamedTuple, ParamSpec, TypeVar
+
+from raftstate._util.sync_wrapper import Run
+from raftstate.errors import InvalidArgumentError
+from raftstate.models.base.steps.runner import StepRunner
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+def run_step(
+    steps: StepRunner, run: Run, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
+) -> T:
+    """Run a step once and return its stored result; see `StepRunner.step`."""
+    with steps._calling():
+        kept = run(steps.begin_step(name, function))
+        if kept is None:
+            with steps._running(name):
+                result = _attempt(steps, run, name, partial(function, *args, **kwargs))
+                if inspect.iscoroutine(result):
+                    result.close()  # nobody awaits it
+                    raise InvalidArgumentError(
+                        f"step {name!r} got a coroutine function; only workflows and jobs of"
+                        " `raftstate.connect_async` take those. Here it must be a plain function",
+                        field="function",
+                    )
+                kept = run(steps.end_step(name, result))
+    value: T = kept.result()
+    return value
+
+
+def _attempt(steps: StepRunner, run: Run, name: str, function: Callable[[], Any]) -> Any:
+    """Call a function, with retries, and return its result."""
+    limit_s, attempt = steps.options.timeout_s, 0
+    while True:
+        attempt += 1
+        outcome = _outcome(function) if limit_s is None else _outcome_within(limit_s, function)
+        if outcome is None:  # the old call may still be running, so there is no retry
+            overdue = steps.options.overdue(name)
+            run(steps._note_attempt(name, attempt, overdue))
+            raise overdue
+        if outcome.error is None:
+            return outcome.result
+        time.sleep(run(steps.next_attempt(name, attempt, outcome.error)))
+
+
+class _Outcome(NamedTuple):
+    result: Any
+    error: Exception | None
+
+
+def _outcome(function: Callable[[], Any]) -> _Outcome:
+    try:
+        return _Outcome(function(), None)
+    except Exception as error:  # noqa: BLE001 - raised again after the last attempt
+        return _Outcome(None, error)
+
+
+def _outcome_within(limit_s: float, function: Callable[[], Any]) -> _Outcome | None:
+    """Call a function on a thread. Return None if it does not finish in time."""
+    ended: SimpleQueue[_Outcome] = SimpleQueue()
+    context = contextvars.copy_context()
+    threading.Thread(target=lambda: ended.put(context.run(_outcome, function)), daemon=True).start()
+    try:
+        return ended.get(timeout=limit_s)
+    except Empty:
+        return None

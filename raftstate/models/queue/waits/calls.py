@@ -1,0 +1,263 @@
+"""The calls that only a job's own function may make."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Awaitable, Callable, Iterable
+from datetime import datetime, timedelta
+from functools import partial
+from typing import Any, NoReturn, ParamSpec, Protocol, Self, TypeVar, overload
+
+from msgspec.structs import replace
+
+from raftstate.errors import DeadlineError, InvalidArgumentError
+from raftstate.models.base.records import now_ms
+from raftstate.models.base.steps.runner import Options
+from raftstate.models.codec import codec
+from raftstate.models.queue import adding
+from raftstate.models.queue.log import encode_line
+from raftstate.models.queue.record import JobRecord, Rules
+from raftstate.models.queue.rows import JobRows
+from raftstate.models.queue.waits import children as of_children
+from raftstate.models.queue.waits.keys import check_name
+from raftstate.models.queue.waits.record import NEVER_MS, Again, Tidied, WaitKind, WaitRecord
+from raftstate.models.queue.waits.run import JobRun
+from raftstate.models.queue.waits.steps import JobSteps
+from raftstate.models.queue.waits.waiting import nothing, oldest_message, wait
+from raftstate.protocol.limits import check_flag
+from raftstate.protocol.operations import Put
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+Time = float | timedelta | datetime
+"""Seconds from now, or a moment with a time zone."""
+
+_QUESTION_BYTES_MAX = 10_000
+
+
+class _NoDefault:
+    def __repr__(self) -> str:
+        return "<raise>"
+
+
+NO_DEFAULT: Any = _NoDefault()
+
+
+class Named(Protocol):
+    """A queue."""
+
+    name: str
+
+
+def _new_wait(kind: WaitKind, name: str, time: Time | None, field: str) -> WaitRecord:
+    now = now_ms()
+    if time is None and kind != "sleep":
+        return WaitRecord(kind, name, now, NEVER_MS)
+    if not isinstance(time, datetime):
+        return WaitRecord(kind, name, now, now + int(adding.seconds(time, field) * 1_000))  # type: ignore[arg-type]
+    if time.utcoffset() is None:
+        raise InvalidArgumentError(
+            f"{field} needs a time zone, as in datetime.now(UTC); got {time}", field=field
+        )
+    return WaitRecord(kind, name, now, max(now, int(time.timestamp() * 1_000)))
+
+
+class WorkerCalls:
+    """The part of `AsyncJob` for its worker. Copies with other options share the run."""
+
+    def __init__(self, rows: JobRows, rules: Rules, record: JobRecord, data: bytes) -> None:
+        self._rows = rows
+        self._rules = rules
+        self._record = record
+        self._data = data
+        self._run = JobRun(rows, record)
+        self._own_steps: list[JobSteps] = []
+        """Its first item is made at the first named call. Threads may race for that."""
+
+    @property
+    def _steps(self) -> JobSteps:
+        if not self._own_steps:
+            self._own_steps.append(JobSteps(self._run))
+        return self._own_steps[0]
+
+    async def log(self, message: str, *, level: str = "info", type: str = "") -> None:
+        """Add a line to the job's log. `level` and `type` are yours to choose."""
+        run = self._run
+        key = self._rows.key_in(run.record.id, "log", run.token, next(run.numbers))
+        await run.write(Put(key, encode_line(message, level, type, self._record.tries)))
+
+    async def progress(self, value: object) -> None:
+        """Store how far the job has come: plain data, such as 0.4. See `last_progress`."""
+        await self._run.write(
+            Put(self._rows.key_in(self._record.id, "progress"), codec.encode(value, "value"))
+        )
+
+    # ---- steps
+
+    def with_options(
+        self,
+        *,
+        retries: int = 0,
+        wait: float | timedelta = 1.0,
+        timeout: float | timedelta | None = None,
+        keep_errors: type[Exception] | tuple[type[Exception], ...] = (),
+    ) -> Self:
+        """Return this job with other options for its steps; see `AsyncWorkflowRun.with_options`.
+
+        The job keeps its worker between the attempts of a step.
+        """
+        changed, steps = copy.copy(self), copy.copy(self._steps)
+        steps.options = Options.of(retries, wait, timeout, keep_errors)
+        changed._own_steps = [steps]
+        return changed
+
+    @overload
+    async def step(
+        self, name: str, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> T: ...
+    @overload
+    async def step(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    async def step(self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Call a function once for this job, and return its result. Later runs get the stored result.
+
+        If the worker dies before the result is stored, the next run calls the function again. So it does
+        after an error, unless the job has caught that and gone on to a wait: then it gets the error again.
+
+        Args:
+            name: the step's name. A run may use it once, for a step, a wait or a child.
+            function: a coroutine function or a plain one. It must return plain data.
+            args: its arguments.
+            kwargs: its keyword arguments.
+        """
+        return await self._steps.step(name, function, *args, **kwargs)
+
+    async def begin_step(self, name: str) -> list[Any]:
+        """Return a list with the stored result of a step; empty: it is still to be done."""
+        with self._run.calling():
+            kept = await self._steps.begin_step(name, self.end_step)
+        return [] if kept is None else [kept.result()]
+
+    async def end_step(self, name: str, result: object) -> Any:
+        """Store the result of a step, and return it as later tries get it."""
+        return (await self._steps.end_step(name, result)).result()
+
+    def forget_step(self, name: str) -> None:
+        """Let this try use the name of a step again, because the step has failed."""
+        self._steps.forget_step(name)
+
+    # ---- waits
+
+    async def sleep(self, name: str, time: Time) -> None:
+        """Go on after some time. Meanwhile the job holds no worker.
+
+        Like every wait, this leaves the function by a `BaseException`, so `finally` and `with` blocks end.
+        Later a worker runs the function again from its start, and each named call returns its stored result.
+
+        Args:
+            name: the wait's name.
+            time: seconds, a `timedelta`, or a `datetime` with a time zone.
+        """
+        await wait(self._steps, _new_wait("sleep", name, time, "time"), nothing)
+
+    async def receive(
+        self,
+        name: str,
+        *,
+        topic: str | None = None,
+        timeout: Time | None = None,
+        default: Any = NO_DEFAULT,
+        question: object = None,
+    ) -> Any:
+        """Take the oldest message of a topic and return its data. Wait for one, as `sleep` does; see `send`.
+
+        Args:
+            name: the wait's name.
+            topic: what the sender names; None: the wait's name.
+            timeout: how long to wait, as for `sleep`; None: for ever.
+            default: what to return after the timeout.
+            question: for a person who is to answer: plain data of up to 10 kB. See `waiting_for`.
+
+        Raises:
+            DeadlineError: no message came in time, and there is no `default`.
+        """
+        check_name(name, "wait")
+        topic = name if topic is None else topic
+        check_name(topic, "message", "topic")
+        asked = b"" if question is None else codec.encode(question, "question")
+        if len(asked) > _QUESTION_BYTES_MAX:
+            raise InvalidArgumentError(
+                f"the question takes {len(asked):,} bytes; the limit is {_QUESTION_BYTES_MAX:,}",
+                field="question",
+            )
+        new = replace(_new_wait("message", name, timeout, "timeout"), topic=topic, question=asked)
+        ended = await wait(self._steps, new, partial(oldest_message, self._run, topic))
+        if ended.value is not None:
+            return codec.decode(ended.value)
+        if default is NO_DEFAULT:
+            raise DeadlineError(f"{self._run.what} has got no message {topic!r:.80} in time")
+        return default
+
+    async def start(
+        self,
+        name: str,
+        queue: str | Named,
+        data: object = None,
+        *,
+        delay: float | timedelta = 0,
+        priority: int = 0,
+        group: str | None = None,
+        key: str | None = None,
+    ) -> Self:
+        """Add a child once, and return it as it was added. It has this job's owner; see `join`.
+
+        Args:
+            name: the call's name.
+            queue: the child's queue, or its name.
+            data: see `AsyncQueue.add`.
+            delay, priority, group, key: see `AsyncQueue.add`. The group must not be that of this job.
+        """
+        its = getattr(queue, "name", queue)
+        rows = self._run.rows.of_queue(adding.queue_name(its))
+        new, encoded = adding.new_job(data, None, delay, priority, group, key)
+        rows, child = await of_children.start(self._steps, name, rows, new, encoded)
+        return type(self)(rows, self._rules._replace(name=str(rows.name)), child, encoded)
+
+    async def join(
+        self, name: str, children: Iterable[WorkerCalls], *, first: bool = False, timeout: Time | None = None
+    ) -> Any:
+        """Wait until children have ended, as `sleep` does, and return the list of their results.
+
+        Args:
+            name: the wait's name.
+            children: what `start` has returned.
+            first: return only the result of the child that ends first. The others go on.
+            timeout: how long to wait, as for `sleep`; None: for ever.
+
+        Raises:
+            Exception: what `result` raises for the first child in the list that has no result.
+            DeadlineError: they have not ended in time, and go on.
+        """
+        check_flag(first, "first")
+        listed = list(children) if isinstance(children, Iterable) else [None]
+        records = [each._record for each in listed if isinstance(each, WorkerCalls)]
+        if len(records) < len(listed):
+            raise InvalidArgumentError(
+                f"children must be a list of what `start` has returned, got {children!r:.80}",
+                field="children",
+            )
+        return await of_children.join(
+            self._steps, _new_wait("children", name, timeout, "timeout"), records, first
+        )
+
+    async def again(self, data: object = None) -> NoReturn:
+        """Leave the function, and begin anew with these data and without steps. Use it for endless loops.
+
+        The id, the log and unread messages stay. Children that still run are no longer this job's.
+        """
+        encoded, run = adding.encoded_data(data), self._run
+        with self._steps.named_call("again()", "wait"):
+            await run.replay("again()")
+            await run.check_cancel("again()")
+        await run.until_quiet()
+        run.suspend(Tidied() if run.is_cancelled else Again(encoded))

@@ -1,0 +1,100 @@
+"""Cancels a job, and all jobs below it.
+
+    ("queue", name, "cancelling", id)    the children of this job are still to be cancelled
+
+The commit that cancels a parent writes that row. If the canceller dies before it has reached all children,
+a worker of the queue or `upkeep` finds the row, and does the rest.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+import msgspec
+
+from raftstate.errors import DataLossError, PermissionDeniedError
+from raftstate.models.base.change import Change, unmoved
+from raftstate.models.base.records import id_component
+from raftstate.models.base.scan import scan
+from raftstate.models.base.store import Row
+from raftstate.models.codec.codec import decode_row
+from raftstate.models.queue.record import JobRecord
+from raftstate.models.queue.rows import JobRows, log
+from raftstate.models.queue.waits.keys import below
+from raftstate.models.queue.waits.parents import link_in
+from raftstate.protocol.compare import where
+from raftstate.protocol.operations import Delete, Put
+
+_AT_ONCE = 50
+
+
+class _Order(msgspec.Struct, frozen=True):
+    id: str
+    generation: int
+    tidy: bool
+    keep_s: float
+
+
+async def cancel(
+    rows: JobRows, job: JobRecord, tidy: bool, keep_s: float, timeout: float | None
+) -> JobRecord | None:
+    """Cancel a job that has not ended. Return it as it is then; None: it has moved, so read it again."""
+    keys = rows.keys_of(job)
+    if tidy and (job.started_ms or job.attempts):  # a job that has never begun has nothing to undo
+        if await rows.store.get(keys.tidy, timeout=timeout) is not None:
+            return job  # its present children may be the ones that undo its work
+        after = job.made_ready() if job.status == "waiting" and job.due_ms else job
+        change = Change((rows.unmoved(job),)) if after is job else rows.change(job, after)
+        change += Change((unmoved(keys.tidy, None),), (Put(keys.tidy, b"", owner=job.sealed_for),))
+    else:
+        after = (job.noted("cancelled") if job.status == "running" else job).ended("cancelled", keep_s)
+        change = await rows.prepare(job, after, timeout) + rows.taken_from_worker(job)
+    start, end = below(keys.of_run("step child"))
+    key = rows.key("cancelling", id_component(job.id, "job"))
+    some = await rows.store.range(start, end, limit=1, keys_only=True, skip_count=True, timeout=timeout)
+    if some.kvs:
+        order = msgspec.msgpack.encode(_Order(job.id, job.generation, tidy, keep_s))
+        change += Change((), (Put(key, order, owner=job.sealed_for),))
+    else:
+        change += Change((where(start, range_end=end).missing(),))
+    if not await rows.commit(change, timeout):
+        return None
+    if some.kvs and (row := await rows.store.get(key, timeout=timeout)) is not None:
+        await _carry_out(rows, row, timeout)
+    return after
+
+
+async def finish_cancels(rows: JobRows, timeout: float | None = None) -> None:
+    """Cancel the children that a canceller has left."""
+    async for listed in scan(rows.store, *rows.span("cancelling"), keys_only=True, timeout=timeout):
+        try:
+            if (row := await rows.store.get(listed.key, timeout=timeout)) is not None:
+                await _carry_out(rows, row, timeout)
+        except (DataLossError, PermissionDeniedError) as error:
+            log.error("queue %r: children of a cancelled job are left: %s", rows.name, error)
+
+
+async def _carry_out(rows: JobRows, row: Row, timeout: float | None) -> None:
+    order = decode_row(row.value, _Order, "the cancel of a job")
+    await _cancel_children(rows, order, row.mod_revision, timeout)
+    await rows.commit(Change((unmoved(row.key, row),), (Delete(row.key),)), timeout)
+
+
+async def _cancel_children(rows: JobRows, order: _Order, before: int, timeout: float | None) -> None:
+    """Cancel the children that a job has started before a revision. Later ones undo its work."""
+
+    async def cancel_child(row: Row) -> None:
+        link = link_in(row)
+        its = rows.of_queue(link.queue)
+        while (child := await its.stored(link.id, timeout=timeout)) is not None and child.parent is not None:
+            if not child.is_under_way:  # its own children may still run
+                of_child = _Order(child.id, child.generation, order.tidy, order.keep_s)
+                return await _cancel_children(its, of_child, before, timeout)
+            if await cancel(its, child, order.tidy, order.keep_s, timeout) is not None:
+                break
+        return None
+
+    span = below(rows.keys_of(order).of_run("step child"))
+    found = [row async for row in scan(rows.store, *span, timeout=timeout) if row.create_revision <= before]
+    for at in range(0, len(found), _AT_ONCE):
+        await asyncio.gather(*map(cancel_child, found[at : at + _AT_ONCE]))

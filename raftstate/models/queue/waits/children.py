@@ -1,0 +1,153 @@
+"""A job starts children, and joins them. `parents` has the children's side."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Sequence
+from functools import partial
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from raftstate.errors import DeadlineError, InvalidArgumentError, JobFailedError
+from raftstate.models.base.change import Change, unmoved
+from raftstate.models.base.scan import scan
+from raftstate.models.base.store import Row
+from raftstate.models.codec import codec
+from raftstate.models.queue import adding
+from raftstate.models.queue.failures import exception_of
+from raftstate.models.queue.record import JobRecord
+from raftstate.models.queue.rows import JobRows
+from raftstate.models.queue.waits.keys import below
+from raftstate.models.queue.waits.parents import link_in
+from raftstate.models.queue.waits.record import ChildOutcome, JobLink, Parent, WaitRecord
+from raftstate.models.queue.waits.run import JobRun
+from raftstate.models.queue.waits.steps import JobSteps
+from raftstate.models.queue.waits.timeline import Entry
+from raftstate.models.queue.waits.waiting import Look, wait
+from raftstate.protocol.operations import Put
+
+_READ_ALONE_MAX = 16
+"""More outcomes are read by pages."""
+
+
+async def start(
+    steps: JobSteps, name: str, rows: JobRows, child: JobRecord, data: bytes
+) -> tuple[JobRows, JobRecord]:
+    """Add a child unless an earlier run has. Return its queue, and the child as it was added."""
+    run, job = steps.run, steps.run.record
+    with steps.named_call(name, "child"):
+        parent = Parent(str(run.rows.name), job.id, job.generation, name)
+        # One owner has the whole tree. A forget deletes a key, and could tell no parent of another owner.
+        child = replace(child, parent=parent, owner=job.owner, owner_hash=job.owner_hash)
+        child = replace(child, owner_key_id=job.owner_key_id)
+        await run.replay(name)
+        key = run.keys.named("step child", name)
+        while (row := await run.stored(key)) is None:
+            change = await run.check_cancel(name)
+            await _refuse_held_group(run, rows, child)
+            child, change = await adding.restricted(rows, child, None), change + rows.same_limits
+            link = JobLink(str(rows.name), child.id, name)
+            puts = Put(key, msgspec.msgpack.encode(link)), run.entry(Entry("child", name, child=link))
+            change += await rows.prepare(None, child) + rows.put_data(child, data)
+            if await run.commit(change + Change((unmoved(key, None),), puts)):
+                return rows, child
+            await rows.read_limits()
+    link = link_in(row)
+    return rows.of_queue(link.queue), replace(child, id=link.id)
+
+
+async def _refuse_held_group(run: JobRun, rows: JobRows, child: JobRecord) -> None:
+    above: JobRecord | None = run.record
+    queue = run.rows.name
+    while child.group is not None and above is not None:
+        if (queue, above.group) == (rows.name, child.group) and above.is_under_way:
+            raise InvalidArgumentError(
+                f"job {above.id!r:.80} holds the group {child.group!r:.80} while it waits, so its child could"
+                " never run; give the child another group",
+                field="group",
+            )
+        if above.parent is None:
+            return
+        queue = above.parent.queue
+        above = await rows.of_queue(queue).get(above.parent.id)
+
+
+async def join(steps: JobSteps, new: WaitRecord, children: Sequence[JobRecord], first: bool) -> Any:
+    """Return the results of all children, or that of the first; see `AsyncJob.join`."""
+    run = steps.run
+    names = [_name_of(run, child) for child in children]
+    if first and not names:
+        raise InvalidArgumentError("first=True needs at least one child", field="children")
+    outcomes: dict[str, Row] = {}
+    ended = await wait(steps, new, partial(_first if first else _all, run, names, outcomes))
+    if ended.value is None:
+        raise DeadlineError(f"the children of {run.what} have not ended in time for {new.name!r:.80}")
+    winner = codec.decode(ended.value)
+    wanted = names if winner is None else [winner]
+    with run.calling():
+        await _read_outcomes(run, wanted, outcomes)
+    try:
+        results = [_result(run, name, outcomes.get(name)) for name in wanted]
+    except Exception as error:
+        run.note_error(new.name, error)  # the child may be retried, and end in another way
+        raise
+    return results if winner is None else results[0]
+
+
+def _name_of(run: JobRun, child: JobRecord) -> str:
+    job, parent = run.record, child.parent
+    if parent is None or parent != Parent(str(run.rows.name), job.id, job.generation, parent.name):
+        raise InvalidArgumentError(
+            f"job {child.id!r:.80} is no child of {run.what}; join what `start` has returned",
+            field="children",
+        )
+    return parent.name
+
+
+async def _read_outcomes(run: JobRun, names: list[str], outcomes: dict[str, Row]) -> None:
+    """Add the outcomes of those children that have ended."""
+    keys = {run.keys.named("step outcome", name): name for name in names if name not in outcomes}
+    ahead, store = await run.read_ahead(), run.rows.store
+    rows: list[Row | None] = [ahead[key] for key in keys if key in ahead]
+    missing = [key for key in keys if key not in ahead]
+    if len(missing) <= _READ_ALONE_MAX:
+        rows += await asyncio.gather(*map(store.get, missing))
+    else:
+        rows += [row async for row in scan(store, *below(run.keys.of_run("step outcome")))]
+    outcomes |= {keys[row.key]: row for row in rows if row is not None and row.key in keys}
+
+
+async def _all(run: JobRun, names: list[str], outcomes: dict[str, Row], is_new: bool) -> Look:
+    """The job parks on one child, so that the ends of the others neither wake it nor contend for a counter.
+
+    The last one mostly ends last. If not, a random one halves the rest on average, whatever their order.
+    """
+    await _read_outcomes(run, names, outcomes)
+    if not (pending := [name for name in names if name not in outcomes]):
+        return Look(codec.encode(None))
+    child = pending[-1] if is_new else random.choice(pending)
+    return Look(None, Change((unmoved(run.keys.named("step outcome", child), None),)), child)
+
+
+async def _first(run: JobRun, names: list[str], outcomes: dict[str, Row], is_new: bool) -> Look:
+    key = run.keys.of_run("step outcomes")
+    same = Change((unmoved(key, await run.rows.store.get(key)),))
+    await _read_outcomes(run, names, outcomes)
+    if not outcomes:
+        return Look(None, same)
+    return Look(codec.encode(min(outcomes, key=lambda name: outcomes[name].create_revision)))
+
+
+def _result(run: JobRun, name: str, row: Row | None) -> Any:
+    what = f"child {name!r:.80} of {run.what}"
+    if row is None:
+        raise JobFailedError(f"{what} has not ended, but an earlier run has completed this join without it")
+    outcome = codec.decode_row(row.value, ChildOutcome, f"the end of {what}")
+    if outcome.status == "done":
+        return codec.decode(outcome.result)
+    if outcome.status == "dead" and outcome.failure is not None:
+        raise exception_of(outcome.failure, what)
+    raise JobFailedError(f"{what} was {outcome.status}")

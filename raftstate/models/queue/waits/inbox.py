@@ -1,0 +1,73 @@
+"""Others end a job's wait: by a message, or by `wake`.
+
+A running job's record stays as it is, because its revision is the worker's fence. The sender only compares
+it, and the worker compares the inbox when it parks the job. So one of the two sees the other.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from weakref import WeakValueDictionary
+
+import msgspec
+
+from raftstate.errors import FailedPreconditionError, OutOfRangeError
+from raftstate.models.base.change import Change, unmoved
+from raftstate.models.base.store import Row
+from raftstate.models.codec.codec import decode_row
+from raftstate.models.queue.record import JobRecord
+from raftstate.models.queue.rows import JobRows
+from raftstate.models.queue.waits.record import WaitRecord
+from raftstate.protocol.operations import Put
+
+_senders: WeakValueDictionary[object, asyncio.Lock] = WeakValueDictionary()
+"""Held while a message goes to a job. Otherwise all but one of a process's senders would try again."""
+
+
+def end_of(rows: JobRows, job: JobRecord, wait: WaitRecord, value: bytes | None) -> Change:
+    """Return the change that stores the result of a parked job's wait; see `WaitRecord.value`."""
+    key = rows.keys_of(job).named("step wait", wait.name)
+    return Change((), (Put(key, msgspec.msgpack.encode(wait.ended(value)), owner=job.sealed_for),))
+
+
+async def send(
+    rows: JobRows, known: JobRecord, topic: str, data: bytes, id: str | None, timeout: float | None
+) -> bool:
+    """Store a message; see `AsyncJob.send`. `known`: the job as it was last read."""
+    keys, store = rows.keys_of(known), rows.store
+    id_keys = [] if id is None else [keys.message_id(id)]
+    once = Change(tuple(unmoved(key, None) for key in id_keys), tuple(Put(key, b"") for key in id_keys))
+
+    async def deliver(job: JobRecord, count: Row | None) -> bool:
+        if (wait := _waiting_for(job, topic)) is not None:  # then the inbox has no older message
+            change = rows.change(job, job.made_ready()) + end_of(rows, job, wait, data)
+        else:
+            number = 1 if count is None else decode_row(count.value, int, "the count of a job's messages") + 1
+            puts = (
+                Put(keys.message(topic, number), data),
+                Put(keys.message_count, msgspec.msgpack.encode(number)),
+            )
+            change = Change((rows.unmoved(job), unmoved(keys.message_count, count)), puts)
+        return bool(await rows.commit((change + once).owned_by(job.sealed_for), timeout))
+
+    async with _senders.setdefault((asyncio.get_running_loop(), store, keys.message_count), asyncio.Lock()):
+        if _waiting_for(known, topic) is not None and await deliver(known, None):
+            return True
+        while True:
+            job, (count, *sent) = await asyncio.gather(
+                rows.get(known.id, timeout=timeout),
+                asyncio.gather(*(store.get(key, timeout=timeout) for key in (keys.message_count, *id_keys))),
+            )
+            what = f"job {known.id!r:.80} of queue {rows.name!r:.80}"
+            if job is None:
+                raise OutOfRangeError(f"{what} was deleted, or has outlived `keep`", field="id")
+            if any(row is not None for row in sent):
+                return False
+            if not job.is_under_way:
+                raise FailedPreconditionError(f"{what} is {job.status}, so it takes no message")
+            if await deliver(job, count):
+                return True
+
+
+def _waiting_for(job: JobRecord, topic: str) -> WaitRecord | None:
+    return next((each for each in job.waits if each.topic == topic), None)

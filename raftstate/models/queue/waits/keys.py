@@ -1,0 +1,82 @@
+"""The rows of a job's steps, waits and messages. All keys begin with ("queue", name, "of", id).
+
+    ("message", topic, number)       a message that no `receive` has taken
+    ("message count",)               the number of the last message
+    ("message id", id)               a message with this id was sent
+    ("tidy",)                        `cancel(tidy=True)` was called
+
+The others belong to one generation, and `again` begins the next. From the second on, ("run", generation)
+stands before them. Those that begin with "step" are read as one interval.
+
+    ("step", name)                   a result, as earlier releases store and read it
+    ("step failed", name)            an error of `keep_errors`
+    ("step caught", name, number)    an error that the function has caught before a wait
+    ("step wait", name)              a wait with its deadline, and then with its result
+    ("step waited",)                 is written whenever a try completes a wait
+    ("step child", name)             a child
+    ("step outcome", name)           how that child has ended
+    ("step outcomes",)               is written whenever a child ends
+    ("step cancelled",)              the name of the call that has raised `JobCancelledError`
+    ("timeline", time, token, n)     what has happened; see `timeline`
+"""
+
+from __future__ import annotations
+
+from raftstate.errors import InvalidArgumentError
+from raftstate.models.base.records import id_component
+from raftstate.models.base.tuples import Element, pack
+
+_NAME_LENGTH_MAX = 1_000
+"""Records hold the names of waits, children and topics whole."""
+
+
+def check_name(name: str, what: str, field: str = "name") -> None:
+    """Raise InvalidArgumentError unless this can name a wait, a child or a topic."""
+    id_component(name, what, field)
+    if len(name) > _NAME_LENGTH_MAX:
+        raise InvalidArgumentError(
+            f"the {what}'s {field} has {len(name):,} characters; the limit is {_NAME_LENGTH_MAX:,}",
+            field=field,
+        )
+
+
+class JobKeys:
+    """The keys of one job. `prefix`: what they all begin with."""
+
+    def __init__(self, prefix: bytes, generation: int) -> None:
+        self._job = prefix
+        self._run = prefix + pack(("run", generation)) if generation else prefix
+        self.message_count = prefix + pack(("message count",))
+        self.tidy = prefix + pack(("tidy",))
+
+    def message(self, topic: str, *number: int) -> bytes:
+        """Return the key of a message, or the prefix of a topic."""
+        return self._job + pack(("message", id_component(topic, "message", "topic"), *number))
+
+    def message_id(self, id: str) -> bytes:
+        """Return the key that tells that a message was sent."""
+        return self._job + pack(("message id", id_component(id, "message")))
+
+    def of_run(self, *elements: Element) -> bytes:
+        """Return a key of this generation."""
+        return self._run + pack(elements)
+
+    def named(self, kind: str, name: str, *number: int) -> bytes:
+        """Return the key of a named call of this generation. Raises InvalidArgumentError."""
+        return self.of_run(kind, id_component(name, "step", "name"), *number)
+
+    @property
+    def steps(self) -> tuple[bytes, bytes]:
+        """The interval that a run reads ahead."""
+        return self.of_run("step"), self.of_run("step~")
+
+    @property
+    def earlier(self) -> list[tuple[bytes, bytes]]:
+        """The intervals of the generations before this one, which is not the first."""
+        first = JobKeys(self._job, 0)
+        return [first.steps, below(first.of_run("timeline")), (self._job + pack(("run",)), self._run)]
+
+
+def below(prefix: bytes) -> tuple[bytes, bytes]:
+    """Return the interval of the keys that continue a prefix."""
+    return prefix + b"\x01", prefix + b"\xff"

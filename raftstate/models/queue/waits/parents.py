@@ -1,0 +1,71 @@
+"""A child's end reaches its parent, in the same commit. `JobRows.prepare` calls this for every end."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from raftstate.errors import DataLossError
+from raftstate.models.base.change import Change, unmoved
+from raftstate.models.base.store import Row
+from raftstate.models.codec.codec import decode_row
+from raftstate.models.queue.record import JobRecord
+from raftstate.models.queue.waits.record import ChildOutcome, JobLink
+from raftstate.protocol.operations import Put
+
+if TYPE_CHECKING:
+    from raftstate.models.queue.rows import JobRows
+
+log = logging.getLogger("raftstate.queue")
+
+
+def link_in(row: Row) -> JobLink:
+    """Return the child that a parent's row names. Raises DataLossError."""
+    return decode_row(row.value, JobLink, "the child of a job")
+
+
+async def tell_parent(rows: JobRows, old: JobRecord, new: JobRecord | None, timeout: float | None) -> Change:
+    """Return the change that gives a child's outcome to its parent, and wakes that if it waits for it.
+
+    `new`: the child as it ends, or the job that replaces it; None: it is deleted.
+    """
+    try:
+        return await _tell(rows, old, new, timeout)
+    except DataLossError as error:
+        log.error(
+            "queue %r: the parent of job %.200r does not learn of its end: %s", rows.name, old.id, error
+        )
+        return Change()
+
+
+async def _tell(rows: JobRows, old: JobRecord, new: JobRecord | None, timeout: float | None) -> Change:
+    assert old.parent is not None
+    above, name = rows.of_queue(old.parent.queue), old.parent.name
+    keys = above.keys_of(old.parent)
+    link_key, key = keys.named("step child", name), keys.named("step outcome", name)
+    parent, link, earlier = await asyncio.gather(
+        above.stored(old.parent.id, timeout=timeout),
+        rows.store.get(link_key, timeout=timeout),
+        rows.store.get(key, timeout=timeout),
+    )
+    if (
+        parent is None
+        or link is None
+        or parent.generation != old.parent.generation
+        or link_in(link).id != old.id
+    ):
+        return Change()  # the parent was deleted or replaced, or has begun anew
+    if earlier is not None and decode_row(earlier.value, ChildOutcome, "the end of a child").status == "done":
+        return Change()  # the child was retried, and its parent may have used the first result
+    if new is None or new.parent is None:
+        outcome = ChildOutcome("deleted" if new is None else "replaced")
+    else:
+        outcome = ChildOutcome(new.status, new.result, new.failure)
+    puts = Put(key, msgspec.msgpack.encode(outcome)), Put(keys.of_run("step outcomes"), b"")
+    change = Change((unmoved(link_key, link),), puts).owned_by(parent.sealed_for)
+    if any(each.kind == "children" and each.child in (None, name) for each in parent.waits):
+        return change + above.change(parent, parent.made_ready())
+    return change + Change((above.unmoved(parent),))  # it must not park meanwhile

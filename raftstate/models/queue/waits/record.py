@@ -1,0 +1,111 @@
+"""What is stored of waits and children, and what programs see of it."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import Any, Literal, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from raftstate.models.base.failures import Failure
+from raftstate.models.base.filters import time_of
+from raftstate.models.base.records import now_ms
+from raftstate.models.codec import codec
+from raftstate.protocol.compare import Compare
+
+WaitKind = Literal["sleep", "message", "children"]
+WaitingFor = Literal[WaitKind, "question"]
+
+NEVER_MS = 1 << 60
+"""When a wait without a timeout is due."""
+
+
+class Wait(msgspec.Struct, frozen=True):
+    """What a job waits for.
+
+    `kind`: "sleep", "message" or "children". `name`: that of the call. `until`: the end of the sleep, or the
+    timeout; None: it has none. `topic`, `question`: see `AsyncJob.receive`; None for the other kinds.
+    """
+
+    kind: WaitKind
+    name: str
+    since: datetime
+    until: datetime | None
+    topic: str | None
+    question: Any
+
+
+class JobLink(msgspec.Struct, frozen=True):
+    """The parent or a child of a job: `store.queue(link.queue).job(link.id)` opens it.
+
+    `name`: that of the parent's call of `start`.
+    """
+
+    queue: str
+    id: str
+    name: str
+
+
+class Parent(msgspec.Struct, frozen=True, array_like=True):
+    """The job that has started another, and its `JobRecord.generation` at that time."""
+
+    queue: str
+    id: str
+    generation: int
+    name: str
+
+
+class WaitRecord(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A wait, in its own row. While the job is parked, its record has a copy."""
+
+    kind: WaitKind
+    name: str
+    since_ms: int
+    until_ms: int = NEVER_MS
+    topic: str | None = None
+    question: bytes = b""
+    child: str | None = None
+    """In the copy: the name of the child whose end wakes the job; None: that of any child does."""
+    ended_ms: int = 0
+    value: bytes | None = None
+    """Once it has ended: the message, or the name of the first child. None: its time has run out."""
+
+    def ended(self, value: bytes | None) -> WaitRecord:
+        """Return the wait as it ends now."""
+        return replace(self, ended_ms=now_ms(), value=value, child=None)
+
+    def shown(self) -> Wait:
+        """Return the wait as programs see it."""
+        until = None if self.until_ms == NEVER_MS else time_of(self.until_ms)
+        question = codec.decode(self.question) if self.question else None
+        return Wait(self.kind, self.name, time_of(self.since_ms), until, self.topic, question)
+
+
+class ChildOutcome(msgspec.Struct, frozen=True, omit_defaults=True):
+    """How a child has ended. Its parent keeps this, so the child may expire."""
+
+    status: str
+    result: bytes = b""
+    failure: Failure | None = None
+
+
+class Parked(NamedTuple):
+    """The function waits. `unchanged`: compares that hold while none of its waits can end early."""
+
+    waits: tuple[WaitRecord, ...]
+    unchanged: tuple[Compare, ...]
+
+
+class Again(NamedTuple):
+    """The function has called `again`."""
+
+    data: bytes
+
+
+class Tidied(NamedTuple):
+    """The function has ended after `cancel(tidy=True)`."""
+
+
+Ending = Parked | Again | Tidied
+"""How a try can end, other than with a result or a failure."""

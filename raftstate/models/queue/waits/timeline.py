@@ -1,0 +1,150 @@
+"""The timeline of a job: its tries, steps, failed attempts, waits and children, in order of time.
+
+Its rows only name results and waits, which have rows of their own. The tries come from the job's record.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from datetime import datetime, timedelta
+from typing import Any, Literal, cast
+
+import msgspec
+from msgspec.structs import replace
+
+from raftstate.errors import DataLossError
+from raftstate.models.base.failures import Failure
+from raftstate.models.base.filters import time_of
+from raftstate.models.base.follow import numbers_in, position_of
+from raftstate.models.base.store import Row
+from raftstate.models.base.tuples import unpack
+from raftstate.models.codec import codec
+from raftstate.models.queue.record import JobRecord
+from raftstate.models.queue.rows import JobRows
+from raftstate.models.queue.waits.keys import below
+from raftstate.models.queue.waits.record import NEVER_MS, ChildOutcome, JobLink, Wait, WaitRecord
+
+_Place = tuple[int, ...]
+
+
+class JobEvent(msgspec.Struct, frozen=True):
+    """Something in the timeline of a job.
+
+    Attributes:
+        id: give it as `after` for the next page.
+        kind: "try", "step", "attempt" (a failed call of a step's function), "wait", "child", or "cancel" (the
+            call that has raised `JobCancelledError`).
+        name: that of the call; for a try, its worker.
+        status: "done" or "failed". A try or a child can also be "running" or "cancelled", a try "lost", a
+            child "dead", "deleted" or "replaced", and a wait "waiting", "timed out" or "cancelled".
+        started_at: when it began.
+        ended_at: when it ended; None: it has not, or it is a child.
+        number: that of a try or an attempt, from 1.
+        result: that of a step or a child, or the message that a wait has taken.
+        error: why it has failed.
+        traceback: that of the error. Of the tries, only the last that has failed has one.
+        wait: what a wait is for.
+        child: where a child is.
+    """
+
+    id: str
+    kind: Literal["try", "step", "attempt", "wait", "child", "cancel"]
+    name: str
+    status: str
+    started_at: datetime
+    ended_at: datetime | None
+    number: int | None = None
+    result: Any = None
+    error: str | None = None
+    traceback: str | None = None
+    wait: Wait | None = None
+    child: JobLink | None = None
+
+
+class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A row of the timeline. Its key has the time at which it was written."""
+
+    kind: Literal["step", "attempt", "wait", "child", "cancel"]
+    name: str
+    seconds: float | None = None
+    number: int | None = None
+    failure: Failure | None = None
+    child: JobLink | None = None
+
+
+async def timeline(
+    rows: JobRows, job: JobRecord, after: str | None, limit: int, timeout: float | None
+) -> list[JobEvent]:
+    """Return a page of a job's timeline; see `AsyncJob.timeline`."""
+    keys = rows.keys_of(job)
+    last = tuple(numbers_in(position_of(after, lambda text: numbers_in(text, 3)), 3))
+    start, end = keys.of_run("timeline", *last) + b"\x00", below(keys.of_run("timeline"))[1]
+    page = await rows.store.range(start, end, limit=limit, skip_count=True, timeout=timeout)
+    places = [cast(_Place, unpack(row.key)[-3:]) for row in page.kvs]
+    reads = (_event(rows, job, place, row, timeout) for place, row in zip(places, page.kvs, strict=True))
+    found = dict(zip(places, await asyncio.gather(*reads), strict=True))
+    for place, event in _tries(job).items():
+        if place > last and not (page.more and place > places[-1]):
+            found[place] = event
+    return [found[place] for place in sorted(found)[:limit]]
+
+
+def _id(place: _Place) -> str:
+    return "-".join(map(str, place))
+
+
+def _tries(job: JobRecord) -> dict[_Place, JobEvent]:
+    """Return the tries. Each stands at its end, behind its steps."""
+    found: dict[_Place, JobEvent] = {}
+    trace = job.failure.traceback if job.failure is not None else ""
+    for index, each in reversed(list(enumerate(job.history))):
+        ended_ms = NEVER_MS if each.ended_at is None else round(each.ended_at.timestamp() * 1_000)
+        place, times = (ended_ms, NEVER_MS, index), (each.started_at, each.ended_at)
+        found[place] = JobEvent(_id(place), "try", each.worker, each.outcome, *times, each.number)
+        if each.error is not None:
+            found[place], trace = replace(found[place], error=each.error, traceback=trace or None), ""
+    return found
+
+
+async def _event(rows: JobRows, job: JobRecord, place: _Place, row: Row, timeout: float | None) -> JobEvent:
+    at = time_of(place[0])
+    event = JobEvent(_id(place), "step", "", "done", at, at)
+    try:
+        entry = codec.decode_row(row.value, Entry, "an entry of a job's timeline")
+        event = replace(event, kind=entry.kind, name=entry.name, number=entry.number, child=entry.child)
+        event = replace(event, started_at=at - timedelta(seconds=entry.seconds or 0))
+        if entry.failure is not None:
+            return _failed(replace(event, status="failed"), entry.failure)
+        if entry.kind == "cancel":
+            return event
+        kind = {"step": "step", "wait": "step wait", "child": "step outcome"}[entry.kind]
+        found = await rows.store.get(rows.keys_of(job).named(kind, entry.name), timeout=timeout)
+        return _completed(event, job, None if found is None else found.value)
+    except DataLossError as error:
+        return replace(event, status="failed", error=f"this can't be read: {error}")
+
+
+def _failed(event: JobEvent, failure: Failure | None) -> JobEvent:
+    return (
+        event if failure is None else replace(event, error=failure.text, traceback=failure.traceback or None)
+    )
+
+
+def _completed(event: JobEvent, job: JobRecord, raw: bytes | None) -> JobEvent:
+    """Return an event with what the row of its step, wait or child holds."""
+    if raw is None:
+        return replace(event, status="running", ended_at=None) if event.kind == "child" else event
+    if event.kind == "step":
+        return replace(event, result=codec.decode(raw))
+    if event.kind == "child":
+        outcome = codec.decode_row(raw, ChildOutcome, "the end of a child")
+        result = codec.decode(outcome.result) if outcome.status == "done" else None
+        return _failed(replace(event, status=outcome.status, ended_at=None, result=result), outcome.failure)
+    wait = codec.decode_row(raw, WaitRecord, "a wait")
+    event = replace(event, wait=wait.shown(), started_at=time_of(wait.since_ms))
+    if not wait.ended_ms:
+        is_open = any(each.name == wait.name for each in job.waits) or (job.is_under_way and not job.waits)
+        return replace(event, status="waiting" if is_open else "cancelled", ended_at=None)
+    status = "timed out" if wait.value is None and wait.kind != "sleep" else "done"
+    result = codec.decode(wait.value) if wait.value is not None and wait.kind == "message" else None
+    return replace(event, status=status, ended_at=time_of(wait.ended_ms), result=result)

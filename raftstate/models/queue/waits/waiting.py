@@ -1,0 +1,133 @@
+"""A job's function waits: for a time, a message or its children.
+
+The deadline is stored first, so that no later run waits anew. The commit that takes a message also makes it
+the wait's result, so no message is taken twice, and none comes after a timeout.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Awaitable, Callable
+from typing import NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from raftstate.errors import FailedPreconditionError, InvalidArgumentError
+from raftstate.models.base.change import Change, unmoved
+from raftstate.models.base.records import now_ms
+from raftstate.models.base.store import Row
+from raftstate.models.codec import codec
+from raftstate.models.queue.waits.keys import below
+from raftstate.models.queue.waits.record import Parked, WaitRecord
+from raftstate.models.queue.waits.run import JobRun
+from raftstate.models.queue.waits.steps import JobSteps
+from raftstate.models.queue.waits.timeline import Entry
+from raftstate.protocol.compare import where
+from raftstate.protocol.operations import Delete, Put
+
+WAITS_MAX = 30
+"""So many waits at once fit into a transaction of an etcd."""
+_IN_PROCESS_MS, _POLL_S = 1_000, 0.05
+"""A shorter wait is not worth a replay, so it keeps its worker, and polls."""
+
+
+class Look(NamedTuple):
+    """What a wait has found. With a `value`, `change` takes that. Without, it holds until there is one."""
+
+    value: bytes | None
+    change: Change = Change()
+    child: str | None = None
+
+
+Looking = Callable[[bool], Awaitable[Look]]
+"""Looks for what ends a wait. Its argument: whether the wait has just begun."""
+
+
+async def nothing(is_new: bool) -> Look:
+    """Find nothing, for a wait that only its time ends."""
+    return Look(None)
+
+
+async def oldest_message(run: JobRun, topic: str, is_new: bool) -> Look:
+    """Look for a message."""
+    start, end = below(run.keys.message(topic))
+    for row in (await run.rows.store.range(start, end, limit=1, skip_count=True)).kvs:
+        return Look(row.value, Change((unmoved(row.key, row),), (Delete(row.key),)))
+    return Look(None, Change((where(start, range_end=end).missing(),)))
+
+
+async def wait(steps: JobSteps, new: WaitRecord, look: Looking) -> WaitRecord:
+    """Return a wait that has ended, or suspend the function. `new`: the wait, if it begins now."""
+    run, name = steps.run, new.name
+    with steps.named_call(name, "wait"):
+        caught = run.caught  # as of now: a later error of another task may be on its way out of the function
+        await run.replay(name)
+        row = await run.stored(run.keys.named("step wait", name))
+        if (stored := _stored(run, row, new)).ended_ms:
+            return stored
+        await run.store_caught(caught)
+        found = await _until_ended_or_long(run, row, new, look)
+        if isinstance(found, WaitRecord):
+            return found
+        if len(steps.open_waits) >= WAITS_MAX:
+            raise InvalidArgumentError(
+                f"{run.what} has more than {WAITS_MAX} waits at once; wait for one after the other, or start"
+                " children"
+            )
+        steps.open_waits[name] = found
+    try:
+        await run.until_quiet()
+        all_open = list(steps.open_waits.values())
+        run.suspend(
+            Parked(
+                tuple(each for parked in all_open for each in parked.waits),
+                tuple(each for parked in all_open for each in parked.unchanged),
+            )
+        )
+    finally:
+        del steps.open_waits[name]
+
+
+def _stored(run: JobRun, row: Row | None, new: WaitRecord) -> WaitRecord:
+    if row is None:
+        return new
+    stored = codec.decode_row(row.value, WaitRecord, f"wait {new.name!r:.80} of {run.what}")
+    if stored.kind != new.kind:
+        raise FailedPreconditionError(
+            f"{run.what} has stored {new.name!r:.80} as a wait of the kind {stored.kind!r}, not {new.kind!r};"
+            " give the new wait another name"
+        )
+    return replace(stored, topic=new.topic)  # a deploy may have changed it, and the look uses the new one
+
+
+async def _until_ended_or_long(
+    run: JobRun, row: Row | None, new: WaitRecord, look: Looking
+) -> WaitRecord | Parked:
+    key, now_s = run.keys.named("step wait", new.name), asyncio.get_running_loop().time
+    is_new, end_s = row is None, math.inf
+    while not (wait := _stored(run, row, new)).ended_ms:
+        not_cancelled = await run.check_cancel(new.name)
+        left_ms = wait.until_ms - now_ms()  # before the look, so that a timeout misses no earlier message
+        is_late = left_ms <= 0 or now_s() >= end_s
+        found = await look(is_new)
+        change = Change((unmoved(key, row),), () if row else (run.entry(Entry("wait", new.name)),))
+        if found.value is not None or is_late:
+            ended = wait.ended(found.value)
+            puts = Put(key, msgspec.msgpack.encode(ended)), Put(run.keys.of_run("step waited"), b"")
+            if await run.commit(change + found.change + Change((), puts)):
+                return ended
+            row = await run.rows.store.get(key)
+            continue
+        if row is None:
+            is_stored = await run.commit(change + Change((), (Put(key, msgspec.msgpack.encode(wait)),)))
+            if not is_stored or left_ms < _IN_PROCESS_MS:
+                row = await run.rows.store.get(key)
+                continue
+        if left_ms >= _IN_PROCESS_MS:
+            return Parked((replace(wait, child=found.child),), (not_cancelled + found.change).compares)
+        end_s = min(end_s, now_s() + left_ms / 1_000)
+        await asyncio.sleep(end_s - now_s() if look is nothing else min(_POLL_S, end_s - now_s()))
+        run.require_claim()
+    return wait
