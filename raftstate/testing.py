@@ -94,12 +94,7 @@ class JobDriver:
             for worker in workers:
                 if worker._task is not None and worker._task.done():
                     await worker.wait()  # raises its error
-            before = await _revision(queues[0]._rows)
-            busy = await asyncio.gather(*(_is_busy(queue._rows) for queue in queues))
-            delayed = (
-                [] if any(busy) else [job for queue in queues async for job in queue.jobs(status="delayed")]
-            )
-            if any(busy) or await _revision(queues[0]._rows) != before:
+            if (delayed := await _all_delayed(queues)) is None:
                 await asyncio.sleep(_POLL_S)
                 continue
             timed = [job for job in delayed if job._record.due_ms != NEVER_MS]
@@ -115,6 +110,19 @@ class JobDriver:
         return self._due_ms.setdefault((job.queue, job.id, record.due_ms), record.due_ms + self._skipped_ms)
 
 
+async def _all_delayed(queues: Sequence[AsyncQueue]) -> list[AsyncJob] | None:
+    """Return the jobs that are not due; None: others can go on, or something has changed meanwhile."""
+
+    async def are_busy() -> bool:
+        return any(await asyncio.gather(*(_is_busy(queue._rows) for queue in queues)))
+
+    before = await _revision(queues[0]._rows)
+    if await are_busy():
+        return None
+    delayed = [job for queue in queues async for job in queue.jobs(status="delayed")]
+    return None if await are_busy() or await _revision(queues[0]._rows) != before else delayed
+
+
 async def _revision(rows: JobRows) -> int:
     return (await rows.page(*rows.span("workers"), 1)).revision
 
@@ -126,7 +134,7 @@ async def _is_busy(rows: JobRows) -> bool:
         for name in WAITING:
             spans += [
                 rows.span(name, "now"),
-                (rows.key(name, "later"), rows.key(name, "later", now_ms() + 2)),
+                (rows.key(name, "later"), rows.key(name, "later", now_ms() + 1)),
             ]
     return any(page.kvs for page in await asyncio.gather(*(rows.page(*span, 1) for span in spans)))
 

@@ -215,8 +215,8 @@ class AsyncQueue:
             owner: only this owner's jobs, the oldest first.
             since, until: only those that were added from `since` on, and before `until`.
             newest_first: sort them by that time. This reads all of them first.
-            waiting_for: only jobs whose function waits in a "sleep", for a "message" or for its "children", or
-                asks a "question"; the oldest first.
+            waiting_for: only jobs that wait in a "sleep", for a "message" or for their "children", or
+                that ask a "question"; the oldest first.
             topic: only jobs that wait for a message of this topic, the oldest first.
             timeout: seconds for each request to the store.
         """

@@ -24,7 +24,7 @@ def pack(job: Job) -> str:
 
 
 def everything(job: Job) -> object:
-    """Make each kind of call once. Children have the data "child", and the job then begins anew with "anew"."""
+    """Make each kind of call once. The data tell a child, and the job after `again`."""
     if job.data == "child":
         return "of the child"
     if job.data == "anew":
@@ -39,7 +39,7 @@ def everything(job: Job) -> object:
         job.log(str(job.join("joined", [job.start("child", job.queue, "child", group="g")])))
     job.sleep("short", 0.01)
     job.log(job.receive("word"))
-    job.again("anew")
+    return job.again("anew")
 
 
 async def everything_async(job: AsyncJob) -> object:
@@ -59,4 +59,4 @@ async def everything_async(job: AsyncJob) -> object:
         )
     _, word = await asyncio.gather(job.sleep("short", 0.01), job.receive("word"))
     await job.log(word)
-    await job.again("anew")
+    return await job.again("anew")

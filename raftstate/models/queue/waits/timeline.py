@@ -83,9 +83,9 @@ async def timeline(
     places = [cast(_Place, unpack(row.key)[-3:]) for row in page.kvs]
     reads = (_event(rows, job, place, row, timeout) for place, row in zip(places, page.kvs, strict=True))
     found = dict(zip(places, await asyncio.gather(*reads), strict=True))
-    for place, event in _tries(job).items():
-        if place > last and not (page.more and place > places[-1]):
-            found[place] = event
+    found |= {place: event for place, event in _tries(job).items() if place > last}
+    if page.more:  # the store may cut a page short, and later tries must not overtake the rest
+        limit = min(limit, sorted(found).index(places[-1]) + 1)
     return [found[place] for place in sorted(found)[:limit]]
 
 
