@@ -70,6 +70,7 @@ nav:
       - operations/kubernetes.md
       - operations/nodes.md
       - operations/monitoring.md
+      - operations/tracing.md
       - operations/backup.md
       - operations/security.md
       - operations/encryption.md

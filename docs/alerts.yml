@@ -102,6 +102,13 @@ groups:
         annotations:
           summary: "{{ $value | humanizePercentage }} of the calls to {{ $labels.grpc_service }} on {{ $labels.instance }} fail."
           action: "Group grpc_server_handled_total by grpc_code, and look up the code in docs/reference/errors.md."
+      - alert: RaftstateRefusedUsers
+        expr: increase(raftstate_server_access_refused_total[5m]) > 5
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} keeps refusing requests: {{ $labels.reason }}."
+          action: "A program has an old token or lacks a right, or a stranger tries tokens. The program's own error names what is missing; see docs/operations/security.md."
 
   - name: raftstate-followers
     rules:

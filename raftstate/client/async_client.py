@@ -329,7 +329,8 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
 
         Nobody sees such things any more, and each model deletes a few of its own as it is used. This frees
         the room of the rest. Call it now and then, as `raftstate upkeep` does. It also enters what older
-        releases have written into `recent_conversations`, and finishes each `forget`.
+        releases have written into the lists of conversations, workflows and threads, fires the timeouts of
+        agents, and finishes each `forget`.
 
         Args:
             timeout: in seconds, for each request; None: the client's.

@@ -25,6 +25,7 @@ from secrets import token_bytes
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, Protocol, runtime_checkable
 from weakref import WeakKeyDictionary
 
+from raftstate._util.logs import get_logger
 from raftstate._util.sync_wrapper import blocking
 from raftstate.client.api.models.models import ModelCalls, SyncModelCalls
 from raftstate.client.txn import AsyncTxn, Txn, TxnCommand, TxnOperation
@@ -47,6 +48,8 @@ from raftstate.protocol.types import DeleteResult, KeyValue, PutResult, RangeRes
 
 if TYPE_CHECKING:
     from raftstate.client.async_client import AsyncClient
+
+log = get_logger("raftstate.client")
 
 ATTEMPTS_MAX = 200
 """How often a function runs. One of all that meet wins each time, so this many can change the same key."""
@@ -346,6 +349,7 @@ class AsyncTogether(ModelCalls):
                 " the commit; nothing was written. Does it also write to the store without its argument?"
             )
         if attempt:
+            log.debug("together runs again", attempt=attempt + 1)
             await asyncio.sleep(random.uniform(0, min(_PAUSE_S_MAX, 0.001 * 2**attempt)))
         page = await self._client.range(_MARKS, _MARKS + b"\x00", skip_count=True, timeout=self._timeout)
         self._revision = page.revision

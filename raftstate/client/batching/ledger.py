@@ -26,6 +26,7 @@ from collections.abc import Callable
 from enum import Enum, auto
 from typing import Any
 
+from raftstate._util.logs import get_logger
 from raftstate.client.connection.errors import (
     as_error,
     as_indefinite,
@@ -39,6 +40,9 @@ from raftstate.pb.v1 import common_pb2, pipeline_pb2
 from raftstate.protocol.limits import BATCH_BYTES_MAX, BATCH_COMMANDS_MAX, SESSION_WINDOW
 from raftstate.protocol.operations import Operation
 
+log = get_logger("raftstate.client")
+
+_CODES = {number: name.removeprefix("ERROR_CODE_") for name, number in common_pb2.ErrorCode.items()}
 BATCHES_EAGER = 2
 """While fewer batches are in flight, waiting writes are sent at once, so a single write is not delayed."""
 
@@ -319,6 +323,9 @@ class Ledger:
         else:
             write.lost = True
         code = error.code
+        log.debug(
+            "write refused", serial=write.serial, code=_CODES.get(code, code)
+        )  # the message may name a key
         # The stream may have begun with a token that was replaced since. The next one takes the new token. If
         # that is refused, too, the search for the leader ends all writes.
         if passes(error) or error.code == common_pb2.ERROR_CODE_UNAUTHENTICATED:
@@ -357,6 +364,8 @@ class Ledger:
         copies is unknown.
         """
         unanswered = [write for write in self._open.values() if write.batch is not None]
+        if unanswered:
+            log.debug("stream broken, sending again", writes=len(unanswered))
         for write in unanswered:
             write.batch = None
             write.lost = True
@@ -367,6 +376,7 @@ class Ledger:
         """Prepare for a new session, with nothing in flight. Writes that may have run under the old one must
         not run again.
         """
+        log.debug("session lost", open_writes=len(self._open))
         self._queue_again()
         for write in self._open.values():
             write.serial = 0

@@ -26,6 +26,7 @@ from collections.abc import Callable, Iterable
 
 import grpc
 
+from raftstate._util.logs import get_logger
 from raftstate.client.connection.discovery import MOMENT_S, Discovery
 from raftstate.client.connection.engine import engine_of
 from raftstate.client.connection.errors import RpcFailure, TlsFailure
@@ -60,6 +61,8 @@ LATE_S = 0.1
 """If a timer is this late, the event loop was blocked, for example because it has begun tens of thousands of
 calls. It could neither send nor receive, so it gets some time to catch up before calls time out.
 """
+
+log = get_logger("raftstate.client")
 
 
 def backoff_s(attempt: int) -> float:
@@ -162,6 +165,7 @@ class LeaderTracker:
                 self.birth = header.birth
         self._refresh_soon()
         if header.term > self.term:
+            log.debug("new term", term=header.term, told_by=address)
             self.term = header.term
             self.leader = None
 
@@ -190,6 +194,7 @@ class LeaderTracker:
 
     def note_failure(self, address: str, reason: str) -> None:
         """Remember why a node could not be used, for error messages."""
+        log.debug("node not usable", address=address, reason=reason)
         self._tried[address] = reason
 
     def no_leader(self, waited_s: float, what: str) -> NoLeaderError:
@@ -356,6 +361,7 @@ class LeaderTracker:
                 )
             return
         self._is_discovered = True
+        log.debug("cluster found", nodes=",".join(replies))
         newest_first = sorted(replies.items(), key=lambda each: -each[1].header.applied_index)
         for address, reply in newest_first:
             self.cluster_id = reply.header.cluster_id

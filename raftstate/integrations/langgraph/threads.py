@@ -42,6 +42,7 @@ from raftstate.integrations.langgraph.transcripts import Addition, check_again, 
 from raftstate.integrations.langgraph.turns import Turn, Worker
 from raftstate.integrations.langgraph.unfinished import unfinished_of
 from raftstate.integrations.langgraph.values import PART_BYTES, Chunks, Splitter, names_in, shrink, size_of
+from raftstate.models.base import telemetry
 from raftstate.models.base.chain import Link, Loaded, checksum, pack
 from raftstate.models.base.change import Change, unmoved
 from raftstate.models.base.delta import in_thread
@@ -209,7 +210,8 @@ class Threads(Reader):
         """
         named = self._named(place, owner)
         thing = self.store if place.namespace else self._things.new(*named)
-        entry = await (self.begin if begins else self.get)(place, checkpoint_id, thing)
+        with telemetry.checkpointing("restore", "thread", place.thread):
+            entry = await (self.begin if begins else self.get)(place, checkpoint_id, thing)
         if not place.namespace and (entry is not None or begins):
             self._things.keep(*named, None if entry is None else thing)
         return entry
@@ -229,7 +231,7 @@ class Threads(Reader):
         Raises InvalidArgumentError or TranscriptConflictError when additions to transcripts don't fit.
         """
         named = self._named(place, draft.owner)
-        with self.unfinished.storing(place):
+        with self.unfinished.storing(place), telemetry.checkpointing("save", "thread", place.thread):
             if not draft.heads and draft.parent is None:  # no run, so nobody has called `begin`
                 await self._listings.of(place.thread).look(None)
                 if not draft.within:

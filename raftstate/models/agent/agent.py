@@ -9,18 +9,28 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import suppress
 from datetime import timedelta
 from typing import Any, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
+from raftstate._util.logs import get_logger
 from raftstate._util.loop_lock import LoopLock
 from raftstate._util.sync_wrapper import SyncWrapper
-from raftstate.errors import ConflictError, FailedPreconditionError, InvalidArgumentError, OutOfRangeError
+from raftstate.errors import (
+    ConflictError,
+    FailedPreconditionError,
+    InvalidArgumentError,
+    OutOfRangeError,
+    PermissionDeniedError,
+)
 from raftstate.models.agent.data import instance_of, is_class
+from raftstate.models.agent.extras import NO_EXTRAS, Extras
 from raftstate.models.agent.rows import (
     NO_DATA,
+    TIMEOUT,
     AgentRecord,
     AgentRows,
     AgentStatus,
@@ -41,6 +51,7 @@ from raftstate.models.agent.rules import (
     refused,
 )
 from raftstate.models.agent.stats import AgentStats, stats_of
+from raftstate.models.agent.triggers import triggered
 from raftstate.models.agent.undo import earlier, state_in
 from raftstate.models.base import records
 from raftstate.models.base.arguments import check_whole, duration_s
@@ -50,11 +61,14 @@ from raftstate.models.base.follow import AsyncFollower
 from raftstate.models.base.log.follow import follow_log
 from raftstate.models.base.log.log import Append, Seen
 from raftstate.models.base.log.rows import OPEN
+from raftstate.models.base.middleware import send
 from raftstate.models.base.ownership import with_owner
 from raftstate.models.base.store import Store
 from raftstate.models.base.ttl import Keep
 from raftstate.models.codec import codec
 from raftstate.models.conversation.conversation import AsyncConversation
+
+log = get_logger("raftstate.models")
 
 PAGE = 100
 _IDLE_S_MAX = 1e11
@@ -96,13 +110,14 @@ class AsyncAgent:
         type: Any = None,
         owner: str | None = None,
         keep: Keep = None,
+        extras: Extras = NO_EXTRAS,
     ) -> None:
         self.name = name
         self.listed: AgentStatus | None = None
         self._store = store
         self._rows = AgentRows(store)
         self._log = self._rows.log(name)
-        self._rules = Rules(name, states, type, owner, keep)
+        self._rules = Rules(name, states, type, owner, keep, extras)
         self._owned = self._rows.owned(name, owner)
         self._own_rows = AgentRows(self._owned)
         """For reading its record. `_rows` also writes those of other agents."""
@@ -347,6 +362,8 @@ class AsyncAgent:
         if isinstance(done, Transition):
             return done
         outcome, append = done
+        is_taken = outcome.refusal is None
+        log.debug("event", agent=self.name, name=noted.event, state=outcome.record.state, accepted=is_taken)
         if outcome.refusal is not None:
             raise outcome.refusal
         return transition_of(append.entries[0]._replace(is_new=True))
@@ -357,10 +374,27 @@ class AsyncAgent:
         items = [(id, msgspec.msgpack.encode(outcome.noted))]
         append = await self._log.prepare_append(items, fresh=found.history, timeout=timeout)
         change = self._rows.change(found.old, outcome.record) + append.change
-        return await with_owner(self._owned, change, timeout), append
+        change = await with_owner(self._owned, change, timeout)
+        if outcome.refusal is None:
+            change += await triggered(self._store, outcome.record, outcome.noted, timeout)
+        return change, append
 
     async def _find(self, timeout: float | None) -> _Found:
-        """Read the agent for a write. An expired one is deleted first."""
+        """Read the agent for a write. A due timeout fires first, so a late event never overtakes it."""
+        found = await self._read(timeout)
+        while found.old is not None and 0 < found.record.timeout_ms <= found.now_ms:
+            event = found.record.timeouts[found.record.state or ""][1]
+            outcome = self._outcome(found, Sending(Noted(event, by=TIMEOUT)))
+            change, _ = await self._prepare(found, outcome, timeout)
+            has_fired = (await send(self._store, change, timeout)).succeeded
+            found = await self._read(timeout)
+            if has_fired:  # only once: a short timeout that leads to its own state would be due again
+                log.debug("timeout", agent=self.name, name=event, state=outcome.record.state)
+                break
+        return found
+
+    async def _read(self, timeout: float | None) -> _Found:
+        """Read the agent as it is stored. An expired one is deleted first."""
         while True:
             old, history = await asyncio.gather(
                 self._own_rows.stored(self.name, timeout=timeout), self._log.stored(timeout)
@@ -409,7 +443,7 @@ class AsyncAgent:
         )
 
     async def allows(self, event: str, *, timeout: float | None = None) -> bool:
-        """Return whether the state allows an event now. This writes nothing."""
+        """Return whether the state allows an event now. This sends nothing."""
         record = self._rules.declared(await self._stored(timeout), records.now_ms())
         return record.state is not None and event in record.table[record.state]
 
@@ -460,6 +494,10 @@ class AsyncAgent:
         record = await self._own_rows.get(self.name, timeout=timeout)
         if record is not None:
             self._rules.check_owner(record)
+        if record is not None and 0 < record.timeout_ms <= records.now_ms():
+            # A program that may not write, or whose table lacks the state, still gets its answer.
+            with suppress(PermissionDeniedError, FailedPreconditionError):
+                return (await self._find(timeout)).old
         return record
 
 

@@ -3,6 +3,7 @@
     ("agent", "record", name)                   the agent: its table, state, data and counts
     ("agent", "by", owner, state, time, name)   lists agents by their last event; None stands for any
     ("agent", "until", deadline, name)          lists those that have a `keep`
+    ("agent", "timeout", time, name)            lists those whose state has a timeout
     ("agent", "history", name, ...)             its history, see `log`
 
 An event changes the record, its lists and the history in one transaction. A delete first leaves a record that
@@ -35,6 +36,7 @@ from raftstate.models.codec import codec
 Table = dict[str, dict[str, str]]
 """For each state, the events that it allows and where they lead. An agent begins in the first state."""
 
+TIMEOUT = "timeout"
 NO_DATA = codec.encode(None)
 _STATE_BYTES_MAX = 30
 """In keys, a longer state is replaced by its hash, so that it fits beside an owner and a name."""
@@ -67,6 +69,18 @@ class AgentRecord(Record, frozen=True, omit_defaults=True):
     """The time in each state until `changed_ms`."""
     refused: int = 0
     invalid: int = 0
+    timeouts: dict[str, tuple[int, str]] = msgspec.field(default_factory=dict)
+    """For some states, the ms without an event after which it gets one. Earlier releases drop this field and
+    the next ones when they write.
+    """
+    starts: dict[str, str] = msgspec.field(default_factory=dict)
+    wakes: dict[str, tuple[str, str, str]] = msgspec.field(default_factory=dict)
+
+    @property
+    def timeout_ms(self) -> int:
+        """When the timeout of its state is due; 0: that has none."""
+        found = self.timeouts.get(self.state or "")
+        return 0 if found is None else self.changed_ms + found[0]
 
 
 class Noted(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -134,6 +148,7 @@ class AgentStatus(msgspec.Struct, frozen=True):
         position: of the last event that it accepted; 0: none.
         created_at: when it was first stored.
         changed_at: when it last accepted an event, or else `created_at`.
+        timeout_at: when the timeout of its state is due; None: that has none.
     """
 
     name: str
@@ -145,6 +160,7 @@ class AgentStatus(msgspec.Struct, frozen=True):
     position: int
     created_at: datetime
     changed_at: datetime
+    timeout_at: datetime | None = None
 
     @property
     def events(self) -> list[str]:
@@ -164,6 +180,7 @@ def status_of(record: AgentRecord) -> AgentStatus:
         position=record.position,
         created_at=moment_of(record.created_ms * 1000),
         changed_at=moment_of(record.changed_ms * 1000),
+        timeout_at=moment_of(record.timeout_ms * 1000) if record.timeout_ms else None,
     )
 
 
@@ -200,7 +217,8 @@ def list_of(store: Store | None, owner: str | None, state: str | None) -> tuple[
 def _lists(store: Store, record: AgentRecord) -> list[ListRow]:
     owners, states = dict.fromkeys((None, record.owner)), dict.fromkeys((None, record.state))
     rows = [(*list_of(store, owner, state), record.changed_ms) for owner in owners for state in states]
-    return [*rows, ("until", record.until_ms)] if record.until_ms else [*rows]
+    times = ("until", record.until_ms), (TIMEOUT, record.timeout_ms)
+    return [*rows, *(row for row in times if row[1])]
 
 
 class AgentRows(Records[AgentRecord]):

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from raftstate.errors import ConflictError, FailedPreconditionError, InvalidArgumentError, RaftstateError
 from raftstate.models.agent.data import checked, encode_data, is_class, merged, schema_of
+from raftstate.models.agent.extras import NO_EXTRAS, Extras, fitting
 from raftstate.models.agent.rows import NO_DATA, AgentRecord, Noted, Table
 from raftstate.models.base.arguments import name_component, owner_component, plain_owner
 from raftstate.models.base.ttl import FOR_EVER, Keep, keep_ms_of
@@ -96,8 +97,17 @@ def first_state(table: Table, event: str = "") -> str:
 class Rules:
     """What a program declares of an agent; see `AsyncClient.agent`. Raises InvalidArgumentError."""
 
-    def __init__(self, name: str, states: States | None, kind: Any, owner: str | None, keep: Keep) -> None:
+    def __init__(
+        self,
+        name: str,
+        states: States | None,
+        kind: Any,
+        owner: str | None,
+        keep: Keep,
+        extras: Extras = NO_EXTRAS,
+    ) -> None:
         self.table = None if states is None else table_of(states)
+        self._extras = extras.fields(self.table)
         self.kind = kind
         self.keep_ms = keep_ms_of(keep)
         self._name = name
@@ -143,7 +153,9 @@ class Rules:
                 " the table, with an event that leads out of it"
             )
         owner = record.owner if self.owner is None else self.owner
-        record = replace(record, table=table, schema=schema, state=state, owner=owner)
+        record = fitting(
+            replace(record, table=table, schema=schema, state=state, owner=owner, **self._extras)
+        )
         return record if old is not None else self.kept(record, now_ms)
 
     def kept(self, record: AgentRecord, now_ms: int) -> AgentRecord:

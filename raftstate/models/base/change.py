@@ -6,10 +6,13 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from raftstate._util.logs import get_logger
 from raftstate.errors import ConflictError
 from raftstate.models.base.store import Row, Store
 from raftstate.protocol.compare import Compare, where
 from raftstate.protocol.operations import Put
+
+log = get_logger("raftstate.models")
 
 _REFUSALS_MAX = 10
 """How often the same change may be refused. A few refusals can be chance: something may have appeared and
@@ -71,6 +74,7 @@ async def commit(
         done = await txn.commit(timeout=timeout)
         if done.succeeded:
             return done.revision
+        log.debug("somebody else wrote first, reading again", compares=len(change.compares))
         refused = change.compares
 
 

@@ -14,6 +14,7 @@ import socket
 from collections.abc import Sequence
 from typing import Any
 
+from raftstate._util.logs import get_logger
 from raftstate.errors import (
     ConflictError,
     DeadlineError,
@@ -27,6 +28,8 @@ from raftstate.models.base.middleware import MiddlewareStore, send
 from raftstate.models.base.store import Committed, Lease, Row, Store
 from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Get, Put
+
+log = get_logger("raftstate.models")
 
 
 def this_worker() -> str:
@@ -88,6 +91,7 @@ class Claim:
         end = None if timeout_s is None else asyncio.get_running_loop().time() + timeout_s
         while (found := await self._try()) is not None:
             row, revision = found
+            log.debug("waiting for a claim", of=self._what, held_by=row.value.decode(errors="replace"))
             limit = asyncio.timeout_at(end)
             try:
                 async with limit:
@@ -121,6 +125,7 @@ class Claim:
                     await lease.__aexit__(None, None, None)
         self._lease, self._is_lost, self.token = lease, False, done.revision
         self._pulse = _LoopMonitor(self._ttl_s / 10)
+        log.debug("claimed", what=self._what, token=self.token)
         return None
 
     async def _until_free(self, revision: int) -> None:

@@ -13,7 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from raftstate.errors import ConflictError, InvalidArgumentError
-from raftstate.models.agent.rows import AgentRows
+from raftstate.models.agent.rows import TIMEOUT, AgentRows
 from raftstate.models.base import records
 from raftstate.models.base.arguments import name_component, owner_component
 from raftstate.models.base.change import Change, commit_all, unmoved
@@ -129,7 +129,12 @@ class Mover:
         if (kind, second) in (("web session", "record"), ("agent", "record"), ("agent", "history")):
             rows: Records[Any] = self._agents if kind == "agent" else self._sessions
             return self._noted(await self._store.get(rows.key("record", third)), rows, row, names)
-        if (kind, second) in (("web session", "until"), ("agent", "until"), ("agent", "by")):
+        if (kind, second) in (
+            ("web session", "until"),
+            ("agent", "until"),
+            ("agent", TIMEOUT),
+            ("agent", "by"),
+        ):
             rows = self._agents if kind == "agent" else self._sessions
             return self._noted(
                 await self._store.get(rows.key("record", unpack(row.key)[-1])), rows, row, names

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 
 from raftstate.models.agent.rows import clear_agents
+from raftstate.models.agent.timeouts import fire_timeouts
 from raftstate.models.base.store import Store
 from raftstate.models.conversation.lists import clear_conversations
 from raftstate.models.files.files import clear_files
@@ -33,5 +34,6 @@ _KINDS: dict[str, Clear] = {
 
 
 async def upkeep(store: Store, timeout: float | None) -> dict[str, int]:
-    """Delete what has expired. Return how many there were of each kind."""
+    """Fire the timeouts of agents, and delete what has expired. Return how many were deleted of each kind."""
+    await fire_timeouts(store, timeout)
     return {kind: await clear(store, timeout) for kind, clear in _KINDS.items()}

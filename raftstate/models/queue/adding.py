@@ -9,6 +9,7 @@ from typing import cast
 from msgspec.structs import replace
 
 from raftstate.errors import ConflictError, DataLossError, InvalidArgumentError
+from raftstate.models.base import telemetry
 from raftstate.models.base.arguments import duration_s
 from raftstate.models.base.change import Change
 from raftstate.models.base.middleware import send
@@ -85,6 +86,12 @@ def new_job(
         if name is not None:
             check_long_name(name, field)
     return job, encoded
+
+
+def traced(job: JobRecord, otherwise: str = "") -> JobRecord:
+    """Return a new job as a part of the current trace, or else of another. A schedule would never end it."""
+    trace = telemetry.carried() or otherwise
+    return replace(job, trace=trace) if trace and job.cron is None else job
 
 
 async def restricted(rows: JobRows, job: JobRecord, timeout: float | None) -> JobRecord:

@@ -28,7 +28,7 @@ from raftstate.models.base.middleware import MiddlewareStore
 from raftstate.models.queue.failures import encoded_result, raised
 from raftstate.models.queue.forks import ForksEnd, flush
 from raftstate.models.queue.job import AsyncJob
-from raftstate.models.queue.pool import Calls
+from raftstate.models.queue.pool import Calls, observed
 from raftstate.models.queue.processes import LENGTH, Order, Request, Setup, framed
 from raftstate.models.queue.rows import JobRows
 from raftstate.models.queue.sync import Job
@@ -187,7 +187,7 @@ def _do(order: Order, calls: Calls, parent: _Parent, runner: asyncio.Runner) -> 
     is_async = inspect.iscoroutinefunction(calls.on_end if order.has_ended else calls.function)
     try:
         given = job if is_async else Job(job, _run_here)
-        with ForksEnd():
+        with ForksEnd(), observed(job, order.has_ended):
             result = calls.for_job(given, order.has_ended)
             if inspect.iscoroutine(result):
                 result = _awaited(runner, _as_task_of(job, result))

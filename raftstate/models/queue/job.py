@@ -16,6 +16,7 @@ from raftstate.errors import (
     JobFailedError,
     OutOfRangeError,
 )
+from raftstate.models.base import telemetry
 from raftstate.models.base.arguments import check_seconds, check_whole
 from raftstate.models.base.change import Change
 from raftstate.models.base.filters import time_of
@@ -266,7 +267,8 @@ class AsyncJob(WorkerCalls):
             OutOfRangeError: it was deleted, or has expired.
         """
         check_name(topic, "message", "topic")
-        return await inbox.send(self._rows, self._record, topic, encoded_data(data), id, timeout)
+        with telemetry.signalling(self.queue, self.id, topic, self._record.trace):
+            return await inbox.send(self._rows, self._record, topic, encoded_data(data), id, timeout)
 
     async def cancel(self, *, tidy: bool = False, timeout: float | None = None) -> bool:
         """End a job that waits or runs, with all jobs below it, or a schedule. Return False if it had ended.

@@ -11,9 +11,11 @@ import signal
 import traceback
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine
+from contextlib import nullcontext
 from typing import Any, NamedTuple
 
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError
+from raftstate.models.base import telemetry
 from raftstate.models.base.failures import Failure
 from raftstate.models.queue.failures import encoded_result, raised
 from raftstate.models.queue.forks import ForksEnd
@@ -122,6 +124,13 @@ class Pool(ABC):
         self.on_change()
 
 
+def observed(job: AsyncJob, has_ended: bool) -> telemetry.Block:
+    """Return the block around `Calls.for_job`, in the task, thread or process that makes the call."""
+    return (
+        nullcontext() if has_ended else telemetry.processing(job.queue, job.id, job.tries, job._record.trace)
+    )
+
+
 def cannot_start(what: str, failure: Failure) -> FailedPreconditionError:
     """Return the error for a thread or a process that has failed before its first job."""
     error = FailedPreconditionError(f"{what} can't start: {failure.text}")
@@ -155,7 +164,7 @@ class TaskPool(Pool):
         acting_for.set(job._record.sealed_for)
         job._run.task = asyncio.current_task()
         try:
-            with ForksEnd():
+            with ForksEnd(), observed(job, has_ended):
                 return encoded_result(await _awaited(self._calls.for_job(job, has_ended)))
         except (KeyboardInterrupt, GeneratorExit):
             raise

@@ -17,6 +17,7 @@ from weakref import WeakValueDictionary
 from msgspec import structs
 
 from raftstate.errors import InvalidArgumentError, OutOfRangeError
+from raftstate.models.base import telemetry
 from raftstate.models.base.arguments import check_seconds, check_whole
 from raftstate.models.base.filters import Selection
 from raftstate.models.base.records import ListRow, id_component, now_ms
@@ -96,6 +97,7 @@ class AsyncQueue:
         limit_per_key: int | None = None,
         rate_per_key: Rate | None = None,
         fair: bool | None = None,
+        chore: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         adding.queue_name(name)
         check_whole(retries, "retries", 0)
@@ -110,6 +112,7 @@ class AsyncQueue:
             seconds(keep_dead, "keep_dead"),
         )
         self._rows = JobRows(store, name)
+        self._chore = chore
         self._unstored = _given_limits(limit, rate, limit_per_key, rate_per_key, fair)
         """The limits that the first `add` or worker stores."""
         self._groups: WeakValueDictionary[object, asyncio.Lock] = WeakValueDictionary()
@@ -180,7 +183,10 @@ class AsyncQueue:
             await self._store_limits(timeout)
             if owner is not None:
                 job = await with_owner(self._rows.store, job, owner, timeout)
-            job, encoded, is_new = await adding.add(self._rows, job, encoded, replace, timeout)
+            with telemetry.adding(self.name, job.id):
+                job, encoded, is_new = await adding.add(
+                    self._rows, adding.traced(job), encoded, replace, timeout
+                )
         added = AsyncJob(self._rows, self._rules, job, encoded)
         added.new = is_new
         return added
@@ -354,7 +360,7 @@ class AsyncQueue:
 
     def _worker(self, pool: Pool, ttl: float, grace: float, until_empty: bool) -> AsyncWorker:
         check_seconds(grace, "grace")
-        new_runner = partial(JobRunner, self._rows, self._rules, pool, ttl)
+        new_runner = partial(JobRunner, self._rows, self._rules, pool, ttl, self._chore)
         return AsyncWorker(self.name, self._store_limits, pool, new_runner, grace, until_empty)
 
     async def work(

@@ -106,6 +106,8 @@ class JobRecord(Record, frozen=True, omit_defaults=True):
     parent: Parent | None = None
     generation: int = 0
     """How often it has called `again`."""
+    trace: str = ""
+    """The context of the span that has added it; see `telemetry.carried`."""
 
     @property
     def is_under_way(self) -> bool:

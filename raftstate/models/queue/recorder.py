@@ -42,7 +42,7 @@ class Recorder:
         ready = outcomes.suspended(await adding.restricted(rows, job, None))
         if isinstance(ending, Again):
             inline = ending.data if len(ending.data) <= INLINE_BYTES_MAX else None
-            ready = replace(ready, data=inline, generation=job.generation + 1, attempts=())
+            ready = replace(ready, data=inline, generation=job.generation + 1, attempts=(), trace="")
             stale = Change((), (Delete(rows.key_in(job.id, "data")),))
             await rows.move(job, ready, rows.put_data(ready, ending.data) if inline is None else stale)
             return

@@ -98,9 +98,17 @@ class JobRunner:
         rules: how to treat its jobs.
         pool: runs the jobs.
         ttl_s: the time to live of the lease.
+        chore: runs in the background, for another model.
     """
 
-    def __init__(self, rows: JobRows, rules: Rules, pool: Pool, ttl_s: float) -> None:
+    def __init__(
+        self,
+        rows: JobRows,
+        rules: Rules,
+        pool: Pool,
+        ttl_s: float,
+        chore: Callable[[], Awaitable[None]] | None = None,
+    ) -> None:
         self._rows = rows
         self._rules = rules
         self._pool = pool
@@ -111,6 +119,7 @@ class JobRunner:
         self._set_aside: dict[str, float] = {}
         """Until when jobs are left alone, by their ids."""
         self._ttl_s = ttl_s
+        self._chores = () if chore is None else (chore,)
         self._lease: Lease = rows.store.lease(ttl_s)
         self._loop = asyncio.get_running_loop()
         self._tries: dict[str, _Attempt] = {}
@@ -140,7 +149,7 @@ class JobRunner:
         await self._sign()
         await self._read_limits()
         self._taking = self._spawn(self._retrying(lambda: self._take_jobs(until_empty)))
-        for work in (self._follow_workers, self._tidy_up, self._stop_forgotten):
+        for work in (self._follow_workers, self._tidy_up, self._stop_forgotten, *self._chores):
             self._spawn(self._retrying(work))
         self._spawn(self._monitor_lease(self._taking))
 

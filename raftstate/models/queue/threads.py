@@ -18,7 +18,7 @@ from raftstate.models.base.failures import Failure
 from raftstate.models.queue.failures import encoded_result, raised
 from raftstate.models.queue.forks import ForksEnd
 from raftstate.models.queue.job import AsyncJob
-from raftstate.models.queue.pool import STOP_S, Calls, Late, Pool, cannot_start
+from raftstate.models.queue.pool import STOP_S, Calls, Late, Pool, cannot_start, observed
 from raftstate.models.queue.rows import log
 from raftstate.protocol.sealed import acting_for
 
@@ -106,7 +106,7 @@ class ThreadPool(Pool):
         """See `Pool.call`."""
         thread, context = await self._idle.get(), self._context.copy()
         context.run(acting_for.set, job._record.sealed_for)
-        running = thread.call(partial(context.run, self._calls.for_job, self._for_threads(job), has_ended))
+        running = thread.call(partial(context.run, self._for_job, job, has_ended))
         try:
             outcome = await asyncio.shield(running)
         except asyncio.CancelledError:
@@ -119,6 +119,10 @@ class ThreadPool(Pool):
             raise
         self._idle.put_nowait(thread)
         return outcome
+
+    def _for_job(self, job: AsyncJob, has_ended: bool) -> object:
+        with observed(job, has_ended):
+            return self._calls.for_job(self._for_threads(job), has_ended)
 
     def _came_back(self, thread: _Thread, id: str, late: Late | None, running: _Outcome) -> None:
         self.left_behind.remove(id)

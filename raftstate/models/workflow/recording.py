@@ -14,6 +14,7 @@ from datetime import datetime
 import msgspec
 
 from raftstate.errors import ConflictError, DataLossError, RaftstateError
+from raftstate.models.base import telemetry
 from raftstate.models.base.change import Change, claim_ended
 from raftstate.models.base.claim import this_worker
 from raftstate.models.base.failures import failure_of
@@ -107,6 +108,7 @@ class Recording:
         outcome: Outcome = (
             "done" if error is None else "failed" if isinstance(error, Exception) else "abandoned"
         )
+        telemetry.run_ended(record.workflow, outcome)
         record = msgspec.structs.replace(record, ended_at=real_datetime(self._now()), outcome=outcome)
         if error is not None:
             failure = failure_of(error)

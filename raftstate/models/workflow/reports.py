@@ -12,6 +12,7 @@ import msgspec
 from raftstate._util.exit_cleanup import at_end
 from raftstate._util.threads import Workers, on_own_thread
 from raftstate.errors import ConflictError
+from raftstate.models.base import telemetry
 from raftstate.models.workflow.checkpoints import Checkpoint
 
 Operation = Literal["save", "restore"]
@@ -71,7 +72,8 @@ class Reporter:
         """
         begun_s = begun_s or time.perf_counter()
         try:
-            done = await work
+            with telemetry.checkpointing(operation, "workflow", self._workflow):
+                done = await work
         except BaseException as error:
             outcome: Outcome = "conflict" if isinstance(error, ConflictError) else "failed"
             duration_s = time.perf_counter() - begun_s

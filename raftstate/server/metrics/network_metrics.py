@@ -72,6 +72,14 @@ def grpc_server_handled_total(p: Parts) -> Found:
     ]
 
 
+@counter("reason")
+def raftstate_server_access_refused_total(p: Parts) -> Found:
+    """Requests refused for a wrong or missing token (unauthenticated), or a missing right
+    (permission_denied).
+    """
+    return [((reason,), count) for reason, count in (p.meter.refusals if p.meter is not None else {}).items()]
+
+
 @histogram(*_CALL)
 def grpc_server_handling_seconds(p: Parts) -> Found:
     """Duration of unary calls within the node."""

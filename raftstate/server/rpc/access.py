@@ -117,12 +117,18 @@ class Caller:
             await service.confirm_users(0, timeout_s=CONFIRM_S)
             user = gate.user_of(self._token_hash, self._proof)
         if user is None:
+            self.count_refusals("unauthenticated")
             given = "the given token belongs to no user (any more)" if self._token_hash else "none was given"
             raise UnauthenticatedError(
                 f"this cluster has users, and wants a token: {given}; set RAFTSTATE_TOKEN or "
                 "RAFTSTATE_TOKEN_FILE, or give --token-file, or connect(token=...)"
             )
         return service.users.rights_of(user)
+
+    def count_refusals(self, reason: str, count: int = 1) -> None:
+        """Count requests that were refused for the caller's token or rights."""
+        if self._gate is not None:
+            self._gate.refusals[reason] += count
 
     async def require(self, method: str, request: object) -> None:
         """Check that the caller may make a request. Raises as `rights`, and `PermissionDeniedError`."""
@@ -138,6 +144,7 @@ class Caller:
             rights = await self.rights(max_age_ms=0)
         fault = None if rights is None else missing(rights, METHODS[method](request))
         if fault is not None:
+            self.count_refusals("permission_denied")
             raise PermissionDeniedError(fault.message, field=fault.field)
         if rights is None and method.startswith("Users/") and not gate.is_owner(self._token_hash):
             raise PermissionDeniedError(
@@ -186,6 +193,8 @@ class Gate:
     def __init__(self, service: LocalService, secret: str = "") -> None:
         self.service = service
         self._secret_hash = hash_of(secret) if secret else b""
+        self.refusals = {"unauthenticated": 0, "permission_denied": 0}
+        """Refused requests. Those on a stream end no call, so no status of gRPC tells of them."""
         self._streaming: set[Caller] = set()
         self._tracking: asyncio.Task[None] | None = None
         self.origins: dict[str, str] = {}

@@ -28,7 +28,9 @@ class CallKind(NamedTuple):
 class Meter:
     """Counts calls since the start. Belongs to the loop's thread."""
 
-    def __init__(self) -> None:
+    def __init__(self, refusals: Mapping[str, int] | None = None) -> None:
+        self.refusals = refusals or {}
+        """See `Gate.refusals`."""
         self.started: dict[CallKind, int] = {}
         self.handled: dict[tuple[CallKind, str], int] = {}
         """(method, status name as in grpc.StatusCode) -> finished calls."""

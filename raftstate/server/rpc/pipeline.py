@@ -183,6 +183,7 @@ class _Pipeline:
             denied = judge(batch, await asking.get().rights())
             if denied:
                 denied = judge(batch, await asking.get().rights(max_age_ms=0))
+                asking.get().count_refusals("permission_denied", len(denied))
             faults = {
                 **await refuse_too_new(self._service, batch, _timeout_s(batch)),
                 **denied,

@@ -242,6 +242,7 @@ async def _take_refused(batch: kv_pb2.ReadBatch) -> list[kv_pb2.ReadAnswer]:
         faults = _faults(batch, await caller.rights(max_age_ms=0))
     if not faults:
         return []
+    caller.count_refusals("permission_denied", len(faults))
     refused = [
         kv_pb2.ReadAnswer(serial=batch.reads[position].serial, error=refusal_of_fault(fault).error)
         for position, fault in faults.items()

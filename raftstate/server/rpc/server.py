@@ -92,7 +92,7 @@ class RpcServer:
         if security is None or security.takes_plain:
             check_listen_host(host, insecure=insecure)
         methods, gate = methods_of(service), Gate(service, secret)
-        self.meter = Meter()
+        self.meter = Meter(gate.refusals)
         """Counts the calls."""
         self.streams = StreamServer(methods, self.meter, gate, RECEIVE_BYTES_MAX, security)
         """Serves the same streams over plain TCP, once started."""

@@ -36,9 +36,8 @@ def test_workflow_list_show_prune_and_delete(run: Run, url: str) -> None:
         store.workflow(long).checkpoint(1)
     assert run("workflow", "list").out.decode().split() == [long, "a"]
     with raftstate.connect(url) as store, store.workflow("v" * 300).claim() as claimed:
-        assert set(store.workflows()) == {long, "a"}
+        assert set(store.workflows()) == {long, "a", "v" * 300}  # its run has the full name
         claimed.step("first", lambda: 1)
-        assert set(store.workflows()) == {long, "a", "v" * 300}
         claimed.delete()
     code, out, err = run("workflow", "show", "a")
     assert (code, err) == (0, "")
@@ -130,9 +129,14 @@ def test_workflow_timeline_diff_restore_fork_and_verify(run: Run, url: str) -> N
         first = claimed.checkpoint({"files": ["x"], "at": b"\x00"}, tag="loaded")
         claimed.checkpoint({"files": ["x", "y"], "at": b"\x00"})
     told = [line.split()[2:] for line in run("workflow", "timeline", "a").out.decode().splitlines()]
-    assert told[1:] == [["step", "load", "1", "bytes"], ["checkpoint", first.id, "loaded"], told[3]]
+    assert told[1:] == [
+        ["step", "load", "1", "bytes"],
+        ["checkpoint", first.id, "loaded"],
+        told[3],
+        ["run", "done"],
+    ]
     lines = run("workflow", "timeline", "a", "--json").out.splitlines()
-    assert [json.loads(line)["what"] for line in lines] == ["step", "checkpoint", "checkpoint"]
+    assert [json.loads(line)["what"] for line in lines] == ["step", "checkpoint", "checkpoint", "run"]
     assert run("workflow", "diff", "a", "loaded").out == b"+ files[1]: 'y'\n"
     assert json.loads(run("workflow", "diff", "a", "loaded", "--json").out) == {
         "path": ["files", 1],

@@ -24,6 +24,9 @@ class AgentCalls:
         type: Any = None,
         owner: str | None = None,
         keep: float | timedelta | None = None,
+        timeouts: Mapping[str, tuple[float | timedelta, str]] | None = None,
+        starts: Mapping[str, str] | None = None,
+        wakes: Mapping[str, tuple[str, str, str]] | None = None,
     ) -> AsyncAgent:
         """Return an agent: a state that follows a table, with data and a history. Nothing is sent yet.
 
@@ -40,6 +43,13 @@ class AgentCalls:
             keep: how long the agent lives after the last event that it accepted, in seconds or as a
                 timedelta. The next one stores this for all programs. `math.inf`: for ever. None: as it is
                 stored, or else for ever.
+            timeouts: for some states, a time and an event. The agent gets that event when it has accepted
+                none for so long. Any job worker fires timeouts, and so does the next call of the agent.
+            starts: for some events, a queue. The commit of the transition adds a job there, whose data is a
+                dict with "agent", "event", "state" and "data".
+            wakes: for some events, a queue, the id of a job, and a topic. The commit of the transition sends
+                that job such a dict, unless it has ended. These three need `states`, and are stored with
+                them. None: as stored.
 
         Returns:
             See `raftstate.models.AsyncAgent`.
@@ -48,8 +58,10 @@ class AgentCalls:
             InvalidArgumentError: an argument is malformed, or an event leads to a state that the table lacks.
         """
         from raftstate.models import AsyncAgent
+        from raftstate.models.agent.extras import Extras
 
-        return AsyncAgent(self, name, states=states, type=type, owner=owner, keep=keep)
+        extras = Extras(timeouts, starts, wakes)
+        return AsyncAgent(self, name, states=states, type=type, owner=owner, keep=keep, extras=extras)
 
     def agents(
         self: Store,
@@ -74,9 +86,11 @@ class AgentCalls:
             timeout: seconds for each request to the store.
         """
         from raftstate.models.agent.agent import agents
+        from raftstate.models.agent.timeouts import after_timeouts
         from raftstate.models.base.filters import Selection
 
-        return agents(self, state, idle, owner, timeout, Selection.of(since, until, newest_first))
+        found = agents(self, state, idle, owner, timeout, Selection.of(since, until, newest_first))
+        return after_timeouts(self, found, timeout)
 
     async def agent_stats(
         self: Store, *, owner: str | None = None, timeout: float | None = None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterator, Mapping
 from datetime import datetime, timedelta
+from functools import partial
 from types import EllipsisType
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
@@ -328,7 +329,14 @@ class ModelCalls(AgentCalls, FileCalls, MemoryCalls):
             limit_per_key=limit_per_key,
             rate_per_key=rate_per_key,
             fair=fair,
+            chore=partial(_fire_timeouts, self),
         )
+
+
+async def _fire_timeouts(store: Store) -> None:
+    from raftstate.models.agent.timeouts import keep_firing
+
+    await keep_firing(store)
 
 
 def _workflow(inner: AsyncWorkflow, run: Run) -> Workflow:

@@ -21,6 +21,7 @@ from raftstate.errors import (
     RaftstateError,
     StepFailedError,
 )
+from raftstate.models.base import telemetry
 from raftstate.models.base.arguments import check_whole, duration_s
 from raftstate.models.base.failures import Failure, failure_of
 
@@ -162,7 +163,7 @@ class StepRunner:
         with self._calling():
             kept = await self.begin_step(name, function)
             if kept is None:
-                with self._running(name):
+                with self._running(name), telemetry.stepping(name, function):
                     result = await self._attempt(name, partial(function, *args, **kwargs))
                     kept = await self.end_step(name, result)
         if asyncio.current_task() is not self.task:
@@ -213,6 +214,7 @@ class StepRunner:
 
     async def _note_attempt(self, name: str, attempt: int, error: Exception) -> None:
         """Store a failed attempt. The caller must get the step's own error, whatever the store says."""
+        telemetry.attempt_failed(name, attempt, error)
         now_s = time.monotonic()
         seconds = max(0.0, now_s - self._attempt_begun.get(name, self._begun.get(name, now_s)))
         try:

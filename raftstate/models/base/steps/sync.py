@@ -13,6 +13,7 @@ from typing import Any, NamedTuple, ParamSpec, TypeVar
 
 from raftstate._util.sync_wrapper import Run
 from raftstate.errors import InvalidArgumentError
+from raftstate.models.base import telemetry
 from raftstate.models.base.steps.runner import StepRunner
 
 P = ParamSpec("P")
@@ -26,7 +27,7 @@ def run_step(
     with steps._calling():
         kept = run(steps.begin_step(name, function))
         if kept is None:
-            with steps._running(name):
+            with steps._running(name), telemetry.stepping(name, function):
                 result = _attempt(steps, run, name, partial(function, *args, **kwargs))
                 if inspect.iscoroutine(result):
                     result.close()  # nobody awaits it

@@ -12,6 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from raftstate.errors import DeadlineError, InvalidArgumentError, JobFailedError
+from raftstate.models.base import telemetry
 from raftstate.models.base.change import Change, unmoved
 from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Row
@@ -51,9 +52,11 @@ async def start(
             child, change = await adding.restricted(rows, child, None), change + rows.same_limits
             link = JobLink(str(rows.name), child.id, name)
             puts = Put(key, msgspec.msgpack.encode(link)), run.entry(Entry("child", name, child=link))
-            change += await rows.prepare(None, child) + rows.put_data(child, data)
-            if await run.commit(change + Change((unmoved(key, None),), puts)):
-                return rows, child
+            with telemetry.adding(link.queue, child.id):
+                child = adding.traced(child, job.trace)
+                change += await rows.prepare(None, child) + rows.put_data(child, data)
+                if await run.commit(change + Change((unmoved(key, None),), puts)):
+                    return rows, child
             await rows.read_limits()
     link = link_in(row)
     return rows.of_queue(link.queue), replace(child, id=link.id)

@@ -30,6 +30,21 @@ def end_of(rows: JobRows, job: JobRecord, wait: WaitRecord, value: bytes | None)
     return Change((), (Put(key, msgspec.msgpack.encode(wait.ended(value)), owner=job.sealed_for),))
 
 
+def delivery(rows: JobRows, job: JobRecord, count: Row | None, topic: str, data: bytes) -> Change:
+    """Return the change that gives a job a message. `count`: the row that counts its messages."""
+    keys = rows.keys_of(job)
+    if (wait := _waiting_for(job, topic)) is not None:  # then the inbox has no older message
+        change = rows.change(job, job.made_ready()) + end_of(rows, job, wait, data)
+    else:
+        number = 1 if count is None else decode_row(count.value, int, "the count of a job's messages") + 1
+        puts = (
+            Put(keys.message(topic, number), data),
+            Put(keys.message_count, msgspec.msgpack.encode(number)),
+        )
+        change = Change((rows.unmoved(job), unmoved(keys.message_count, count)), puts)
+    return change
+
+
 async def send(
     rows: JobRows, known: JobRecord, topic: str, data: bytes, id: str | None, timeout: float | None
 ) -> bool:
@@ -39,15 +54,7 @@ async def send(
     once = Change(tuple(unmoved(key, None) for key in id_keys), tuple(Put(key, b"") for key in id_keys))
 
     async def deliver(job: JobRecord, count: Row | None) -> bool:
-        if (wait := _waiting_for(job, topic)) is not None:  # then the inbox has no older message
-            change = rows.change(job, job.made_ready()) + end_of(rows, job, wait, data)
-        else:
-            number = 1 if count is None else decode_row(count.value, int, "the count of a job's messages") + 1
-            puts = (
-                Put(keys.message(topic, number), data),
-                Put(keys.message_count, msgspec.msgpack.encode(number)),
-            )
-            change = Change((rows.unmoved(job), unmoved(keys.message_count, count)), puts)
+        change = delivery(rows, job, count, topic, data)
         return bool(await rows.commit((change + once).owned_by(job.sealed_for), timeout))
 
     async with _senders.setdefault((asyncio.get_running_loop(), store, keys.message_count), asyncio.Lock()):

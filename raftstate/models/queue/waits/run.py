@@ -41,6 +41,9 @@ in_step_of: ContextVar[JobRun | None] = ContextVar("raftstate_in_step_of", defau
 class Suspended(BaseException):
     """Leaves the function of a job that waits. It is no `Exception`, so `except Exception` lets it pass."""
 
+    outcome = "suspended"
+    """For the span of the function."""
+
 
 class JobRun:
     """A job while its function runs. Without a `token`, the job is not this process's to write to.

@@ -15,6 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError
+from raftstate.models.base import telemetry
 from raftstate.models.base.change import Change, unmoved
 from raftstate.models.base.records import now_ms
 from raftstate.models.base.store import Row
@@ -66,11 +67,12 @@ async def wait(steps: JobSteps, new: WaitRecord, look: Looking) -> WaitRecord:
         await run.replay(name)
         row = await run.stored(run.keys.named("step wait", name))
         if (stored := _stored(run, row, new)).ended_ms:
-            return stored
+            is_what_woke_it = run.record.tries == 1 and 0 < run.record.was_due_ms <= stored.ended_ms
+            return _reported(run, stored) if is_what_woke_it else stored
         await run.store_caught(caught)
         found = await _until_ended_or_long(run, row, new, look)
         if isinstance(found, WaitRecord):
-            return found
+            return _reported(run, found)
         if len(steps.open_waits) >= WAITS_MAX:
             raise InvalidArgumentError(
                 f"{run.what} has more than {WAITS_MAX} waits at once; wait for one after the other, or start"
@@ -88,6 +90,12 @@ async def wait(steps: JobSteps, new: WaitRecord, look: Looking) -> WaitRecord:
         )
     finally:
         del steps.open_waits[name]
+
+
+def _reported(run: JobRun, ended: WaitRecord) -> WaitRecord:
+    is_late = ended.value is None and ended.kind != "sleep"
+    telemetry.waited(ended.kind, ended.name, ended.since_ms, ended.ended_ms, is_late, run.record.trace)
+    return ended
 
 
 def _stored(run: JobRun, row: Row | None, new: WaitRecord) -> WaitRecord:

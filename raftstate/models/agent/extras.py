@@ -1,0 +1,94 @@
+"""Checks an agent's timeouts, and the jobs that its events start or wake."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from datetime import timedelta
+from typing import Any, NamedTuple
+
+from msgspec.structs import replace
+
+from raftstate.errors import InvalidArgumentError
+from raftstate.models.agent.rows import AgentRecord, Table
+from raftstate.models.queue.adding import check_long_name, queue_name, seconds
+from raftstate.models.queue.waits.keys import check_name
+
+_EXAMPLES = {
+    "timeouts": '{"asks a human": (timedelta(days=3), "no answer")}',
+    "starts": '{"no answer": "reminders"}',
+    "wakes": '{"approved": ("orders", "order-7", "approval")}',
+}
+
+
+class Extras(NamedTuple):
+    """The arguments of `AsyncClient.agent` with these names. None: as stored."""
+
+    timeouts: Mapping[str, tuple[float | timedelta, str]] | None = None
+    starts: Mapping[str, str] | None = None
+    wakes: Mapping[str, tuple[str, str, str]] | None = None
+
+    def fields(self, table: Table | None) -> dict[str, Any]:
+        """Return those that are given, as a record has them. Raises InvalidArgumentError."""
+        checks = {"timeouts": _timeout, "starts": _start, "wakes": _wake}
+        fields = {}
+        for field, given in self._asdict().items():
+            if given is None:
+                continue
+            if table is None:
+                raise InvalidArgumentError(f"{field}= needs states=, too", field=field)
+            if not isinstance(given, Mapping):
+                raise _malformed(field, given)
+            checked = {key: checks[field](table, key, value) for key, value in given.items()}
+            fields[field] = {str.__str__(key): value for key, value in checked.items()}
+        return fields
+
+
+NO_EXTRAS = Extras()
+
+
+def fitting(record: AgentRecord) -> AgentRecord:
+    """Return a record without the timeouts that its table does not allow: another program may have stored
+    them.
+    """
+    kept = {state: it for state, it in record.timeouts.items() if it[1] in record.table.get(state, ())}
+    return record if len(kept) == len(record.timeouts) else replace(record, timeouts=kept)
+
+
+def _timeout(table: Table, state: str, given: object) -> tuple[int, str]:
+    if not isinstance(given, tuple | list) or len(given) != 2 or not isinstance(given[1], str):
+        raise _malformed("timeouts", given)
+    time, event = given
+    if event not in table.get(state, ()):
+        raise InvalidArgumentError(
+            f"the timeout of state {state!r:.80} sends {event!r:.80}, but the table has no such event there",
+            field="timeouts",
+        )
+    if (time_ms := round(seconds(time, "timeouts") * 1_000)) < 1:
+        raise InvalidArgumentError(f"a timeout must be at least 1 ms, got {time!r}", field="timeouts")
+    return time_ms, str.__str__(event)
+
+
+def _start(table: Table, event: str, queue: object) -> str:
+    _check_event(table, event, "starts")
+    return queue_name(queue)
+
+
+def _wake(table: Table, event: str, given: object) -> tuple[str, str, str]:
+    _check_event(table, event, "wakes")
+    if not isinstance(given, tuple | list) or len(given) != 3:
+        raise _malformed("wakes", given)
+    queue, id, topic = given
+    check_long_name(id, "id")
+    check_name(topic, "message", "topic")
+    return queue_name(queue), id, topic
+
+
+def _check_event(table: Table, event: str, field: str) -> None:
+    if not any(event in events for events in table.values()):
+        raise InvalidArgumentError(f"{field} names the event {event!r:.80}, which no state has", field=field)
+
+
+def _malformed(field: str, given: object) -> InvalidArgumentError:
+    return InvalidArgumentError(
+        f"{field} must be a dict like {_EXAMPLES[field]}; got {given!r:.80}", field=field
+    )

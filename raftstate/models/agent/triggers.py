@@ -1,0 +1,51 @@
+"""What an agent's transitions do to jobs, in the transition's own commit."""
+
+from __future__ import annotations
+
+from raftstate.models.agent.rows import AgentRecord, Noted
+from raftstate.models.base.change import Change
+from raftstate.models.base.store import Store
+from raftstate.models.codec import codec
+from raftstate.models.queue import adding
+from raftstate.models.queue.limits import NO_LIMITS
+from raftstate.models.queue.record import with_owner
+from raftstate.models.queue.rows import JobRows
+from raftstate.models.queue.waits import inbox
+
+
+async def triggered(store: Store, record: AgentRecord, noted: Noted, timeout: float | None) -> Change:
+    """Return the change to jobs that goes with an accepted event. `record`: the agent after it."""
+    change = Change()
+    queue, waking = record.starts.get(noted.event), record.wakes.get(noted.event)
+    if queue is None and waking is None:
+        return change
+    told = {
+        "agent": record.id,
+        "event": noted.event,
+        "state": record.state,
+        "data": codec.decode(record.data),
+    }
+    if queue is not None:
+        change += await _adding(JobRows(store, queue), told, record.owner, timeout)
+    if waking is not None:
+        change += await _sending(JobRows(store, waking[0]), *waking[1:], told, timeout)
+    return change
+
+
+async def _adding(rows: JobRows, told: object, owner: str | None, timeout: float | None) -> Change:
+    job, data = adding.new_job(told, None, 0, 0, None, None)
+    job = adding.traced(job)
+    await rows.read_limits(timeout)
+    if owner is not None:
+        job = await with_owner(rows.store, job, owner, timeout)
+    if job.key_hash or rows.limits != NO_LIMITS:
+        job = await adding.restricted(rows, job, timeout)
+    return rows.same_limits + rows.put_data(job, data) + await rows.prepare(None, job, timeout)
+
+
+async def _sending(rows: JobRows, id: str, topic: str, told: object, timeout: float | None) -> Change:
+    job = await rows.get(id, timeout=timeout)
+    if job is None or not job.is_under_way:
+        return Change()  # a job that is over must not keep the agent in its state
+    count = await rows.store.get(rows.keys_of(job).message_count, timeout=timeout)
+    return inbox.delivery(rows, job, count, topic, adding.encoded_data(told)).owned_by(job.sealed_for)

@@ -1,0 +1,135 @@
+"""Tests the timeouts of agents' states, and the jobs that transitions start and wake."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+import raftstate
+from raftstate.client.api.models.models import ModelCalls
+from raftstate.errors import ConflictError, InvalidArgumentError
+from raftstate.models.agent.rows import AgentRows
+from raftstate.models.agent.timeouts import fire_timeouts
+from tests.models.memory_store import MemoryStore
+from tests.models.older import Clock
+
+STATES = {"new": {"ask": "asking"}, "asking": {"yes": "done", "nudge": "asking", "late": "done"}, "done": {}}
+
+
+class Store(MemoryStore, ModelCalls):
+    pass
+
+
+@pytest.fixture
+async def client(tmp_path: Path) -> AsyncIterator[raftstate.AsyncClient]:
+    async with raftstate.connect_async(f"embedded:{tmp_path / 'store'}", timeout=60) as client:
+        yield client
+
+
+async def asking(store: Any, seconds: float = 60, **more: Any) -> Any:
+    agent = store.agent("a", states=STATES, timeouts={"asking": (seconds, "late")}, **more)
+    await agent.send("ask", {"number": 7})
+    return agent
+
+
+async def story(store: Any) -> list[tuple[str, str | None, bool]]:
+    return [(each.event, each.by, each.error is None) for each in await store.agent("a").history()]
+
+
+async def test_a_late_event_never_overtakes_the_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    store, clock = Store(), Clock(monkeypatch)
+    await asking(store)
+    clock.tick(59)
+    nudged = await store.agent("a").send("nudge")  # a program that declares nothing keeps the timeout
+    assert ((await store.agent("a").status()).timeout_at - nudged.at).total_seconds() == 60
+    clock.tick(60)
+    with pytest.raises(ConflictError, match="its state 'done' allows no event"):
+        await store.agent("a").send("yes")
+    assert (await story(store))[2:] == [("late", "timeout", True), ("yes", None, False)]
+
+
+async def test_all_who_look_at_once_fire_a_timeout_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    store, clock = Store(), Clock(monkeypatch)
+    await asking(store, starts={"late": "mail"})
+    clock.tick(60)
+
+    async def listed() -> list[str]:
+        return [each.name async for each in store.agents(state="done")]
+
+    found = await asyncio.gather(store.agent("a").state(), listed(), fire_timeouts(store, None))
+    assert (found, await story(store)) == (
+        ["done", ["a"], None],
+        [("ask", None, True), ("late", "timeout", True)],
+    )
+    assert len([job async for job in store.queue("mail").jobs()]) == 1
+
+
+async def test_a_worker_fires_a_timeout_and_gets_its_job(client: raftstate.AsyncClient) -> None:
+    await asking(client, 0.05, starts={"late": "mail"}, owner="ann")
+    got: asyncio.Queue[Any] = asyncio.Queue()
+    async with client.queue("mail").worker(lambda job: got.put((job.owner, job.data))):
+        assert await got.get() == (
+            "ann",
+            {"agent": "a", "event": "late", "state": "done", "data": {"number": 7}},
+        )
+
+
+async def test_a_transition_wakes_a_job_in_its_commit(client: raftstate.AsyncClient) -> None:
+    async def order(job: Any) -> Any:
+        return (await job.receive("answer"))["event"]
+
+    orders = client.queue("orders")
+    job = await orders.add(id="order-7")
+    agent = await asking(client, wakes=dict.fromkeys(("yes", "nudge"), ("orders", "order-7", "answer")))
+    await orders.work(order, until_empty=True)
+    before = (await client.range(limit=1)).revision
+    await client.agent("a").send("nudge")
+    assert (await client.range(limit=1)).revision == before + 1
+    await orders.work(order, until_empty=True)
+    assert await job.result() == "nudge"
+    assert (await agent.send("yes")).target == "done"  # though the job has ended
+
+
+async def test_a_refused_or_repeated_event_starts_no_job() -> None:
+    store = Store()
+    agent = await asking(store, starts={"yes": "mail", "ask": "other"})
+    with pytest.raises(ConflictError):
+        await agent.send("ask")
+    for _ in range(2):
+        await agent.send("yes", id="click")
+    assert [len([job async for job in store.queue(name).jobs()]) for name in ("mail", "other")] == [1, 1]
+
+
+async def test_a_timeout_that_an_earlier_release_has_dropped_leaves_no_row(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    store, clock = Store(), Clock(monkeypatch)
+    await asking(store)
+    rows = AgentRows(store)
+    older = replace(await rows.stored("a"), timeouts={})
+    await store.txn().then(*rows.change(older, older).operations).commit()
+    clock.tick(60)
+    await fire_timeouts(store, None)
+    assert await store.agent("a").state() == "asking"
+    assert not any(key.startswith(rows.key("timeout")) for key in store.rows)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ({"timeouts": {"new": (1, "late")}}, "the table has no such event there"),
+        ({"timeouts": {"asking": 5}}, "timeouts must be a dict like"),
+        ({"timeouts": {"asking": (0, "late")}}, "at least 1 ms"),
+        ({"starts": {"never": "mail"}}, "which no state has"),
+        ({"wakes": {"yes": "orders"}}, "wakes must be a dict like"),
+        ({"starts": {"yes": "mail"}, "states": None}, "needs states="),
+    ],
+)
+def test_bad_declarations_are_refused(arguments: Any, message: str) -> None:
+    with pytest.raises(InvalidArgumentError, match=message):
+        Store().agent("a", **{"states": STATES} | arguments)
