@@ -156,3 +156,13 @@ async def test_changes_of_the_cluster_are_logged(guarded: Guarded, caplog: pytes
     assert "remove=(name=user3)" in told[0]
     assert "patient" not in "".join(told)
     assert "token_hash" not in "".join(told)
+
+
+async def test_refused_users_are_counted_also_on_streams(guarded: Guarded) -> None:
+    writes = pipeline_pb2.CommandBatch(commands=[{"serial": 1, "put": {"key": b"other"}}])
+    await guarded.ask("Pipeline/Write", writes, token_of("rw a/"))
+    await guarded.ask("KV/Put", kv_pb2.PutRequest(key=b"other"), token_of("rw a/"))
+    await guarded.ask("KV/Put", kv_pb2.PutRequest(key=KEY), token_of("rw a/"))
+    assert guarded.server.meter.refusals == {"unauthenticated": 0, "permission_denied": 2}
+    await guarded.ask("KV/Put", kv_pb2.PutRequest(key=KEY), "nobody's")
+    assert guarded.server.meter.refusals["unauthenticated"] > 0
