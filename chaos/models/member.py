@@ -1,8 +1,8 @@
 """A process of a small chat service. Arguments: the URL, its number, the seed, and the file for its notes.
 
 Each of its visitors logs in, and asks some questions. One `together` stores a question and adds the job that
-answers it. Every third visitor is then forgotten, while her jobs wait or run. The process ends when its stdin
-is closed.
+answers it. That job waits for a child, for the visitor's go-ahead, and for some time. Every third visitor is
+then forgotten, while her jobs wait or run. The process ends when its stdin is closed.
 """
 
 from __future__ import annotations
@@ -23,15 +23,18 @@ from raftstate.models import AsyncJob
 QUEUE, LIMIT = "answers", 6
 TTL_S, TIMEOUT_S = 3.0, 30.0
 KEYS = raftstate.Keyring(lambda _: bytes(range(32)), "chaos")
-_QUESTIONS, _THINK_S = 4, 0.2
+GO = "go"
+_QUESTIONS, _THINK_S = 4, 0.1
+_SLEEP_S = 2.0
+"""Half of the sleeps are long enough to park their job."""
 
-Kind = Literal["logged in", "asked", "stepped", "forgetting", "forgot"]
+Kind = Literal["logged in", "asked", "sent", "stepped", "received", "forgetting", "forgot"]
 
 
 class Note(msgspec.Struct):
     """Something that was acknowledged; "forgetting": a call began.
 
-    `value`: a session's id, or a step's result.
+    `value`: a session's id, a step's result, or the messages that a job has taken.
     """
 
     kind: Kind
@@ -60,8 +63,11 @@ class Member:
         self._note("logged in", person, value=session.id or "")
         for number in range(_QUESTIONS):
             await asyncio.sleep(self._random.uniform(0, 2 * _THINK_S))
-            await self._store.together(partial(_ask, person, f"{person}/{number}"))
-            self._note("asked", person, f"{person}/{number}")
+            job = await self._store.together(partial(_ask, person, f"{person}/{number}"))
+            self._note("asked", person, job.data)
+            await asyncio.sleep(self._random.uniform(0, 2 * _THINK_S))
+            await job.send("go", GO)
+            self._note("sent", person, job.data)
         if forgets:
             self._note("forgetting", person)
             await self._store.forget(person)
@@ -69,18 +75,23 @@ class Member:
 
     async def answer(self, job: AsyncJob) -> str:
         """Answer a question. Each try would give another answer, so a step that was stored twice shows."""
+        if job.parent is not None:
+            return await job.step("think", lambda: f"answer {job.token}")
         person = str(job.owner)
-        text: str = await job.step("think", lambda: f"answer {job.token}")
+        text: str = (await job.join("thought", [await job.start("think", QUEUE)]))[0]
         self._note("stepped", person, job.data, text)
-        await asyncio.sleep(self._random.uniform(0, 2 * _THINK_S))
+        # No timeout stands in for a lost wake-up. One message was sent, so a second one would be a copy.
+        taken = [await job.receive("go"), await job.receive("copy", topic="go", timeout=0, default="")]
+        self._note("received", person, job.data, "".join(taken))
+        await job.sleep("pause", self._random.uniform(0, _SLEEP_S))
         await self._store.conversation(person, owner=person).append(text, id=f"answer to {job.data}")
         return text
 
 
-async def _ask(person: str, question: str, t: raftstate.AsyncTogether) -> None:
+async def _ask(person: str, question: str, t: raftstate.AsyncTogether) -> AsyncJob:
     # Neither has an id, so a commit that was applied twice shows.
     await t.conversation(person, owner=person).append(question)
-    await t.queue(QUEUE).add(question, owner=person)
+    return await t.queue(QUEUE).add(question, owner=person)
 
 
 async def _main(url: str, number: str, seed: str, notes: BinaryIO) -> None:

@@ -16,7 +16,7 @@ import msgspec
 
 import raftstate
 from chaos.live.released import ROOT
-from chaos.models.member import KEYS, TIMEOUT_S, TTL_S, Member, Note
+from chaos.models.member import GO, KEYS, TIMEOUT_S, TTL_S, Member, Note
 from chaos.models.verdict import Person, Run, StoredJob
 from raftstate.supervisor import LocalCluster
 
@@ -86,12 +86,20 @@ async def _read_store(url: str, folder: Path, run: Run) -> None:
             last = Member(store, notes, "last")
             async with asyncio.timeout(4 * TIMEOUT_S):
                 await last.queue.work(last.answer, ttl=TTL_S, until_empty=True)
+                # A visitor may have died before her go-ahead. If it was acknowledged, the job must not wait.
+                sent = {note.question for note in _notes(folder) if note.kind == "sent"}
+                for job in [job async for job in last.queue.jobs(topic="go") if job.data not in sent]:
+                    await job.send("go", GO)
+                await last.queue.work(last.answer, ttl=TTL_S, until_empty=True)
         run.notes = _notes(folder)
         for name in {note.person for note in run.notes}:
             messages = await store.conversation(name).messages()
             jobs = [
-                StoredJob(job.data, await job.result() if job.status == "done" else None, job.tries)
+                StoredJob(
+                    job.data, await job.result() if job.status == "done" else None, len(await job.attempts())
+                )
                 async for job in last.queue.jobs(owner=name)
+                if job.parent is None
             ]
             sessions = [str(session.get("name")) async for session in store.sessions(owner=name)]
             run.stored[name] = Person([str(each.content) for each in messages], jobs, sessions)

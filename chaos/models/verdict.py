@@ -9,7 +9,7 @@ from typing import Literal, NamedTuple
 import msgspec
 
 from chaos.folder.verdict import REASONS_MAX
-from chaos.models.member import Note
+from chaos.models.member import GO, Note
 
 Finding = tuple[Literal["lost", "duplicated", "violations"], str]
 
@@ -105,6 +105,8 @@ def _findings(name: str, notes: list[Note], stored: Person) -> Iterator[Finding]
     for note in notes:
         if note.kind == "asked" and note.question not in questions:
             yield "lost", f"question {note.question} is missing"
+        if note.kind == "received" and note.value != GO:
+            yield "duplicated", f"the job of {note.question} has taken the messages {note.value!r}"
     if len(set(stored.messages)) < len(stored.messages):
         yield "duplicated", f"{name} has a message twice: {stored.messages}"
     if questions != sorted(job.question for job in stored.jobs):

@@ -29,15 +29,17 @@ from raftstate.cli._shared.functions import imported
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.cli.models.queue_metrics import metrics
 from raftstate.errors import InvalidArgumentError, OutOfRangeError
-from raftstate.models import Job, Queue, QueueLimits
+from raftstate.models import Job, Queue, QueueLimits, Wait
 from raftstate.models.queue.queue import GRACE_S, TTL_S
 
-app = group("queue", "Look at jobs, retry or cancel them, set limits, and run workers.")
+app = group("queue", "Look at jobs, answer, retry or cancel them, set limits, and run workers.")
 
 QueueArgument = Annotated[str, typer.Argument(help="The queue's name.", show_default=False)]
+_IdArgument = Annotated[str, typer.Argument(help="The job's id.", show_default=False)]
 _Status = Literal["scheduled", "waiting", "delayed", "running", "done", "dead", "cancelled"]
 _COUNTS = ("waiting", "delayed", "running", "done", "dead", "cancelled", "schedules", "workers")
 _FIELDS = ("id", "status", "data", "tries", "priority", "group", "owner", "key", "cron", "error")
+_LINKS = ("waiting_for", "parent")
 _TIMES = ("created_at", "due_at", "started_at", "ended_at")
 _SHOWN_MAX = 60
 _OwnerOption = Annotated[str | None, typer.Option(show_default="all")]
@@ -67,6 +69,8 @@ def show(
     id: Annotated[str | None, typer.Argument(show_default="all jobs")] = None,
     status: Annotated[_Status | None, typer.Option(show_default="all")] = None,
     owner: _OwnerOption = None,
+    waiting_for: Literal["sleep", "message", "children", "question"] | None = None,
+    topic: str | None = None,
     limit: Annotated[int, typer.Option(min=1)] = 50,
 ) -> None:
     """List the jobs of a queue, or show one with its result, tries and log. With --json, one object per job.
@@ -75,6 +79,8 @@ def show(
         id: The job's id.
         status: List only jobs with this status.
         owner: List only this owner's jobs.
+        waiting_for: List only jobs that wait in this way.
+        topic: List only jobs that wait for a message of this topic.
         limit: Maximum number of jobs.
     """
     with options.client() as client:
@@ -82,15 +88,19 @@ def show(
         if id is not None:
             _show_job(options, _job(queue, id))
             return
-        jobs = list(islice(queue.jobs(status=status, owner=owner), limit + 1))
+        jobs = list(
+            islice(queue.jobs(status=status, owner=owner, waiting_for=waiting_for, topic=topic), limit + 1)
+        )
         if not jobs:
             _require_in_use(queue)
-    table = new_table("job", "status", "tries", "added (UTC)", "data", "error", right=["tries"])
+    waits = ["waits for"] if any(job.waiting_for for job in jobs[:limit]) else []
+    table = new_table("job", "status", "tries", "added (UTC)", "data", "error", *waits, right=["tries"])
     for job in jobs[:limit]:
         if options.json:
             print_json(_fields(job))
             continue
-        texts = (_text(each, _SHOWN_MAX) for each in (_json(job.data), job.error or ""))
+        texts = [_text(each, _SHOWN_MAX) for each in (_json(job.data), job.error or "")]
+        texts += [_text("; ".join(map(_wait, job.waiting_for)), 2 * _SHOWN_MAX) for _ in waits]
         table.add_row(_text(job.id), job.status, str(job.tries), _time(job.created_at), *texts)
     if table.rows:
         print_table(table)
@@ -106,8 +116,10 @@ def _show_job(options: ClusterOptions, job: Job) -> None:
         print_json({**fields, "traceback": job.traceback, "log": plain(lines), "attempts": plain(attempts)})
         return
     for name, value in fields.items():
-        if value is not None:
+        if value is not None and name != "waiting_for":
             print_text(f"{name:<11} {printable(value.encode()) if isinstance(value, str) else _json(value)}")
+    for wait in job.waiting_for:
+        print_text(f"{'waits for':<11} {printable(_wait(wait).encode())}")
     for each in attempts:
         told = f"{each.outcome}  {each.worker}  {each.error or ''}".rstrip()
         print_text(f"{_time(each.started_at)}  try {each.number}  {printable(told.encode())}")
@@ -117,6 +129,60 @@ def _show_job(options: ClusterOptions, job: Job) -> None:
         )
     for text in (job.traceback or "").splitlines():
         print_text(printable(text.encode()))
+
+
+def _wait(wait: Wait) -> str:
+    until = "" if wait.until is None else f" until {_time(wait.until)}"
+    question = "" if wait.question is None else f": {_json(wait.question)}"
+    return f"{wait.kind} {wait.topic or wait.name}{until}{question}"
+
+
+@app.command()
+def timeline(options: ClusterOptions, name: QueueArgument, id: _IdArgument) -> None:
+    """Show the tries, steps, failed attempts, waits and children of a job. With --json, one per line."""
+    table, after = new_table("began (UTC)", "what", "name", "status", ""), None
+    with options.client() as client:
+        job = _job(client.queue(name), id)
+        while page := job.timeline(after=after):
+            after = page[-1].id
+            for each in page:
+                if options.json:
+                    print_json(plain(each))
+                    continue
+                more = each.error or ("" if each.result is None else _json(each.result))
+                what = each.kind if each.number is None else f"{each.kind} {each.number}"
+                table.add_row(
+                    _time(each.started_at), what, _text(each.name), each.status, _text(more, _SHOWN_MAX)
+                )
+    if table.rows:
+        print_table(table)
+
+
+@app.command()
+def send(
+    options: ClusterOptions,
+    name: QueueArgument,
+    id: _IdArgument,
+    topic: Annotated[str, typer.Argument(show_default=False)],
+    data: Annotated[str, typer.Argument()] = "null",
+    message_id: str | None = None,
+) -> None:
+    """Send a job a message, such as the answer to its question.
+
+    Args:
+        topic: What the job's `receive` names.
+        data: The message as JSON, such as true or '"yes"'.
+        message_id: The job takes one message with this id, so you can repeat the command.
+    """
+    try:
+        value = jsonlib.loads(data)
+    except ValueError:
+        raise typer.BadParameter(
+            f"DATA must be JSON; a text needs its quotes, as in '\"{data[:40]}\"'"
+        ) from None
+    with options.client() as client:
+        is_new = _job(client.queue(name), id).send(topic, value, id=message_id)
+    options.report({"new": is_new}, "sent the message" if is_new else "this message was sent before")
 
 
 @app.command()
@@ -151,23 +217,27 @@ def cancel(
     ids: Annotated[list[str] | None, typer.Argument(show_default=False)] = None,
     status: Literal["waiting", "delayed", "running", "scheduled"] | None = None,
     owner: _OwnerOption = None,
+    tidy: bool = False,
 ) -> None:
-    """End jobs that wait or run, or schedules.
+    """End jobs that wait or run, with their children, or schedules.
 
     Args:
         ids: The ids of the jobs.
         status: Cancel all jobs with this status.
         owner: With --status, only this owner's.
+        tidy: Let their functions undo their work.
     """
     if bool(status) == bool(ids) or (ids and owner):
         raise typer.BadParameter("give the ids of jobs, or --status")
     with options.client() as client:
         queue = client.queue(name)
         if status is None:
-            _change(options, [_job(queue, id) for id in ids or ()], Job.cancel, "cancelled")
+            _change(
+                options, [_job(queue, id) for id in ids or ()], lambda job: job.cancel(tidy=tidy), "cancelled"
+            )
             return
         _require_in_use(queue)
-        count = queue.cancel_all(status=status, owner=owner)
+        count = queue.cancel_all(status=status, owner=owner, tidy=tidy)
     options.report({"count": count}, f"cancelled {count:,} job{'s' * (count != 1)}")
 
 
@@ -177,7 +247,7 @@ def wake(
     name: QueueArgument,
     ids: Annotated[list[str], typer.Argument(show_default=False)],
 ) -> None:
-    """End the delay of jobs, or their wait for a retry.
+    """End the delay of jobs, their sleep, the timeout of their wait, or their wait for a retry.
 
     Args:
         ids: The ids of the jobs.
@@ -293,7 +363,7 @@ def work(
         keep_dead: Seconds for which a dead job stays.
         ttl: If this process dies, its jobs begin again elsewhere after so many seconds.
         grace: Seconds that jobs may still run after Ctrl-C or SIGTERM.
-        until_empty: End when no job waits or runs.
+        until_empty: End when no job waits or runs. Waits without a timeout don't count.
     """
     if processes and concurrency > 1:
         raise typer.BadParameter("give --concurrency or --processes, not both")
@@ -355,7 +425,7 @@ def _job(queue: Queue, id: str) -> Job:
 
 
 def _fields(job: Job) -> dict[str, Any]:
-    fields: dict[str, Any] = plain({name: getattr(job, name) for name in (*_FIELDS, *_TIMES)})
+    fields: dict[str, Any] = plain({name: getattr(job, name) for name in (*_FIELDS, *_TIMES, *_LINKS)})
     return fields
 
 

@@ -210,7 +210,7 @@ def timeline(
     name: NameArgument,
     limit: Annotated[int, typer.Option(min=1)] = 100,
 ) -> None:
-    """Show the steps, checkpoints and outcomes of a workflow, or of a thread of LangGraph, in order.
+    """Show a workflow's steps, failed attempts, checkpoints and outcomes, or a LangGraph thread's steps.
 
     Args:
         limit: Maximum number of checkpoints.
@@ -221,14 +221,16 @@ def timeline(
             _print_thread(client, name, limit, options.json)
             return
         steps, checkpoints, runs = workflow.steps(), workflow.list(limit), workflow.runs(limit)
+        attempts = workflow.failed_attempts()
     rows = [(step.revision, step.done_at, "step", step.name, _result(step)) for step in steps]
     rows += [(each.revision, each.created_at, "checkpoint", each.id, each.tag or "") for each in checkpoints]
     rows += [(run.revision, run.at, "run", run.outcome, run.error or "") for run in runs if run.outcome]
+    rows += [(each.revision, each.ended_at, "attempt", each.step, each.error) for each in attempts]
     table = new_table("time", "what", "name", "")
     for revision, time, what, which, more in sorted(rows):
         if options.json:
             row = {"revision": revision, "at": time.isoformat(), "what": what, "name": which}
-            print_json(row | ({"error": more or None} if what == "run" else {}))
+            print_json(row | ({"error": more or None} if what in ("run", "attempt") else {}))
         else:
             table.add_row(f"{time:{_TIME}}", what, cell(which), cell(more))
     if not options.json:

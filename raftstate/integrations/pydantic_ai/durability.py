@@ -1,4 +1,4 @@
-"""Durable runs of Pydantic AI's agents: requests and tool calls become steps of a workflow.
+"""Durable runs of Pydantic AI's agents: requests and tool calls become steps of a workflow or a job.
 
     agent = Agent("openai:gpt-5", name="helper", capabilities=[RaftDurability()])
     async with store.workflow("ticket-7").claim() as run:
@@ -36,13 +36,13 @@ from xxhash import xxh3_64, xxh3_64_hexdigest
 
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError
 from raftstate.integrations._shared.retry import RetryingStore
-from raftstate.integrations.pydantic_ai.events import Waiter
-from raftstate.models import AsyncWorkflowRun
-from raftstate.models.base.claim import Claim
-from raftstate.models.base.steps.runner import last_step, step_depth
+from raftstate.integrations.pydantic_ai.events import JobWaiter, Waiter, wait_name
+from raftstate.models import AsyncJob, AsyncWorkflowRun
+from raftstate.models.base.steps.runner import StepRunner, last_step, step_depth
+from raftstate.models.queue.rows import JobRows
 from raftstate.models.workflow.run import with_store
 
-_counts: WeakKeyDictionary[Claim, Counter[str]] = WeakKeyDictionary()
+_counts: WeakKeyDictionary[object, Counter[str]] = WeakKeyDictionary()
 """For each claim, how often agents have used each name. Repeated names get a number."""
 
 
@@ -53,11 +53,24 @@ class _Journal:
     name every time, even if tasks run in a different order.
     """
 
-    def __init__(self, run: AsyncWorkflowRun, compare_prompts: bool) -> None:
-        self.run = with_store(run, RetryingStore)
+    run: StepRunner
+    claim: object
+
+    def __init__(self, run: AsyncWorkflowRun | AsyncJob, compare_prompts: bool) -> None:
+        if isinstance(run, AsyncJob):
+            if not isinstance((rows := run._run.rows).store, RetryingStore):
+                run._run.rows = JobRows(RetryingStore(rows.store), rows.name)
+            generation = run._run.record.generation
+            self.run, self.claim = run._steps, run._run
+            self._name = f"{run.queue}/{run.id}" + (f"/{generation}" if generation else "")
+        else:
+            self.run = run = with_store(run, RetryingStore)
+            self.claim, self._name = run._claim, run.name
+        self.given = run
+        """The workflow or the job."""
         self._compare_prompts = compare_prompts
         self.depth = step_depth.get()
-        self._counts = _counts.setdefault(run._claim, Counter())
+        self._counts = _counts.setdefault(self.claim, Counter())
         self._scopes: dict[str, str] = {}
         self._failed: dict[str, str] = {}
 
@@ -74,7 +87,7 @@ class _Journal:
         number = self._count(f"run of {agent}{scope}")
         if not scope and asyncio.current_task() is not self.run.task:
             last_step.set(f"{agent} {number}")
-        id = f"{self.run.name}:{agent}{scope}" + (f" #{number}" if number > 1 else "")
+        id = f"{self._name}:{agent}{scope}" + (f" #{number}" if number > 1 else "")
         self._scopes[id] = scope + (f" of run {number}" if number > 1 else "")
         return id
 
@@ -127,7 +140,7 @@ class _Journal:
             if prompt is not None and self._compare_prompts and result.get(_PROMPT, prompt) != prompt:
                 run.forget_step(name)  # so that another attempt gets the same error
                 raise FailedPreconditionError(
-                    f"workflow {run.name!r} has stored the answer to another prompt for this run of an agent."
+                    f"{run._what} has stored the answer to another prompt for this run of an agent."
                     " Use a new workflow for each question, or give each run a run_id. If you have only"
                     " changed the words of the prompt, durable(run, compare_prompts=False) uses the stored"
                     " answer"
@@ -148,7 +161,8 @@ class _Journal:
     async def record(self, name: str, body: Callable[[], Any]) -> Any:
         """Run a step with exactly this name, and return its result."""
         run = copy(self.run)
-        run._strict = False  # a workflow may have begun with a release that did not store these steps
+        if isinstance(run, AsyncWorkflowRun):
+            run._strict = False  # a workflow may have begun with a release that did not store these steps
         last = last_step.get()
         try:
             return await run.step(name, body)
@@ -200,8 +214,11 @@ def _active_journal() -> _Journal | None:
 
 
 @contextmanager
-def durable(run: AsyncWorkflowRun, *, compare_prompts: bool = True) -> Iterator[None]:
+def durable(run: AsyncWorkflowRun | AsyncJob, *, compare_prompts: bool = True) -> Iterator[None]:
     """Within this block, store the results of agents that have `RaftDurability` as steps of a workflow.
+
+    Instead of a claimed workflow, a job's function can give its job. Then `durable_sleep` and waits for
+    external events free the worker, as `AsyncJob.sleep` does.
 
     The code in the block runs again after a crash, and must do the same each time. This includes output
     functions, validators and hooks of agents. The code may also use other steps of the workflow.
@@ -221,16 +238,17 @@ def durable(run: AsyncWorkflowRun, *, compare_prompts: bool = True) -> Iterator[
     no step, but the requests and tool calls of these agents are steps. Then their usage is also counted after
     a crash.
     """
-    if not isinstance(run, AsyncWorkflowRun):
+    if not isinstance(run, AsyncWorkflowRun | AsyncJob):
         raise InvalidArgumentError(
             "durable takes a claimed workflow of a client for asyncio, as in `async with"
-            f" store.workflow(name).claim() as run`; got {run!r:.80}",
+            f" store.workflow(name).claim() as run`, or the job of such a client's worker;"
+            f" got {run!r:.80}",
             field="run",
         )
-    outer = _journal.get()
-    is_same = outer is not None and outer.run._claim is run._claim
+    outer, inner = _journal.get(), _Journal(run, compare_prompts)
+    is_same = outer is not None and outer.claim is inner.claim
     scope = _scope.set(_scope.get() if is_same else "")
-    journal = _journal.set(_Journal(run, compare_prompts))
+    journal = _journal.set(inner)
     try:
         yield
     finally:
@@ -298,15 +316,22 @@ class RaftDurability(BaseDurabilityCapability[Any]):
         if journal is None:
             await super().durable_sleep(seconds)
             return
-        now = journal.run._now
         name = journal.unique(f"{self.name}__sleep")
+        if isinstance(journal.given, AsyncJob):
+            await journal.given.sleep(wait_name(name), max(0, seconds))
+            return
+        now = journal.given._now
         until = await journal.record(name, lambda: now().timestamp() + seconds)
         await asyncio.sleep(until - now().timestamp())
 
-    def external_event_waiter(self) -> Waiter | None:
+    def external_event_waiter(self) -> Waiter | JobWaiter | None:
         """Return what waits for answers from outside, see `resolve_external_event`."""
         journal = _active_journal()
-        return None if journal is None else Waiter(journal, self.name)
+        if journal is None:
+            return None
+        if isinstance(journal.given, AsyncJob):
+            return JobWaiter(journal, self.name, journal.given)
+        return Waiter(journal, self.name, journal.given)
 
     async def wrap_run(self, ctx: Any, *, handler: Any) -> Any:
         """Run the agent. Its steps are numbered separately from those of other runs."""

@@ -3,7 +3,7 @@
     await resolve_external_event(store, token, "approved")
 
 A wait is three steps of the workflow. The first makes the token, and the second passes it on. Whoever has the
-token stores the result of the third: the answer.
+token stores the result of the third: the answer. In a job, the answer is a message.
 """
 
 from __future__ import annotations
@@ -12,8 +12,10 @@ import asyncio
 import json
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Awaitable, Callable
-from datetime import timedelta
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
 from functools import partial
+from hashlib import blake2b
 from secrets import token_hex
 from typing import Any, Protocol
 
@@ -23,9 +25,11 @@ from pydantic_core import to_jsonable_python
 import raftstate
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError
 from raftstate.integrations._shared.clients import for_asyncio
-from raftstate.models import AsyncWorkflowRun
+from raftstate.models import AsyncJob, AsyncQueue, AsyncWorkflowRun
+from raftstate.models.base.records import now_ms
 from raftstate.models.base.steps.runner import Kept
 from raftstate.models.base.store import Store
+from raftstate.models.codec import codec
 from raftstate.models.workflow.expiry import owned_workflow
 from raftstate.models.workflow.rows import CheckpointRows
 from raftstate.models.workflow.steps import decode_step, encode_step, step_key
@@ -40,7 +44,7 @@ async def resolve_external_event(store: raftstate.AsyncClient, token: str, paylo
         payload: the answer. The run gets it as JSON.
 
     Raises:
-        FailedPreconditionError: no workflow waits with this token, or it was deleted.
+        FailedPreconditionError: no workflow or job waits with this token, or it was deleted.
     """
     await _answer(store, token, {"payload": to_jsonable_python(payload, by_alias=True)})
 
@@ -56,18 +60,44 @@ async def fail_external_event(store: raftstate.AsyncClient, token: str, reason: 
 async def _answer(client: raftstate.AsyncClient, token: str, outcome: dict[str, Any]) -> None:
     store = for_asyncio(client)
     try:
-        workflow, wait, secret = json.loads(urlsafe_b64decode(token))
+        *place, wait, secret = json.loads(urlsafe_b64decode(token))
+        workflow = place[0]
         key = step_key(CheckpointRows(store, workflow), wait)
-    except (TypeError, ValueError) as error:
+    except (IndexError, TypeError, ValueError) as error:
         raise InvalidArgumentError(
             f"this is no token of a waiting run: {token!r:.80}", field="token"
         ) from error
+    if len(place) == 2:  # a queue and the id of a job
+        await _answer_job(client.queue(place[0]), place[1], wait, secret, outcome)
+        return
     row = await store.get(key)
     begun = None if row is None else decode_step(row.value).value
     if row is None or not isinstance(begun, dict) or begun.get("secret") != secret:
         raise FailedPreconditionError(f"workflow {workflow!r} does not wait with this token, or not any more")
     still_waits = raftstate.where(key).mod_revision == row.mod_revision
     await _store_once(store, client.workflow(workflow), _answered(wait), outcome, still_waits)
+
+
+async def _answer_job(queue: AsyncQueue, id: str, wait: str, secret: str, outcome: dict[str, Any]) -> None:
+    job, rows = await queue.job(id), queue._rows
+    row = None if job is None else await rows.store.get(rows.keys_of(job._record).named("step", wait))
+    begun = None if row is None else codec.decode(row.value)
+    if job is None or not isinstance(begun, dict) or begun.get("secret") != secret:
+        raise FailedPreconditionError(
+            f"job {id!r:.80} of queue {queue.name!r} does not wait with this token, or not any more"
+        )
+    with suppress(FailedPreconditionError):  # the job has ended, and so has its wait
+        await job.send(_topic(secret), outcome, id=_topic(secret))
+
+
+def _topic(secret: str) -> str:
+    """Return a topic that no other wait has. Lists show topics, so it does not reveal the secret."""
+    return f"answer {blake2b(secret.encode(), digest_size=8).hexdigest()}"
+
+
+def wait_name(name: str) -> str:
+    """Return a name that is short enough for a job's wait. The scope of nested agents can be long."""
+    return name if len(name) <= 500 else f"{name[:400]} {blake2b(name.encode(), digest_size=16).hexdigest()}"
 
 
 async def _store_once(
@@ -89,8 +119,6 @@ def _answered(wait: str) -> str:
 class Journal(Protocol):
     """Names and runs the steps of agents."""
 
-    run: AsyncWorkflowRun
-
     def unique(self, name: str) -> str:
         """Return a name for a step that is the same when the code runs again."""
 
@@ -98,32 +126,71 @@ class Journal(Protocol):
         """Run a step with exactly this name."""
 
 
-class Waiter(ExternalEventWaiter):
-    """Waits for an answer in a workflow. Meanwhile the worker keeps its claim.
+async def _ask(
+    journal: Journal,
+    place: list[str],
+    wait: str,
+    ask: Callable[[str], Awaitable[Any]],
+    until: float | None,
+) -> tuple[dict[str, Any], Any]:
+    """Make a token and pass it on, once. Return its secret with the deadline, and what `ask` has returned."""
+    begun = await journal.record(wait, lambda: {"secret": token_hex(16), "until": until})
+    token = urlsafe_b64encode(json.dumps([*place, wait, begun["secret"]]).encode()).decode()
+    return begun, await journal.record(f"{wait} asked", partial(ask, token))
 
-    Args:
-        journal: of the workflow.
-        agent: the name of the agent.
-    """
 
-    def __init__(self, journal: Journal, agent: str) -> None:
+def _too_late(timeout: timedelta | None) -> dict[str, Any]:
+    return {"error": f"No resolution arrived within {timeout}."}
+
+
+def _payload(outcome: dict[str, Any]) -> Any:
+    if "error" in outcome:
+        raise ExternalEventError(outcome["error"])
+    return outcome["payload"]
+
+
+class JobWaiter(ExternalEventWaiter):
+    """Waits for an answer in a job, which meanwhile holds no worker. `agent`: the name of the agent."""
+
+    def __init__(self, journal: Journal, agent: str, job: AsyncJob) -> None:
         self._journal = journal
         self._agent = agent
+        self._job = job
 
     async def wait(
         self, name: str, *, ask: Callable[[str], Awaitable[Any]], timeout: timedelta | None
     ) -> Any:
         """See `ExternalEventWaiter.wait`."""
-        journal, run = self._journal, self._journal.run
+        job, wait = self._job, self._journal.unique(f"{self._agent}__external_event.{name}")
+        until = None if timeout is None else now_ms() / 1_000 + timeout.total_seconds()
+        begun, answer = await _ask(self._journal, [job.queue, job.id], wait, ask, until)
+        if answer is not None:
+            return answer
+        outcome = await job.receive(
+            wait_name(_answered(wait)),
+            topic=_topic(begun["secret"]),
+            timeout=None if begun["until"] is None else datetime.fromtimestamp(begun["until"], UTC),
+            default=_too_late(timeout),
+        )
+        return _payload(outcome)
+
+
+class Waiter(ExternalEventWaiter):
+    """Waits for an answer in a workflow, whose worker keeps its claim. `agent`: the name of the agent."""
+
+    def __init__(self, journal: Journal, agent: str, run: AsyncWorkflowRun) -> None:
+        self._journal = journal
+        self._agent = agent
+        self._run = run
+
+    async def wait(
+        self, name: str, *, ask: Callable[[str], Awaitable[Any]], timeout: timedelta | None
+    ) -> Any:
+        """See `ExternalEventWaiter.wait`."""
+        journal, run = self._journal, self._run
         wait = journal.unique(f"{self._agent}__external_event.{name}")
-
-        def begin() -> dict[str, Any]:
-            until = None if timeout is None else run._now().timestamp() + timeout.total_seconds()
-            return {"secret": token_hex(16), "until": until}
-
-        begun = await journal.record(wait, begin)
-        token = urlsafe_b64encode(json.dumps([run.name, wait, begun["secret"]]).encode()).decode()
-        answer = await journal.record(f"{wait} asked", partial(ask, token))
+        until = None if timeout is None else run._now().timestamp() + timeout.total_seconds()
+        begun, answer = await _ask(journal, [run.name], wait, ask, until)
         if answer is not None:
             return answer
         left_s = None if begun["until"] is None else begun["until"] - run._now().timestamp()
@@ -131,16 +198,12 @@ class Waiter(ExternalEventWaiter):
             async with asyncio.timeout(left_s):
                 await self._until_answered(wait)
         except TimeoutError:
-            late = {"error": f"No resolution arrived within {timeout}."}
-            await _store_once(run._store, run, _answered(wait), late)
-        outcome = await journal.record(_answered(wait), self._lost)
-        if "error" in outcome:
-            raise ExternalEventError(outcome["error"])
-        return outcome["payload"]
+            await _store_once(run._store, run, _answered(wait), _too_late(timeout))
+        return _payload(await journal.record(_answered(wait), self._lost))
 
     async def _until_answered(self, wait: str) -> None:
-        store = self._journal.run._store
-        key = step_key(CheckpointRows(store, self._journal.run.name), _answered(wait))
+        store = self._run._store
+        key = step_key(CheckpointRows(store, self._run.name), _answered(wait))
         async with store.watch(prefix=key) as watch:
             if await store.get(key) is None:
                 async for event in watch:
@@ -149,4 +212,4 @@ class Waiter(ExternalEventWaiter):
 
     def _lost(self) -> None:
         """Raise `ConflictError`: the answer was there, so somebody has deleted the workflow."""
-        raise self._journal.run._claim.lost()
+        raise self._run._claim.lost()

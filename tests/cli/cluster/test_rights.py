@@ -91,6 +91,8 @@ ROWS = (
     Row("queue show mail --status dead", (READ_MAIL,)),
     Row("queue cancel mail first", (READ_MAIL, WRITE_MAIL)),
     Row("queue retry mail first", (READ_MAIL, WRITE_MAIL)),
+    Row("queue timeline mail first", (READ_MAIL,)),
+    Row("queue send mail later word 1", (READ_MAIL, WRITE_MAIL)),
     Row("queue wake mail later", (READ_MAIL, WRITE_MAIL)),
     Row("queue pause mail", (READ_MAIL, WRITE_MAIL)),
     Row("queue resume mail", (READ_MAIL, WRITE_MAIL)),

@@ -114,3 +114,36 @@ def test_limits_pauses_and_changes_in_bulk(run: Run) -> None:
     assert lines(run, "wake", "send", "later") == [{"woken": ["later"]}]
     assert lines(run, "cancel", "send", "--status", "waiting") == [{"count": 1}]
     assert [each["outcome"] for each in lines(run, "show", "send", "bad")[0]["attempts"]] == ["failed"]
+
+
+def test_a_waiting_job_is_shown_answered_and_cancelled(
+    tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sys, "path", list(sys.path))
+    monkeypatch.setenv("RAFTSTATE_URL", f"embedded:{tmp_path / 'store'}")
+    work = "queue", "work", "tests.models.queue.orders:ask", "--ttl", 60, "--until-empty"
+    with raftstate.connect(timeout=60) as store:
+        for id in ("a", "b"):
+            store.queue("ask").add(id=id)
+        assert run(*work).code == 0
+        asking = lines(run, "show", "ask", "--waiting-for", "question")
+        assert [(job["id"], job["waiting_for"][0]["question"]) for job in asking] == [
+            ("a", "Who?"),
+            ("b", "Who?"),
+        ]
+        assert b'waits for   message name: "Who?"' in run("queue", "show", "ask", "a").out
+        assert b"waits for" in run("queue", "show", "ask", "--topic", "name").out
+        assert run("queue", "send", "ask", "a", "name", "ann").code == 2
+        send = "send", "ask", "a", "name", '"ann"', "--message-id", "m"
+        assert lines(run, *send) + lines(run, *send) == [{"new": True}, {"new": False}]
+        assert run("queue", "cancel", "ask", "b", "--tidy").code == 0
+        assert run(*work).code == 0
+    told = {
+        id: [(each["kind"], each["status"], each["result"]) for each in lines(run, "timeline", "ask", id)]
+        for id in "ab"
+    }
+    assert told == {
+        "a": [("wait", "done", "ann"), ("try", "done", None)],
+        "b": [("wait", "cancelled", None), ("cancel", "done", None), ("try", "cancelled", None)],
+    }
+    assert b'"ann"' in run("queue", "timeline", "ask", "a").out

@@ -11,6 +11,8 @@ import pytest
 
 import raftstate
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError
+from raftstate.models import AsyncJob
+from raftstate.testing import JobDriver
 
 pytest.importorskip("pydantic_ai", reason="pip install '.[pydantic-ai]'")
 
@@ -134,3 +136,60 @@ async def test_the_next_worker_waits_only_for_the_rest_of_the_time(
     assert slept[:2] == [pytest.approx(1_000, abs=99), pytest.approx(2_000, abs=99)]
     assert slept[2] < slept[0]
     assert slept[3] < slept[1]
+
+
+@pytest.mark.parametrize("answer", ["approved", "failed", "none"])
+async def test_a_job_frees_its_worker_while_its_agent_waits(
+    async_store: raftstate.AsyncClient, answer: str
+) -> None:
+    office = Office(async_store, timedelta(days=3))
+    queue, driver = async_store.queue(f"clerks of {answer}", retries=0), JobDriver()
+
+    async def work(job: AsyncJob) -> str:
+        with durable(job.with_options(retries=1)):
+            return (await office.agent.run("Pay the bill.")).output
+
+    job = await queue.add()
+    await driver.run_async({queue: work}, skip=0)
+    await job.refresh()
+    assert (job.status, [wait.kind for wait in job.waiting_for]) == ("waiting", ["message"])
+    token = office.tokens.get_nowait()
+    if answer == "approved":
+        await resolve_external_event(async_store, token, APPROVED)
+    if answer != "none":
+        await fail_external_event(async_store, token, "nobody is here")
+    await driver.run_async({queue: work})
+    told = {"approved": "thanks", "failed": "nobody is here", "none": "No resolution arrived within 3 days"}
+    assert told[answer] in await job.result(timeout=0)
+    assert office.done == (["asked", "paid"] if answer == "approved" else ["asked"])
+    await resolve_external_event(async_store, token, APPROVED)
+    await job.delete()
+    with pytest.raises(FailedPreconditionError, match="does not wait with this token"):
+        await resolve_external_event(async_store, token, APPROVED)
+
+
+async def test_a_job_frees_its_worker_while_its_agent_sleeps(async_store: raftstate.AsyncClient) -> None:
+    durability, requests = RaftDurability(), []
+
+    def model(messages: list[Any], info: Any) -> ModelResponse:
+        requests.append(len(messages))
+        return ModelResponse(parts=[ToolCallPart("nap", {}) if len(messages) == 1 else TextPart("awake")])
+
+    async def nap() -> None:
+        await RaftDurability.from_agent(agent).durable_sleep(86_400)
+
+    tools = [Tool(nap, durable=False)]
+    agent = Agent(FunctionModel(model), name="sleeper", tools=tools, capabilities=[durability])
+
+    async def work(job: AsyncJob) -> str:
+        with durable(job):
+            return (await agent.run("Sleep.")).output
+
+    queue, driver = async_store.queue("sleepers", retries=0), JobDriver()
+    job = await queue.add()
+    await driver.run_async({queue: work}, skip=0)
+    await job.refresh()
+    assert (job.status, [wait.kind for wait in job.waiting_for]) == ("waiting", ["sleep"])
+    await driver.run_async({queue: work})
+    assert (await job.result(timeout=0), requests) == ("awake", [1, 3])
+    await job.delete()

@@ -60,3 +60,7 @@ async def everything_async(job: AsyncJob) -> object:
     _, word = await asyncio.gather(job.sleep("short", 0.01), job.receive("word"))
     await job.log(word)
     return await job.again("anew")
+
+
+def ask(job: Job) -> object:
+    return job.receive("name", question="Who?")

@@ -589,3 +589,21 @@ def test_a_step_tells_how_long_it_took(store: raftstate.Client, monkeypatch: pyt
         run.step("slow", lambda: clock.configure_mock(**{"monotonic.return_value": 107.5}))
         run.step("quick", int)
     assert [step.seconds for step in store.workflow("w").steps()] == [7.5, 0]
+
+
+def test_each_failed_attempt_of_a_step_is_stored(store: raftstate.Client) -> None:
+    workflow, errors = store.workflow("w"), [KeyError("first"), KeyError("second")]
+
+    def send() -> None:
+        if errors:
+            raise errors.pop(0)
+
+    with workflow.claim(ttl=600) as run:
+        run.with_options(retries=2, wait=0).step("send", send)
+    attempts = workflow.failed_attempts()
+    told = [(each.step, each.number, each.error) for each in attempts]
+    assert told == [("send", 1, "KeyError: 'first'"), ("send", 2, "KeyError: 'second'")]
+    assert "raise errors.pop(0)" in attempts[0].traceback
+    assert attempts[1].revision < workflow.steps()[0].revision
+    workflow.delete()
+    assert workflow.failed_attempts() == []

@@ -35,6 +35,15 @@ PRINTED = {
         "the steps that are stored: raftstate workflow timeline question-7 --url raftstate://",
         "  6     answer",
     ],
+    "refund.py": [
+        "order-7 waits for children 'packed': killed the worker and the leader",
+        "order-7 waits for message 'approval': killed the worker and the leader",
+        "order-7 waits for sleep 'cool off': killed the worker and the leader",
+        "order-7: shipped a box with a book",
+        "order-8 waits for message 'approval': killed the worker and the leader",
+        "order-8: refunded",
+        "each step ran once: True",
+    ],
     "shop.py": [
         "killed the web server",
         "killed the worker",

@@ -13,6 +13,7 @@ from typing import Any, NoReturn
 
 import msgspec
 
+from raftstate._util.loop_lock import LoopLock
 from raftstate.errors import ConflictError, FailedPreconditionError, JobCancelledError
 from raftstate.models.base.change import Change, unmoved
 from raftstate.models.base.failures import Failure
@@ -48,7 +49,7 @@ class Suspended(BaseException):
 class JobRun:
     """A job while its function runs. Without a `token`, the job is not this process's to write to.
 
-    In a child process, each call has an event loop of its own. So this uses no primitives of asyncio.
+    In a child process, each call has an event loop of its own. So calls share no events or futures.
     """
 
     token = 0
@@ -87,6 +88,10 @@ class JobRun:
     @cached_property
     def _stored(self) -> StoredRows:
         return StoredRows(self.keys.steps, is_only_writer=True)
+
+    @cached_property
+    def _loading(self) -> LoopLock:
+        return LoopLock()
 
     @cached_property
     def _errors(self) -> Counter[str]:
@@ -146,12 +151,15 @@ class JobRun:
             raise self._cancellation()
 
     async def _load(self) -> None:
-        if self.record.generation and not await self.read_ahead():
-            await self._delete_earlier()
-        row = await self.stored(self.keys.of_run("step cancelled"))
-        if not self._is_loaded and row is not None:
-            self.is_cancelled, self._cancelled_at = True, codec.decode(row.value)
-        self._is_loaded = True
+        async with self._loading.here():
+            if self._is_loaded:
+                return
+            if self.record.generation and not await self.read_ahead():
+                await self._delete_earlier()
+            row = await self.stored(self.keys.of_run("step cancelled"))
+            if not self._is_loaded and row is not None:  # in a child process, the lock keeps no thread out
+                self.is_cancelled, self._cancelled_at = True, codec.decode(row.value)
+            self._is_loaded = True
 
     async def _delete_earlier(self) -> None:
         """Delete the rows from before `again`. They may be too many for the commit that began anew."""

@@ -1,0 +1,87 @@
+"""An order that waits for its boxes, for an approval and for a day, and holds no worker meanwhile.
+
+    python examples/refund.py
+
+It starts three nodes. At each wait it kills the worker and the leader, and starts new ones. One order is
+approved and shipped. Nobody approves the other, so it is refunded. `wake` stands in for the days that pass.
+"""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import tempfile
+import time
+from datetime import timedelta
+from pathlib import Path
+
+import raftstate
+from raftstate.models import Job
+from raftstate.supervisor import LocalCluster
+
+
+def do(what: str) -> str:
+    """Stand for a call that must not be repeated."""
+    print(what, flush=True)
+    return what
+
+
+def order(job: Job) -> str:
+    """Charge, pack, and then ship or refund."""
+    job.with_options(retries=5).step("charge", do, f"charged {job.id}")
+    boxes = [job.start(f"pack {item}", "packing", item) for item in job.data["items"]]
+    labels = job.join("packed", boxes)
+    if not job.receive("approval", timeout=timedelta(days=3), default=False, question="May it be shipped?"):
+        return job.step("refund", do, "refunded")
+    job.sleep("cool off", timedelta(days=1))
+    return job.step("ship", do, f"shipped {' and '.join(labels)}")
+
+
+def see_through(cluster: LocalCluster, store: raftstate.Client, job: Job, *, approves: bool) -> list[str]:
+    """Run an order to its end, with a new worker after each wait. Return what the workers have done."""
+    done: list[str] = []
+    while True:
+        with subprocess.Popen(
+            [sys.executable, __file__, cluster.url], stdout=subprocess.PIPE, text=True
+        ) as worker:
+            try:
+                job.refresh()
+                while job.status in ("waiting", "running") and not job.waiting_for:
+                    time.sleep(0.02)
+                    job.refresh()
+            finally:
+                worker.kill()
+            done += worker.communicate()[0].splitlines()
+        if not job.waiting_for:
+            print(f"{job.id}: {job.result()}")
+            return done
+        cluster.kill(leader := cluster.wait_for_leader())
+        cluster.restart(leader)
+        [wait] = job.waiting_for
+        print(f"{job.id} waits for {wait.kind} {wait.name!r}: killed the worker and the leader")
+        if wait.kind == "children":
+            store.queue("packing").work(lambda box: f"a box with a {box.data}", until_empty=True)
+        elif wait.kind == "message" and approves:
+            job.send("approval", True, id="click-1")
+        else:
+            job.wake()
+
+
+def main(folder: Path) -> None:
+    """Run two orders, and check that no step was repeated."""
+    with LocalCluster(folder, port=0) as cluster, raftstate.connect(cluster.url, timeout=60) as store:
+        orders = store.queue("orders")
+        done = see_through(cluster, store, orders.add({"items": ["book"]}, id="order-7"), approves=True)
+        done += see_through(cluster, store, orders.add({"items": ["pen"]}, id="order-8"), approves=False)
+    expected = ["charged order-7", "shipped a box with a book", "charged order-8", "refunded"]
+    print("each step ran once:", done == expected)
+    sys.exit(done != expected)
+
+
+if __name__ == "__main__":
+    if sys.argv[1:]:
+        with raftstate.connect(sys.argv[1], timeout=60) as client:
+            client.queue("orders").work(order)
+    else:
+        with tempfile.TemporaryDirectory() as temporary:
+            main(Path(temporary))
