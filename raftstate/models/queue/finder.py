@@ -58,6 +58,8 @@ class JobFinder:
         self._now_s = asyncio.get_running_loop().time
         self.workers = [worker]
         """All that are alive, in order."""
+        self.has_more = False
+        """Whether the last poll has left jobs behind, in a queue without limits."""
         self._seen_s: dict[bytes, float] = {}
         """Since when the rows of other workers' shares have been there."""
         self._revision = 0
@@ -109,9 +111,11 @@ class JobFinder:
         ready = [row for page in pages[: len(names)] for row in page.kvs]
         if self._wanted(due):
             self._timed_s = now_s  # there may be more behind them
+        self.has_more = False
         if limits != NO_LIMITS:
             return await self._within(limits, count, limit, due, ready)
         jobs = await self._jobs(self._for_this_worker([*due, *ready]))
+        self.has_more = len(jobs) > count or pages[0].more
         if due or len(names) > 1:
             jobs.sort(key=lambda job: (job.made_ready() if job.due_ms else job).order)
         return sorted(jobs, key=lambda job: job.order[:2])[:count]

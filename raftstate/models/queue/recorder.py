@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from msgspec.structs import replace
 
 from raftstate.errors import DataLossError, InvalidArgumentError
 from raftstate.models.base.change import Change
 from raftstate.models.base.failures import Failure
+from raftstate.models.base.merging import Merger
 from raftstate.models.queue import adding, outcomes
 from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.pool import Pool
@@ -19,10 +22,11 @@ from raftstate.protocol.operations import Delete
 class Recorder:
     """Records the ends of a worker's tries, and calls its `on_end`. Calls may be repeated after an outage."""
 
-    def __init__(self, rows: JobRows, rules: Rules, pool: Pool) -> None:
+    def __init__(self, rows: JobRows, rules: Rules, pool: Pool, merger: Merger) -> None:
         self._rows = rows
         self._rules = rules
         self._pool = pool
+        self._merger = merger
 
     async def as_counted(self, job: JobRecord) -> JobRecord:
         """Return a job whose try has failed or was lost, with the tries that count against it."""
@@ -50,10 +54,13 @@ class Recorder:
         if not await rows.commit(rows.change(job, parked) + Change(ending.unchanged)):
             await rows.move(job, ready)  # something has come since the function looked
 
-    async def record(self, job: JobRecord, after: JobRecord, data: bytes) -> None:
-        """Make a job as it was claimed into `after`, unless it was taken from this worker."""
+    async def record(self, job: JobRecord, after: JobRecord, data: bytes, may_wait: bool = False) -> None:
+        """Make a job as it was claimed into `after`, unless it was taken from this worker.
+
+        `may_wait`: claims will follow in a moment, and their commit can take this end along.
+        """
         try:
-            await self._record(job, after, data)
+            await self._record(job, after, data, may_wait)
         except InvalidArgumentError as error:  # too large for the store
             dead = outcomes.after(
                 self._rules, job, Failure(f"its end can't be stored: {error}", is_final=True)
@@ -65,8 +72,10 @@ class Recorder:
                 "queue %r: the end of job %.200r can't be recorded: %s", self._rules.name, job.id, error
             )
 
-    async def _record(self, job: JobRecord, after: JobRecord, data: bytes) -> None:
-        is_recorded = await self._rows.move(job, after)
+    async def _record(self, job: JobRecord, after: JobRecord, data: bytes, may_wait: bool = False) -> None:
+        is_recorded = await self._rows.move(
+            job, after, commit=partial(self._merger.commit, may_wait=may_wait)
+        )
         if not is_recorded:  # an earlier write may have lost only its answer
             now = await self._rows.stored(job.id)
             is_recorded = now is not None and replace(now, revision=after.revision) == after

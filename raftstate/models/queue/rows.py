@@ -41,7 +41,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Iterable, Sequence
 from datetime import UTC, datetime
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Literal, Protocol
 
 import msgspec
@@ -49,6 +49,7 @@ from msgspec.structs import replace
 
 from raftstate.errors import DataLossError, InvalidArgumentError, NeededKeyMissingError, OutOfRangeError
 from raftstate.models.base.change import Change, unmoved
+from raftstate.models.base.merging import Commit
 from raftstate.models.base.middleware import send
 from raftstate.models.base.records import Records, id_component, now_ms
 from raftstate.models.base.scan import PART_KEYS, scan
@@ -317,12 +318,15 @@ class JobRows(Records[JobRecord]):
         new: JobRecord | None,
         beside: Change | None = None,
         timeout: float | None = None,
+        commit: Commit | None = None,
     ) -> bool:
         """Make one state of a job into another. Return False if the job has moved since it was read.
 
-        `beside`: further operations, and compares that fail only if the job has moved.
+        `beside`: further operations, and compares that fail only if the job has moved. `commit`: takes the
+        place of this object's.
         """
-        while not await self.commit(await self.prepare(old, new, timeout) + (beside or Change()), timeout):
+        commit = commit or partial(self.commit, timeout=timeout)
+        while not await commit(await self.prepare(old, new, timeout) + (beside or Change())):
             now = await self.stored(old.id, timeout=timeout)
             if now is None or now.revision != old.revision:
                 return False

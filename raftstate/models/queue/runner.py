@@ -1,6 +1,7 @@
 """A worker's work under one lease: it claims jobs, runs them, and records what came of them.
 
-Each claim is a transaction of its own. They travel together, and a lost race costs no other job.
+Claims and ends that are ready together share a transaction (`merging`), and a lost race costs no other job.
+While more jobs wait, the end of a job also waits for the next poll, and shares the commit of its claims.
 
 A job that the store lists with this worker, and that does not run here, goes back to the queue without losing
 a try. That covers a claim whose answer was lost, and a job that was stopped.
@@ -35,9 +36,11 @@ from raftstate.errors import (
 )
 from raftstate.models.base.change import Change
 from raftstate.models.base.failures import Failure, failure_of
+from raftstate.models.base.merging import Merger
 from raftstate.models.base.records import id_component, now_ms
 from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Lease, Row
+from raftstate.models.base.tuples import unpack
 from raftstate.models.queue import outcomes
 from raftstate.models.queue.finder import JobFinder
 from raftstate.models.queue.job import AsyncJob
@@ -84,9 +87,10 @@ class _Attempt:
 
 
 def _stop_unless_among(tries: Iterable[_Attempt], claims: list[Row]) -> None:
-    tokens = {row.mod_revision for row in claims}
+    # Jobs that are claimed together have the same token.
+    held = {(unpack(row.key)[-1], row.mod_revision) for row in claims}
     for each in tries:
-        if each.job.token not in tokens:
+        if (id_component(each.job.id, "job"), each.job.token) not in held:
             each.stop()
 
 
@@ -112,7 +116,8 @@ class JobRunner:
         self._rows = rows
         self._rules = rules
         self._pool = pool
-        self._recorder = Recorder(rows, rules, pool)
+        self._merger = Merger(rows.commit)
+        self._recorder = Recorder(rows, rules, pool, self._merger)
         self._name = f"process {os.getpid()} on {socket.gethostname()}"
         self._refusals: Counter[tuple[str, int]] = Counter()
         """How often the claim of a job was refused, by its id and revision."""
@@ -234,7 +239,9 @@ class JobRunner:
                 if not self.over.done():
                     self.over.set_result(None)
                 return
-            jobs = jobs or await self._finder.wait(self._loop.time() + _EMPTY_S if until_empty else check_s)
+            if not jobs:
+                self._merger.flush()
+                jobs = await self._finder.wait(self._loop.time() + _EMPTY_S if until_empty else check_s)
             await self._claim_all(jobs)
 
     def _room(self) -> int:
@@ -351,7 +358,7 @@ class JobRunner:
     async def _move_while_alive(self, old: JobRecord, new: JobRecord, beside: Change) -> int:
         """Take a job or give it back, unless this worker's lease has ended. Return the revision, or 0."""
         alive = Change((self._is_alive, *beside.compares), beside.operations)
-        return await self._rows.commit(self._rows.change(old, new) + alive)
+        return await self._merger.commit(self._rows.change(old, new) + alive)
 
     def _forget(self, id: str) -> None:
         del self._tries[id]
@@ -374,6 +381,7 @@ class JobRunner:
 
     async def _requeue_all(self) -> None:
         # A claim that was cut off may still be on its way. It can't come after a later write.
+        await self._merger.settle()
         await self._sign()
         await self._requeue()
 
@@ -411,8 +419,9 @@ class JobRunner:
             # This end can't change which job is next, so the next claim need not wait for it.
             self._only_to_record.add(job.id)
             self._try_ended.set()
+        may_wait = job.id in self._only_to_record and self._finder.has_more
         # Nobody else takes the job of a worker that is alive.
-        await self._retrying(partial(self._recorder.record, job, after, each.job._data))
+        await self._retrying(partial(self._recorder.record, job, after, each.job._data, may_wait))
 
     # ---- in the background
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from typing import Any
 
 import pytest
 
@@ -56,10 +57,10 @@ async def test_the_next_job_begins_while_an_end_is_recorded_but_ends_do_not_pile
     move, may_record = queue._rows.move, asyncio.Event()
     held: asyncio.Queue[str] = asyncio.Queue()
 
-    async def hold(old: JobRecord, new: JobRecord) -> bool:
+    async def hold(old: JobRecord, new: JobRecord, **named: Any) -> bool:
         held.put_nowait(old.id)
         await may_record.wait()
-        return await move(old, new)
+        return await move(old, new, **named)
 
     async def note(job: AsyncJob) -> None:
         ran.append(job.id)

@@ -1,0 +1,157 @@
+"""Commits the changes that are ready at the same time in one transaction.
+
+Each transaction costs every node some work, whatever it changes. Changes that touch no common key can share
+one, and the result is that of one after the other, except that they get the same revision. If the store
+refuses the shared transaction, each change is tried alone. So no change fails because of another.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+from raftstate.errors import DeadlineError, IndefiniteError, NoLeaderError, RaftstateError
+from raftstate.models.base.change import Change
+from raftstate.protocol.compare import Compare
+from raftstate.protocol.operations import Delete, Put
+
+Commit = Callable[[Change], Awaitable[int]]
+"""Applies a change, and returns its revision; 0: it was refused."""
+
+ITEMS_MAX = 120
+"""Operations in a shared transaction, and also compares. An etcd takes 126 of each."""
+BYTES_MAX = 256 << 10
+WAIT_S = 0.02
+"""The longest wait of a change for others."""
+_ALONE = -1
+"""In place of a revision: nothing was applied, and the change must be tried alone."""
+
+
+class _Group:
+    """Changes that share a transaction, each with the future of its revision."""
+
+    def __init__(self) -> None:
+        self.changes: dict[asyncio.Future[int], Change] = {}
+        self.timer: asyncio.Handle | None = None
+        self.is_due = False
+        self.sending: asyncio.Task[None] | None = None
+        self._compared: set[bytes] = set()
+        self._written: set[bytes] = set()
+        self._compares = self._size_bytes = 0
+
+    def admit(self, change: Change) -> bool:
+        """Return whether a change fits in. If it does, it counts from now on."""
+        compared = {each.key for each in change.compares}
+        written = {each.key for each in change.operations}
+        compares = self._compares + len(change.compares)
+        size_bytes = self._size_bytes + sum(each.size_bytes for each in change.operations)
+        if self.changes and (
+            max(compares, len(self._written) + len(written)) > ITEMS_MAX
+            or size_bytes > BYTES_MAX
+            or not self._written.isdisjoint(compared | written)
+            or not self._compared.isdisjoint(written)
+        ):
+            return False
+        self._compared |= compared
+        self._written |= written
+        self._compares, self._size_bytes = compares, size_bytes
+        return True
+
+    def merged(self) -> Change:
+        """Return all changes as one. A compare that several have stands there once."""
+        changes = self.changes.values()
+        compares: dict[Compare, None] = {each: None for change in changes for each in change.compares}
+        return Change(tuple(compares), tuple(each for change in changes for each in change.operations))
+
+
+class Merger:
+    """Merges the commits of the tasks on one event loop. `commit`: sends a transaction."""
+
+    def __init__(self, commit: Commit) -> None:
+        self._commit = commit
+        self._loop = asyncio.get_running_loop()
+        self._context = contextvars.copy_context()
+        """A shared transaction must not run in the context of one caller, which may name an owner."""
+        self._open = _Group()
+        self._sending: set[asyncio.Task[None]] = set()
+
+    async def commit(self, change: Change, *, may_wait: bool = False) -> int:
+        """Apply a change, and return its revision; 0: it was refused. Raises the store's errors.
+
+        It leaves with the changes of this turn of the loop. With `may_wait`, it waits for the next change
+        without that, for `flush`, or for `WAIT_S`.
+        """
+        if not _names_single_keys(change):
+            self.flush()
+            return await self._commit(change)
+        if not self._open.admit(change):
+            self.flush()
+            self._open.admit(change)
+        group, outcome = self._open, self._loop.create_future()
+        group.changes[outcome] = change
+        if not may_wait and not group.is_due:
+            self._set_timer(self._loop.call_soon(self.flush))
+            group.is_due = True
+        elif group.timer is None:
+            self._set_timer(self._loop.call_later(WAIT_S, self.flush))
+        try:
+            revision: int = await outcome
+        except asyncio.CancelledError:
+            if group.sending is not None and all(each.done() for each in group.changes):
+                group.sending.cancel()
+            raise
+        return await self._commit(change) if revision == _ALONE else revision
+
+    def flush(self) -> None:
+        """Send the changes that wait."""
+        self._set_timer(None)
+        group, self._open = self._open, _Group()
+        if group.changes:
+            group.sending = task = self._loop.create_task(self._send(group), context=self._context.copy())
+            self._sending.add(task)
+            task.add_done_callback(partial(self._ended, group))
+
+    async def settle(self) -> None:
+        """Wait for the transactions that were sent. One goes on if only some of its callers are cancelled."""
+        if self._sending:
+            await asyncio.wait(self._sending)
+
+    def _set_timer(self, timer: asyncio.Handle | None) -> None:
+        if self._open.timer is not None:
+            self._open.timer.cancel()
+        self._open.timer = timer
+
+    async def _send(self, group: _Group) -> None:
+        group.changes = {outcome: change for outcome, change in group.changes.items() if not outcome.done()}
+        if not group.changes:
+            return
+        is_shared = len(group.changes) > 1
+        try:
+            revision = await self._commit(group.merged())
+        except (IndefiniteError, DeadlineError, NoLeaderError):
+            raise  # no single change is the cause
+        except RaftstateError:
+            if not is_shared:
+                raise
+            revision = 0
+        for outcome in group.changes:
+            if not outcome.done():
+                outcome.set_result(_ALONE if is_shared and not revision else revision)
+
+    def _ended(self, group: _Group, task: asyncio.Task[None]) -> None:
+        self._sending.discard(task)
+        error = None if task.cancelled() else task.exception()
+        for outcome in group.changes:
+            if error is None:
+                outcome.cancel()  # no effect once it has its result
+            elif not outcome.done():
+                outcome.set_exception(error)
+
+
+def _names_single_keys(change: Change) -> bool:
+    """Return whether a change only compares, puts and deletes single keys."""
+    return not any(each.range_end for each in change.compares) and all(
+        type(each) is Put or (type(each) is Delete and not each.range_end) for each in change.operations
+    )
