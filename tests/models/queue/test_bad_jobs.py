@@ -14,6 +14,7 @@ from msgspec.structs import replace
 import raftstate
 from raftstate.models import AsyncJob, Job
 from raftstate.models.base.change import Change
+from raftstate.models.base.merging import Merger
 from raftstate.models.queue import outcomes
 from raftstate.models.queue.record import JobRecord
 from raftstate.models.queue.recorder import Recorder
@@ -87,7 +88,8 @@ async def test_a_late_result_counts_unless_the_job_has_moved_on(
             await job.retry()
         if since == "failure":
             await queue._rows.move(second, outcomes.after(queue._rules, second, outcomes.Failure("no")))
-        await Recorder(queue._rows, queue._rules, queue.worker(echo)._pool).record_late(mine, b"\x01", b"")
+        recorder = Recorder(queue._rows, queue._rules, queue.worker(echo)._pool, Merger(queue._rows.commit))
+        await recorder.record_late(mine, b"\x01", b"")
         await job.refresh()
     assert (job.status == "done") == (since == "nothing")
 

@@ -9,6 +9,7 @@ import pytest
 
 import raftstate
 from raftstate.models import AsyncJob
+from raftstate.models.base import merging
 from raftstate.models.queue.finder import OTHERS_S, OWN_FIRST_S, JobFinder
 from raftstate.models.queue.record import JobRecord
 from tests.models.queue import queues
@@ -77,3 +78,51 @@ async def test_the_next_job_begins_while_an_end_is_recorded_but_ends_do_not_pile
         for job in jobs:
             await job.result()
     assert ran == ["a", "b", "c"]
+
+
+async def test_ends_share_a_commit_with_the_next_claims_and_an_urgent_job_is_among_these(
+    store: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(merging, "WAIT_S", 3_600)
+    queue, tokens = store.queue("q"), {}
+    jobs = [await queue.add(id=id) for id in "abcde"]
+    is_added = asyncio.Event()
+
+    async def note(job: AsyncJob) -> None:
+        tokens[job.id] = job.token
+        await is_added.wait()
+
+    async with queue.worker(note, tasks=2):
+        while not tokens:
+            await store.get("k")
+        jobs.append(await queue.add(id="urgent", priority=1))
+        is_added.set()
+        for job in jobs:
+            await job.result()
+    ends = {job.id: job._record.revision for job in jobs}
+    assert tokens["a"] == tokens["b"] < ends["a"] == ends["b"] == tokens["urgent"] == tokens["c"]
+    assert ends["urgent"] == ends["c"] == tokens["d"] == tokens["e"]
+
+
+async def test_of_jobs_that_were_claimed_together_a_cancel_stops_only_one(
+    store: raftstate.AsyncClient,
+) -> None:
+    queue, may_end = store.queue("q"), asyncio.Event()
+    cancelled, kept = [await queue.add(id=id) for id in "ab"]
+    begun: asyncio.Queue[int] = asyncio.Queue()
+    stopped: asyncio.Queue[str] = asyncio.Queue()
+
+    async def wait(job: AsyncJob) -> None:
+        begun.put_nowait(job.token)
+        try:
+            await may_end.wait()
+        finally:
+            stopped.put_nowait(job.id)
+
+    async with queue.worker(wait, tasks=2, grace=0), asyncio.timeout(20):
+        assert await begun.get() == await begun.get()
+        await cancelled.cancel()
+        assert await stopped.get() == "a"
+        may_end.set()
+        await kept.result()
+    assert (kept.tries, begun.qsize()) == (1, 0)
