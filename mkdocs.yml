@@ -43,6 +43,7 @@ nav:
   - Models:
       - models/workflows.md
       - models/jobs.md
+      - models/waits.md
       - models/conversations.md
       - models/live-chats.md
       - models/agents.md

@@ -254,7 +254,7 @@ def _testing() -> Iterator[Entry]:
     for name, node in _definitions(PACKAGE / "testing.py").items():
         kind = re.sub(r"Iterator\[(.*)\]", r"\1", ast.unparse(node.returns))
         yield Entry(2, f"fixture {name}", f"{name}: {kind}", ast.get_docstring(node))
-    yield from _module(importlib.import_module("raftstate.testing"), ["LocalCluster"])
+    yield from _module(importlib.import_module("raftstate.testing"), ["JobDriver", "LocalCluster"])
 
 
 # -- from the source

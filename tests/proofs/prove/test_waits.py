@@ -94,9 +94,7 @@ async def test_a_message_is_measured_beside_a_new_job(tmp_path: Path, engine: st
         with LocalCluster(tmp_path, port=0) as cluster:
             times = await measure(cluster.url)
     add, send = (statistics.median(times[name]) * 1e3 for name in ("add", "send"))
-    print(
-        f"\n{engine}: a new job begins after {add:.1f} ms, a message arrives after {send:.1f} ms: {send / add:.2f}"
-    )
+    print(f"\n{engine}: from add {add:.1f} ms, from send {send:.1f} ms: {send / add:.2f}")
     assert len(times["send"]) == 100
 
 

@@ -21,7 +21,7 @@ from raftstate.models import AsyncJob, AsyncQueue
 from raftstate.models.base.change import Change
 from raftstate.models.base.middleware import MiddlewareStore, send
 from raftstate.models.queue.waits.cancelling import finish_cancels
-from raftstate.testing import _all_delayed
+from raftstate.models.queue.waits.driver import all_delayed
 from tests.models import engines
 
 url = engines.url
@@ -239,7 +239,7 @@ class Play:
     async def compare(self) -> dict[str, str]:
         """Wait until all jobs stand still, and compare them with their twins. Return their ids."""
         settle(self.twins)
-        while await _all_delayed([self.queue]) is None:  # noqa: ASYNC110 - no event tells of that
+        while await all_delayed([self.queue]) is None:  # noqa: ASYNC110 - no event tells of that
             await asyncio.sleep(0.005)
         jobs = [job async for job in self.queue.jobs()]
         found = [
