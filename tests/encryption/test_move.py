@@ -11,9 +11,11 @@ import raftstate
 from raftstate.encryption import managing, migration
 from raftstate.models.queue.rows import JobRows
 from raftstate.protocol.operations import Erase, Get
+from raftstate.testing import JobDriver
 from tests.encryption.conftest import data_keys, stored
 from tests.encryption.things import add_without_owner, fill, seen
 from tests.models.older import Clock, older_workflow
+from tests.models.queue.orders import order, pack
 from tests.system.processes.test_encryption import until_erased
 from tests.system.processes.test_erase import files_with
 
@@ -178,6 +180,23 @@ def test_jobs_get_their_owner_s_key(plain, store):
     store.forget("ann")
     rows = queue._async._rows
     assert [rows.elements(row.key) for row in store.range(*rows.span()).kvs] == [("workers", "limits")]
+
+
+@pytest.mark.slow
+def test_jobs_that_wait_go_on_after_a_move_and_get_their_owner_s_key(plain, store, raw):
+    for id in ("goes on", "is forgotten"):
+        plain.queue("orders").add({"items": ["book"]}, id=id, owner=ANN).send("approval", True, id="m")
+    JobDriver().run({plain.queue("orders"): order}, skip=0)
+    _init(store)
+    _move(store)
+    orders, packing = store.queue("orders"), store.queue("packing")
+    assert len(list(orders.jobs(waiting_for="children", owner=ANN))) == 2
+    JobDriver().run({orders: order, packing: pack}, skip=0)
+    orders.job("goes on").wake()
+    JobDriver().run({orders: order}, skip=0)
+    assert orders.job("goes on").result(0) == "a box with a book"
+    store.forget(ANN)
+    assert data_keys(raw) == {queue._async._rows.limits_key for queue in (orders, packing)}
 
 
 def test_a_value_that_arrives_while_an_empty_store_gets_its_keys_stays_readable(plain, store, monkeypatch):

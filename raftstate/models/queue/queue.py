@@ -396,7 +396,7 @@ class AsyncQueue:
                 for a message or for children counts only if it has a timeout.
             on_start: is called in each thread or child process before its first job; for tasks, once.
             on_stop: is called there when it ends in order.
-            on_end: is called with a job after this worker has recorded it as done or dead.
+            on_end: is called with a job after this worker has recorded it as done, dead or tidily cancelled.
 
         Raises:
             RaftstateError: the store can't be used at the beginning, or refuses this worker for good.

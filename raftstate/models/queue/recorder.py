@@ -15,7 +15,7 @@ from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.pool import Pool
 from raftstate.models.queue.record import ENDED, JobRecord, Rules
 from raftstate.models.queue.rows import INLINE_BYTES_MAX, JobRows, log
-from raftstate.models.queue.waits.record import Again, Ending, Tidied
+from raftstate.models.queue.waits.record import Again, Ending, Parked, Tidied
 from raftstate.protocol.operations import Delete
 
 
@@ -39,10 +39,13 @@ class Recorder:
 
     async def record_ending(self, job: JobRecord, ending: Ending, data: bytes) -> None:
         """Park a job, let it begin anew, or end it as cancelled; unless it was taken from this worker."""
-        rows = self._rows
         if isinstance(ending, Tidied):
             await self.record(job, job.noted("cancelled").ended("cancelled", self._rules.keep_s), data)
-            return
+        else:
+            await self._or_dead(job, self._suspend(job, ending), data)
+
+    async def _suspend(self, job: JobRecord, ending: Parked | Again) -> None:
+        rows = self._rows
         ready = outcomes.suspended(await adding.restricted(rows, job, None))
         if isinstance(ending, Again):
             inline = ending.data if len(ending.data) <= INLINE_BYTES_MAX else None

@@ -10,6 +10,8 @@ import pytest
 import raftstate
 from raftstate.models.base import records
 from raftstate.models.base.tuples import pack
+from raftstate.testing import JobDriver
+from tests.models.queue import orders
 from tests.support.commands import Run
 
 NAMES = ["zebra", "apple", "mango"]
@@ -135,3 +137,23 @@ def test_a_thread_of_langgraph_goes_on(tmp_path: Path, run: Run) -> None:
         assert [*compiled(store).get_state_history(config)] == before
         messages = compiled(store).invoke({"messages": ["later"]}, config)["messages"]
         assert [each.content for each in messages[::2]] == [*NAMES, "later"]
+
+
+@pytest.mark.slow
+def test_jobs_that_wait_go_on(tmp_path: Path, run: Run) -> None:
+    first, second = (f"embedded:{tmp_path / name}" for name in ("first", "second"))
+    with raftstate.connect(first, timeout=60) as store:
+        queue = store.queue("orders")
+        for id in ("answered", "times out"):
+            queue.add({"items": ["book"]}, id=id)
+        JobDriver().run({queue: orders.order, store.queue("packing"): orders.pack}, skip=0)
+        queue.add({"items": ["pen"]}, id="joins").send("approval", True)
+        JobDriver().run({queue: orders.order}, skip=0)
+    assert run("backup", tmp_path / "backup", "--url", first).code == 0
+    assert run("restore", tmp_path / "backup", "--into", second, "--prefix", "").code == 0
+    with raftstate.connect(second, timeout=60) as store:
+        queue = store.queue("orders")
+        next(queue.jobs(waiting_for="question")).send("approval", True)
+        JobDriver().run({queue: orders.order, store.queue("packing"): orders.pack})
+        results = [queue.job(id).result(0) for id in ("answered", "times out", "joins")]
+        assert results == ["a box with a book", "refunded", "a box with a pen"]
