@@ -34,6 +34,7 @@ _KINDS: dict[str, Clear] = {
 
 
 async def upkeep(store: Store, timeout: float | None) -> dict[str, int]:
-    """Fire the timeouts of agents, and delete what has expired. Return how many were deleted of each kind."""
+    """Delete what has expired, and fire the timeouts of agents. Return how many were deleted of each kind."""
+    deleted = {kind: await clear(store, timeout) for kind, clear in _KINDS.items()}
     await fire_timeouts(store, timeout)
-    return {kind: await clear(store, timeout) for kind, clear in _KINDS.items()}
+    return deleted
