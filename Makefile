@@ -102,7 +102,7 @@ test-peers: $(VENV)/.peers  ## Play the schedules on pysyncobj that are played o
 	@$(PY) -m pytest -q tests/proofs/peers
 
 test-ui: $(VENV)/.dev  ## Run all tests of `raftstate ui`; those in a browser need Debian's chromium and chromium-driver.
-	@$(PY) -m pytest -q tests/ui
+	@$(PY) -m pytest -q -m 'not prove' tests/ui
 
 # ARGS=openai-agents runs that one alone.
 test-integrations: $(VENV)/.dev  ## Run the suites of agent frameworks and Django on three nodes, each in an environment of its own.

@@ -1,18 +1,16 @@
 """Measures how long each page of `raftstate ui` takes, and what an open page costs the nodes (Linux only).
 
-Three nodes hold the data of the pages' tests, 100,000 workflows, 100,000 keys under one prefix, and 10,000
-jobs. A page's time runs from the request to the last byte. Its cost is the CPU time that it adds on the node
-to which it adds most, in its first seconds. It is compared with the seconds before and after, in which the
-server is paused. So it includes the server's own requests for the nodes' status.
+Three nodes hold the data of the pages' tests, 100,000 workflows, as many jobs and keys under one prefix, and
+two runs of 1,000 steps. A page's time runs from the request to the last byte. Its cost is the CPU time that
+it adds on the node to which it adds most, in its first seconds. It is compared with the seconds before and
+after, in which the server is paused. So it includes the server's own requests for the nodes' status.
 """
 
 from __future__ import annotations
 
 import argparse
-import asyncio
 import os
 import signal
-import statistics
 import tempfile
 import threading
 import time
@@ -30,18 +28,14 @@ from rich.table import Table
 from bench import options
 from bench.output import progress
 from bench.processes import cpu_seconds
-from raftstate import Client, connect, connect_async
+from raftstate import Client, connect
 from raftstate.supervisor import SERVE_COMMAND, LocalCluster
 from tests.ui.serving import Server, serving
 
 HELP = "measure how long the pages of `raftstate ui` take, and what an open page costs a node"
 LARGE = {
-    "workflows, a later page": "/workflows?prefix=run/9",
-    "workflows, a status that none has": "/workflows?status=running",
-    "workflows, a time that none has": "/workflows?until=30d",
     "keys, all in one folder": "/keys?prefix=many/",
     "keys, a folder for each workflow": "/keys?prefix=%5Cx07workflow%5Cx00",
-    "jobs, of the long queue": "/jobs?queue=bulk",
 }
 _WRITES_PER_S = 10
 _SHORT, _PAUSED = 0.25, 0.11
@@ -53,7 +47,7 @@ Write = Callable[[], object]
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options of this measurement."""
     parser.add_argument(
-        "--workflows", type=options.positive_int, default=100_000, help="as many keys, and a tenth in jobs"
+        "--workflows", type=options.positive_int, default=100_000, help="and as many keys and jobs"
     )
     parser.add_argument("--times", type=options.positive_int, default=5, help="how often to get each page")
     parser.add_argument("--seconds", type=options.positive, default=30, help="how long a list is open")
@@ -61,7 +55,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> dict[str, Any]:
     """Measure, and return the figures."""
-    from tests.ui import shop  # it needs the extra `ui`, which the other measurements do without
+    from tests.ui import large, shop  # it needs the extra `ui`, which the other measurements do without
 
     # The scrub comes and goes with some percent of a core, which would hide what is measured.
     command = ("env", "RAFTSTATE_SCRUB_RATE_BYTES_PER_S=0", *SERVE_COMMAND)
@@ -72,29 +66,15 @@ def run(args: argparse.Namespace) -> dict[str, Any]:
         store = stack.enter_context(connect(cluster.url, timeout=60))
         progress("filling the store")
         shop.fill(cluster.url)
-        shop.add_workflows(store, "run/", args.workflows)
+        large.fill(store, args.workflows)
         store.put_many((f"many/{number:06}", b"value") for number in range(args.workflows))
-        asyncio.run(_add_jobs(cluster.url, args.workflows // 10))
         server = stack.enter_context(serving(cluster.url))
         progress("timing the pages")
-        times = {name: _ms(server, path, args.times) for name, path in (shop.pages(server) | LARGE).items()}
+        server.home()  # the first list of a day checks the index
+        paths = shop.pages(server) | large.PAGES | LARGE
+        times = {name: large.page_ms(server, path, args.times) for name, path in paths.items()}
         meter = _Meter(server, [node.pid for node in cluster.nodes], args.seconds)
         return {"page_ms": times, "cpu_percent": _costs(store, meter)}
-
-
-async def _add_jobs(url: str, count: int) -> None:
-    async with connect_async(url, timeout=60) as store:
-        for first in range(0, count, 500):
-            await asyncio.gather(*map(store.queue("bulk").add, range(count)[first : first + 500]))
-
-
-def _ms(server: Server, path: str, count: int) -> dict[str, float]:
-    times = []
-    for _ in range(count):
-        began = time.perf_counter()
-        assert server.ask(path).status == 200, path
-        times.append((time.perf_counter() - began) * 1_000)
-    return {"p50": statistics.median(times), "max": max(times)}
 
 
 class _Meter:

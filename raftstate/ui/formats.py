@@ -4,20 +4,23 @@ from __future__ import annotations
 
 import base64
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextvars import ContextVar
 from datetime import UTC, datetime
 from difflib import SequenceMatcher
 from itertools import zip_longest
 from typing import Any, NamedTuple
 from urllib.parse import urlencode
+from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import msgspec
 
+from raftstate.models import Wait
 from raftstate.ui.events import as_json
 from raftstate.ui.status_poller import KEPT_S, Sample
 
 _CHARACTERS_MAX = 100_000
+_WORDS_MAX = 2_000
 _COMPARED_LINES_MAX = 1_500
 """Comparing takes time with the square of the lines."""
 _CONTEXT_LINES = 4
@@ -35,6 +38,11 @@ def link(view: str, /, **arguments: object) -> str:
     return f"{base_path.get()}/{'' if view == 'home' else view}?{urlencode(given, safe='/:')}".removesuffix(
         "?"
     )
+
+
+def linker(view: str, /, **arguments: object) -> Callable[..., str]:
+    """Return a function that returns the address of a view, with some arguments changed."""
+    return lambda **changes: link(view, **arguments | changes)
 
 
 def _argument(value: object) -> str:
@@ -64,14 +72,28 @@ def duration(seconds: float | None) -> str:
     if seconds is None:
         return number(None)
     for unit, factor in (("d", 86_400), ("h", 3_600), ("min", 60), ("s", 1)):
-        if seconds >= 2 * factor:
-            return f"{seconds / factor:,.0f} {unit}"
+        if seconds >= (1 if unit == "s" else 2) * factor:
+            count = seconds / factor
+            return f"{round(count, 1):g} {unit}" if count < 10 else f"{count:,.0f} {unit}"
     return f"{seconds * 1_000:,.0f} ms"
 
 
 def utc(moment: datetime) -> str:
     """Return a moment for browsers without scripts. The script shows it in local time."""
     return f"{moment.astimezone(UTC):%Y-%m-%d %H:%M:%S} UTC"
+
+
+def in_zone(moment: datetime, zone: str) -> str:
+    """Return a moment as a clock in a time zone shows it; in UTC if this machine does not know the zone."""
+    try:
+        return f"{moment.astimezone(ZoneInfo(zone)):%a %Y-%m-%d %H:%M %Z}"
+    except (ZoneInfoNotFoundError, ValueError, OSError):
+        return utc(moment)
+
+
+def is_future(moment: datetime) -> bool:
+    """Return whether a moment is still to come."""
+    return moment > datetime.now(UTC)
 
 
 def cut(text: str, characters_max: int = _CHARACTERS_MAX) -> str:
@@ -87,6 +109,22 @@ def brief(value: object, characters_max: int = 100) -> str:
 def pretty(value: object) -> str:
     """Return plain data as JSON on several lines."""
     return cut(msgspec.json.format(as_json(value)).decode())
+
+
+def in_words(value: object) -> str:
+    """Return plain data without JSON's quotes and brackets, where it is simple enough for that."""
+    if isinstance(value, bool):
+        return "yes" if value else "no"
+    if isinstance(value, list) and value and all(isinstance(each, str | int | float) for each in value):
+        return cut(", ".join(map(in_words, value)), _WORDS_MAX)
+    if isinstance(value, str):
+        return cut(value, _WORDS_MAX)
+    return number(None) if value is None else brief(value, _WORDS_MAX)
+
+
+def subgraph(namespace: str) -> str:
+    """Return LangGraph's namespace of a subgraph without the ids of its tasks."""
+    return " / ".join(part.partition(":")[0] for part in namespace.split("|"))
 
 
 def reformatted(text: str | None) -> str | None:
@@ -132,6 +170,30 @@ def said(content: object) -> Said:
     return Said(cut(texts.get("role", ""), 40), cut(texts.get("content", "")), rest or None)
 
 
+class Asked(NamedTuple):
+    """A job's question: its sentence, if it has one, and its other data."""
+
+    text: str
+    rest: Any
+
+
+def asked(question: object) -> Asked:
+    """Return the parts of a question, which may be any plain data."""
+    if isinstance(question, dict):
+        for name in ("question", "text", "title"):
+            if isinstance(text := question.get(name), str):
+                return Asked(text, {key: each for key, each in question.items() if key != name} or None)
+    return Asked(question, None) if isinstance(question, str) else Asked("", question)
+
+
+def waiting_for(wait: Wait) -> str:
+    """Return what a job does in a wait, such as "waits for its children"."""
+    if wait.kind != "message":
+        return f"sleeps in “{wait.name}”" if wait.kind == "sleep" else "waits for its children"
+    text = asked(wait.question).text
+    return f"asks “{cut(text, 200)}”" if text else f"waits for the message “{wait.topic}”"
+
+
 def side_by_side(old: object, new: object) -> Iterator[tuple[str, str | None, str | None]]:
     """Yield the lines of two states: "equal", "changed" or "gap", then the left one and the right one."""
     whole = [pretty(each).splitlines() for each in (old, new)]
@@ -170,5 +232,5 @@ def chart(samples: Sequence[Sample], field: str) -> Chart:
 
 FILTERS = (
     *(number, counted, size, duration, utc, cut, brief, pretty, reformatted, dump),
-    *(with_commands, said, side_by_side, chart),
+    *(in_zone, is_future, asked, waiting_for, in_words, subgraph, with_commands, said, side_by_side, chart),
 )

@@ -92,13 +92,25 @@ async def first_of(waits: Sequence[Awaitable[T]]) -> list[T]:
 
 
 async def seldom(visitor: Visitor, read: Callable[[Visitor], Awaitable[T]], every_s: float) -> T:
-    """Return what `read` has last returned for this visitor, unless it is time to call it again."""
-    kept: T
-    due_at, kept = visitor.kept.get(read, (0.0, None))
-    if time.monotonic() >= due_at:
-        kept, rest_s = await timed(lambda: read(visitor))
-        visitor.kept[read] = time.monotonic() + max(every_s, rest_s), kept
-    return kept
+    """Return what `read` has last returned for this visitor, unless it is time to call it again.
+
+    A read goes on if its caller gives up, so that a slow one is ready for a later call.
+    """
+
+    async def kept() -> T:
+        result, rest_s = await timed(lambda: read(visitor))
+        if visitor.kept.get(read) == (0.0, task):
+            visitor.kept[read] = time.monotonic() + max(every_s, rest_s), task
+        return result
+
+    task: asyncio.Task[T] | None
+    due_at, task = visitor.kept.get(read, (0.0, None))
+    if task is None or (task.done() and time.monotonic() >= due_at):
+        task = asyncio.create_task(kept())
+        # Nobody may wait for it any more. Its error is not lost: the next call reads again.
+        task.add_done_callback(lambda done: done.cancelled() or done.exception())
+        visitor.kept[read] = 0.0, task
+    return await asyncio.shield(task)
 
 
 async def timed(read: Read[T]) -> tuple[T, float]:

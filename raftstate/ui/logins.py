@@ -120,6 +120,8 @@ class Visitors:
         finally:
             del self._by_token[token]
             visitor.poller.has_asked.set()
+            for _, read in visitor.kept.values():
+                read.cancel()
             await visitor.client.close()
 
     async def with_token(self, token: str | None) -> Visitor:

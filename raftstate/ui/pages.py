@@ -7,13 +7,20 @@ from typing import Any, NamedTuple
 import msgspec
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
+from raftstate.integrations.langgraph.inspection import messages_of
 from raftstate.ui import formats
 from raftstate.ui.failures import Failure
 from raftstate.ui.logins import Visitor
-from raftstate.ui.routes import VIEWS, WORK
+from raftstate.ui.routes import TAB_ARGUMENTS, VIEWS, WORK
 from raftstate.ui.views.actions import Action, Plan
 from raftstate.ui.views.agents import is_drawn
 from raftstate.ui.views.workflows import title_of
+
+
+def tab(view: str) -> str:
+    """Return the address at which a tab opens its view."""
+    return formats.link(view, **TAB_ARGUMENTS.get(view, {}))
+
 
 _templates = Environment(
     loader=PackageLoader("raftstate.ui"),
@@ -23,8 +30,8 @@ _templates = Environment(
     lstrip_blocks=True,
     auto_reload=False,
 )
-_templates.globals["link"] = formats.link
-_templates.filters |= {each.__name__: each for each in (*formats.FILTERS, is_drawn, title_of)}
+_templates.globals |= {"link": formats.link, "linker": formats.linker, "tab": tab}
+_templates.filters |= {each.__name__: each for each in (*formats.FILTERS, is_drawn, title_of, messages_of)}
 
 
 class Frame(NamedTuple):
@@ -39,7 +46,11 @@ class Frame(NamedTuple):
     def work(self) -> dict[str, str]:
         """The tabs of Work that the visitor may see: their titles by their views."""
         visitor = self.visitor
-        return {name: title for name, (title, keys) in WORK.items() if visitor and visitor.readable(keys)}
+        return {
+            name: title
+            for name, (title, *keys) in WORK.items()
+            if visitor and any(map(visitor.readable, keys))
+        }
 
 
 def prepare() -> None:
@@ -61,15 +72,11 @@ def live_part(name: str, shown: object, arguments: msgspec.Struct, frame: Frame)
 def _of_view(name: str, shown: object, arguments: msgspec.Struct) -> dict[str, Any]:
     fields = msgspec.structs.fields(arguments)
     given = {each.name: value for each in fields if (value := getattr(arguments, each.name)) != each.default}
-
-    def here(**changes: object) -> str:
-        return formats.link(name, **given | changes)
-
     live = VIEWS[name].live and formats.link(f"live/{name}", **given)
     return {
         "v": shown,
         "a": arguments,
-        "here": here,
+        "here": formats.linker(name, **given),
         "live": live,
         "api": formats.link(f"api/{name}", **given),
     }

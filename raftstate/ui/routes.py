@@ -23,13 +23,17 @@ from raftstate.ui.status_poller import EVERY_S
 from raftstate.ui.views import (
     agents,
     conversations,
+    files,
     follows,
     home,
     jobs,
     keys,
     memories,
     notes,
+    people,
+    queues,
     sessions,
+    threads,
     workflows,
 )
 from raftstate.ui.views.actions import Action
@@ -53,9 +57,11 @@ VIEWS = {
     "workflow/checkpoint": View(workflows.checkpoint, "workflows"),
     "workflow/compare": View(workflows.compare, "workflows"),
     "workflow/step": View(workflows.step, "workflows"),
-    "queues": View(jobs.queues, "queues", _LIST),
-    "jobs": View(jobs.jobs, "queues", _LIST),
+    "queues": View(queues.queues, "queues", _LIST),
+    "jobs": View(queues.jobs, "queues", _LIST),
     "job": View(jobs.job, "queues", watched(jobs.job_keys)),
+    "threads": View(threads.threads, "threads", _LIST),
+    "thread": View(threads.thread, "threads", watched(threads.thread_keys)),
     "agents": View(agents.agents, "agents", _LIST),
     "agent": View(agents.agent, "agents", watched(agents.agent_keys)),
     "conversations": View(conversations.conversations, "conversations", _LIST),
@@ -67,8 +73,11 @@ VIEWS = {
     "memories": View(memories.owners, "memories", _LIST),
     "memory": View(memories.memory, "memories", _LIST),
     "remembered": View(memories.remembered, "memories", watched(memories.remembered_keys)),
+    "files": View(files.files, "files", _LIST),
+    "file": View(files.file, "files", watched(files.file_keys)),
     "sessions": View(sessions.sessions, "sessions", _LIST),
     "session": View(sessions.session, "sessions", watched(sessions.session_keys)),
+    "person": View(people.person, "person"),
     "notes": View(notes.notes, "notes", _LIST),
     "keys": View(keys.tree, "keys", keys.with_changes),
     "key": View(keys.key, "keys", watched(keys.key_itself)),
@@ -78,11 +87,24 @@ STEPS: dict[str, type[Action]] = {
     "workflow/fork": workflows.ForkWorkflow,
     "job/retry": jobs.RetryJob,
     "job/cancel": jobs.CancelJob,
+    "job/run": jobs.RunJobNow,
+    "job/answer": jobs.AnswerJob,
+    "job/reply": jobs.ReplyToJob,
+    "queue/retry": queues.RetryDeadJobs,
+    "queue/pause": queues.PauseQueue,
+    "queue/resume": queues.ResumeQueue,
     "agent/send": agents.SendEvent,
     "conversation/answer": conversations.AnswerInChat,
     "session/end": sessions.EndSession,
+    "person/forget": people.ForgetPerson,
 }
-WRITES: dict[str, Function] = {"conversation/append": conversations.append}
+WRITES: dict[str, Function] = {
+    "conversation/append": conversations.append,
+    "job/add": jobs.add,
+    "job/send": jobs.send,
+    "agent/event": agents.event,
+}
+"""These are for programs. They leave no note, and an id makes it safe to repeat them."""
 FOLLOWS: dict[str, Function] = {
     "conversation": follows.conversation,
     "workflow": follows.workflow,
@@ -92,16 +114,21 @@ FOLLOWS: dict[str, Function] = {
     "file": follows.file,
     "keys": keys.follow_keys,
 }
-WORK: dict[str, tuple[str, Span]] = {
+WORK: dict[str, tuple[str, *tuple[Span, ...]]] = {
     "workflows": ("Workflows", workflows.KEYS),
-    "queues": ("Jobs", jobs.KEYS),
+    "queues": ("Jobs", queues.KEYS),
+    "threads": ("Threads", threads.KEYS),
     "agents": ("Agents", agents.KEYS),
     "conversations": ("Conversations", conversations.KEYS),
     "memories": ("Memories", memories.KEYS),
+    "files": ("Files", files.KEYS),
     "sessions": ("Sessions", sessions.KEYS),
+    "person": ("People", *people.KEYS),
     "notes": ("Who stepped in", notes.KEYS),
 }
 """The tabs of Work, each with its keys. A visitor who may read none of these does not see the tab."""
+TAB_ARGUMENTS = {"workflows": {"order": "failed"}}
+"""People want to see failures first, but programs rely on the default order."""
 
 
 @cache

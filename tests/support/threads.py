@@ -26,10 +26,12 @@ from raftstate.models.base.chain import Link, checksum, pack
 _UUID_EPOCH_NS = -12_219_292_800 * 10**9
 
 
-def store(url: str, thread: str) -> None:
+def store(url: str, thread: str, text: str | None = None) -> None:
+    """Call `write` from a thread without an event loop."""
+
     async def connected() -> None:
         async with connect_async(url, timeout=60) as client:
-            await write(client, thread)
+            await write(client, thread, text)
 
     asyncio.run(connected())
 

@@ -1,6 +1,6 @@
 """Takes pictures of the pages, on three nodes with the data of `shop`.
 
-python -m tests.ui.pictures                 the two in docs/operations/
+python -m tests.ui.pictures                 those in docs/operations/
 python -m tests.ui.pictures --all FOLDER    every page: light and dark, wide and narrow
 """
 
@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import argparse
 import base64
+import linecache
 import math
+import re
 import tempfile
 import time
 from pathlib import Path
@@ -16,22 +18,30 @@ from pathlib import Path
 import raftstate
 from raftstate.cli.app import app
 from raftstate.supervisor import LocalCluster
-from tests.ui import shop
+from tests.ui import orders, shop
 from tests.ui.browser import Browser, chromium
 from tests.ui.serving import close, serving
 
 DOCS = Path(__file__).resolve().parents[2] / "docs" / "operations"
 
 
-def take(browser: Browser, url: str, file: Path, *, width: int, dark: bool) -> None:
+def take(browser: Browser, url: str, file: Path, *, width: int, dark: bool, height_max: int = 1_500) -> None:
     """Save a page in its whole height."""
     browser.look(width=width, height=500, dark=dark)
     browser.open(url)
     browser.look(
-        width=width, height=min(1_500, browser.js("document.documentElement.scrollHeight")), dark=dark
+        width=width, height=min(height_max, browser.js("document.documentElement.scrollHeight")), dark=dark
     )
     picture = browser.driver.execute_cdp_cmd("Page.captureScreenshot", {"format": "png"})
     file.write_bytes(base64.b64decode(picture["data"]))
+
+
+def slow_orders() -> None:
+    """Let the steps of orders take time, and their tracebacks name no folder of this machine."""
+    source, name = Path(orders.__file__).read_text(), "shop/orders.py"
+    linecache.cache[name] = len(source), None, source.splitlines(keepends=True), name
+    exec(compile(source, name, "exec"), vars(orders))
+    orders.PACE_S = 0.5
 
 
 def keep_busy(store: raftstate.Client, seconds: float) -> None:
@@ -46,13 +56,16 @@ def keep_busy(store: raftstate.Client, seconds: float) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--all", type=Path, metavar="FOLDER")
-    folder = parser.parse_args().all
+    parser.add_argument("views", nargs="*", help="with --all: only these")
+    arguments = parser.parse_args()
+    folder = arguments.all
     with (
         tempfile.TemporaryDirectory() as scratch,
         LocalCluster(Path(scratch, "cluster"), nodes=3, port=0) as cluster,
         chromium(Path(scratch)) as browser,
     ):
         cluster.wait_for_leader()
+        slow_orders()
         shop.fill(cluster.url)
         app(["backup", str(Path(scratch, "backups")), "--url", cluster.url], standalone_mode=False)
         token = close(cluster, ingest=["rw stock/", "r config/"])["alice"]
@@ -60,28 +73,18 @@ def main() -> None:
             serving(cluster.url, token=token) as server,
             raftstate.connect(cluster.url, token=token) as store,
         ):
-            server.post(
-                "workflow/fork",
-                name="invoices/march",
-                checkpoint="start",
-                new_name="invoices/again",
-                why="to try other rates",
-            )
             keep_busy(store, 10 if folder else 60)
             if folder is None:
                 take(browser, server.url, DOCS / "ui-home.png", width=1_000, dark=False)
-                take(
-                    browser,
-                    f"{server.url}/workflow?name=invoices/march",
-                    DOCS / "ui-workflow.png",
-                    width=1_000,
-                    dark=True,
-                )
+                failed = server.url + shop.pages(server)["failed job"]
+                take(browser, failed, DOCS / "ui-run.png", width=1_000, dark=True, height_max=700)
                 return
             folder.mkdir(parents=True, exist_ok=True)
             for name, path in shop.pages(server).items():
+                if arguments.views and name not in arguments.views:
+                    continue
                 for width, dark in ((1_200, False), (1_200, True), (390, False), (390, True)):
-                    file = folder / f"{name.replace('/', '-')}-{width}-{'dark' if dark else 'light'}.png"
+                    file = folder / f"{re.sub('[/ ]', '-', name)}-{width}-{'dark' if dark else 'light'}.png"
                     take(browser, server.url + path, file, width=width, dark=dark)
 
 

@@ -139,3 +139,14 @@ def close(cluster: LocalCluster, **rights: list[str]) -> dict[str, str]:
         return {name: root.add_user(name, [name]) for name in rights} | {
             "alice": root.add_user("alice", ["admin"])
         }
+
+
+def whole(server, view, field, within=None, **query):
+    """Return a field of all items of a list, page by page."""
+    found, after = [], ""
+    while after is not None:
+        page = server.get(view, after=after, **query)
+        page = page[within] if within else page
+        found += [item[field] for item in page["items"]]
+        after = page["next"]
+    return found

@@ -5,17 +5,16 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from unittest.mock import patch
 
-from msgspec.structs import replace
-
-from raftstate import AsyncClient, Client, connect_async
-from raftstate.models import AsyncWorkflow
-from raftstate.models.workflow.checkpoints import decode_record, encode_row
-from raftstate.models.workflow.rows import CheckpointRows
+from raftstate import AsyncClient, connect_async
+from raftstate.models import AsyncJob, AsyncWorkflow
 from raftstate.ui.formats import link
 from raftstate.ui.routes import VIEWS
+from tests.support import threads
+from tests.ui import orders
 from tests.ui.serving import Server
 
 STATES = {
@@ -30,8 +29,21 @@ def fill(url: str) -> None:
 
     async def all_of_it() -> None:
         async with connect_async(url, timeout=60) as store:
-            parts = (_keys, _workflows, _jobs, _agents, _conversations, _memories, _sessions)
-            await asyncio.gather(*(part(store) for part in parts))
+            parts = (
+                _keys,
+                _workflows,
+                _jobs,
+                _agents,
+                _conversations,
+                _memories,
+                _sessions,
+                _orders,
+                _others,
+            )
+            with patch.object(
+                logging.getLogger("raftstate.queue"), "disabled", True
+            ):  # the failures are meant
+                await asyncio.gather(*(part(store) for part in parts))
 
     asyncio.run(all_of_it())
 
@@ -79,11 +91,43 @@ async def _jobs(store: AsyncClient) -> None:
     mail = store.queue("mail", retries=1, wait=0)
     for number, to in enumerate(("ann@example.org", "bo@shop.invalid", "cy@example.org"), 1041):
         await mail.add({"to": to, "template": "receipt"}, id=f"receipt-{number}", group=to)
-    with patch.object(logging.getLogger("raftstate.queue"), "disabled", True):  # the failure is meant
-        await mail.work(send, until_empty=True)
+    await mail.work(send, until_empty=True)
     for number in range(12):
         await store.queue("thumbnails").add({"image": f"products/{number}.jpg"}, id=f"image-{number}")
-    await store.queue("reports").add(id="weekly", cron="0 7 * * 1")
+    await store.queue("reports").add(id="weekly", cron="0 7 * * 1", zone="Europe/Berlin")
+
+
+async def _orders(store: AsyncClient) -> None:
+    """One order waits for its approval. Another has got it, and has died in its last step."""
+    queue, address = store.queue("orders", retries=0), {"street": "Mill Lane 4", "city": "Leeds"}
+    async with queue.worker(orders.order), store.queue("packing").worker(orders.pack):
+        asking = await queue.add({"items": ["desk"], "total": 640.0}, id="order-1191", owner="cy")
+        data = {"items": ["lamp", "armchair"], "total": 529.0, "address": address}
+        dying = await queue.add(data, id="order-1187", owner="ann")
+        await asyncio.gather(until_it_asks(asking), until_it_asks(dying))
+        await asyncio.sleep(8 * orders.PACE_S)
+        await dying.send("approval", True)
+        with suppress(KeyError):
+            await dying.result()
+
+
+async def until_it_asks(job: AsyncJob) -> None:
+    async for _ in job.follow():
+        await job.refresh()
+        if any(each.question for each in job.waiting_for):
+            return
+
+
+async def _others(store: AsyncClient) -> None:
+    await threads.write(store, "refund-1187")
+    async with store.file("receipts/1187.txt", "w", owner="ann") as file:
+        await file.write("1 lamp, 48.00 €")
+    with suppress(KeyError):
+        async with store.workflow("labels/night", owner="ann").claim() as run:
+            await run.step("charge", orders.charge, {"total": 48.0}, [])
+            await run.with_options(retries=1, wait=0).step(
+                "ship", orders.ship, {"address": {"street": "Elm Row"}}
+            )
 
 
 async def _agents(store: AsyncClient) -> None:
@@ -139,19 +183,6 @@ async def _sessions(store: AsyncClient) -> None:
             session["cart"] = [{"item": "lamp", "count": 1}]
 
 
-def add_workflows(store: Client, prefix: str, count: int) -> None:
-    """Store many workflows quickly: copy the row of a real checkpoint, each time with another name."""
-    saved = store.workflow(f"{prefix}0").checkpoint({"done": True, "files": 12}, {"team": "billing"})
-    record = decode_record("", store.get(CheckpointRows(store, f"{prefix}0").key(saved.id)).value)
-    store.put_many(
-        (
-            CheckpointRows(store, name).key(saved.id),
-            encode_row(replace(record, workflow=name), record.payload),
-        )
-        for name in (f"{prefix}{number}" for number in range(1, count))
-    )
-
-
 def pages(server: Server) -> dict[str, str]:
     """Return the address of one page of each kind, by the name of its view."""
     march = {"name": "invoices/march"}
@@ -163,6 +194,9 @@ def pages(server: Server) -> dict[str, str]:
         "workflow/step": {**march, "step": "fetch orders"},
         "jobs": {"queue": "mail"},
         "job": {"queue": "mail", "id": "receipt-1042"},
+        "thread": {"id": "refund-1187"},
+        "file": {"name": "receipts/1187.txt"},
+        "person": {"owner": "ann"},
         "agent": {"name": "billing-7"},
         "conversation": {"name": "support/1187"},
         "memory": {"owner": "ann"},
@@ -171,6 +205,11 @@ def pages(server: Server) -> dict[str, str]:
         "key": {"key": "config/limits"},
     }
     others = {
+        "failed job": link("job", queue="orders", id="order-1187"),
+        "asking job": link("job", queue="orders", id="order-1191"),
+        "failed workflow": link("workflow", name="labels/night"),
+        "failed first": link("workflows", order="failed"),
+        "all jobs": link("jobs"),
         "question": link("do/workflow/fork", **march, checkpoint="start"),
         "login": "/login",
         "api": "/api/",

@@ -16,20 +16,9 @@ from raftstate.supervisor import LocalCluster
 from raftstate.ui.routes import FOLLOWS, STEPS, VIEWS, WRITES
 from tests.support.etcd_server import EtcdServer, needs_etcd
 from tests.ui import shop
-from tests.ui.serving import TIMEOUT_S, serving
+from tests.ui.serving import TIMEOUT_S, serving, whole
 
 pytestmark = pytest.mark.processes
-
-
-def whole(server, view, field, within=None, **query):
-    """Return a field of all items of a list, page by page."""
-    found, after = [], ""
-    while after is not None:
-        page = server.get(view, after=after, **query)
-        page = page[within] if within else page
-        found += [item[field] for item in page["items"]]
-        after = page["next"]
-    return found
 
 
 @pytest.mark.gate
@@ -145,7 +134,7 @@ def test_a_long_timeline_has_each_entry_once(server, store):
     while before is not None:
         page = server.get("workflow", name="long", before=before, limit=5)
         titles, before = titles + [each["title"] for each in page["timeline"]], page["next"]
-    assert titles[::-1] == [title for n in range(4) for title in (f"s{n}", f"e{n}", f"#{n + 1}")]
+    assert titles[::-1] == [*(title for n in range(4) for title in (f"s{n}", f"e{n}", f"#{n + 1}")), "done"]
 
 
 def test_a_job_is_cancelled_and_retried_with_a_note_of_each(server, store):

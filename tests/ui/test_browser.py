@@ -11,7 +11,8 @@ import raftstate
 from raftstate.supervisor import LocalCluster, free_ports
 from raftstate.ui.formats import link
 from raftstate.ui.views.lists import LOOKS_MAX
-from tests.ui import shop
+from tests.support import threads
+from tests.ui import large, shop
 from tests.ui.browser import MISSING, chromium
 from tests.ui.serving import TIMEOUT_S, close, serving
 
@@ -23,8 +24,10 @@ pytestmark = [
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 MARKUP = "\"'></title></pre></textarea><script>window.hit=1</script><img src=x id=hit>{{7*7}}"
+IN_MARKUP = MARKUP[-50:]
+"""The name of a queue has at most 70 bytes."""
 SHOWN = {
-    "home": "All is well",
+    "home": "Some work needs a person",
     "workflows": "invoices/march",
     "workflow": "rates loaded",
     "workflow/checkpoint": '"stage": "reminding"',
@@ -45,6 +48,16 @@ SHOWN = {
     "notes": "Who stepped in",
     "keys": "stock/",
     "key": '"orders_per_minute": 400',
+    "threads": "refund-1187",
+    "thread": "Refund 36 €?",
+    "files": "receipts/1187.txt",
+    "file": "1 lamp, 48.00 €",
+    "person": "order-1187",
+    "failed job": "It has failed in the step “ship”",
+    "asking job": "Ship an order above 500 €?",
+    "failed workflow": "address['zip']",
+    "failed first": "KeyError: 'zip'",
+    "all jobs": "in Europe/Berlin, next on Mon",
     "question": "A new workflow will begin",
     "login": "Token",
     "api": "/api/follow/conversation",
@@ -79,6 +92,54 @@ def test_each_page_shows_its_data_and_fits_on_a_phone(browser, server):
         assert SHOWN[name] in browser.js("document.querySelector('main').textContent"), name
         assert browser.js("document.documentElement.scrollWidth") <= 360, name
     assert browser.complaints() == []
+
+
+def test_one_click_leads_from_home_to_the_line_that_has_failed_and_its_input(browser, server):
+    server.home()
+    browser.open(server.url)
+    browser.click("order-1187", "#failed")
+    browser.sees("address['zip']", "details[open]")
+    assert "Mill Lane 4" in browser.text("main")
+    assert "the bank has not answered" not in browser.text("main")
+    browser.find("[data-key='step charge'] summary").click()
+    browser.sees("the bank has not answered", ".run")
+    bars = "[...document.querySelectorAll('[data-key=\"step ship\"] line')].map((it) => it.getBBox().x)"
+    assert browser.js(bars) == sorted(browser.js(bars)) != [0, 0, 0]
+
+
+def test_an_id_stays_on_one_line(browser, server, store):
+    store.queue("long ids").add(id="-".join(["0123456789abcdef"] * 4))
+    browser.look(width=360)
+    browser.open(server.url + link("jobs", queue="long ids"))
+    assert browser.js("document.querySelector('td a').getBoundingClientRect().height") < 30
+    assert browser.js("document.querySelector('.scrolls').scrollWidth") <= 360
+
+
+@pytest.mark.slow
+def test_a_person_approves_on_home_and_another_is_forgotten(browser, server, store):
+    def ask(job):
+        return job.receive("approval", question="Refund it?")
+
+    queue = store.queue("approvals")
+    job = queue.add({"sum": 36}, id="j")
+    queue.work(ask, until_empty=True)
+    assert server.post("queue/pause", queue="other").status == 200  # Home reads again after an action
+    browser.open(server.url)
+    browser.sees("sum\n36", "#questions")
+    browser.click("No…", "[data-key^='approvals j']")
+    browser.sees("will get no as the answer to “Refund it?”", "dialog")
+    browser.click("Answer no", "dialog")
+    browser.sees("answered “approval” with no", ".timeline")
+    queue.work(ask, until_empty=True)
+    assert job.result() is False
+
+    store.memory("gone").add("likes tea")
+    browser.open(server.url + link("person", owner="gone"))
+    browser.click("Forget…")
+    browser.find("dialog [name=confirm]").send_keys("gon", Keys.ENTER)
+    browser.sees("nothing was done", "dialog")
+    browser.find("dialog [name=confirm]").send_keys("e", Keys.ENTER)
+    browser.sees("The models hold nothing of this person")
 
 
 def test_a_job_is_retried_by_keyboard(browser, server, store):
@@ -121,7 +182,33 @@ def test_an_answer_grows_on_an_open_page_and_a_person_takes_over_when_it_is_cut_
     assert (chat.latest(1)[0].content["content"], chat.pending()) == ("On Tuesday.\nSorry!", [])
 
 
-def store_markup(store):
+def run_markup(store):
+    """Leave a failed workflow, a dead job and a job that asks, with markup in all that they store."""
+
+    def fail():
+        raise ValueError(MARKUP)
+
+    def work(job):
+        if job.data == "child":
+            return MARKUP
+        job.join(f"join {MARKUP}", [job.start(f"start {MARKUP}", queue, "child")])
+        if job.id == MARKUP:
+            job.receive(MARKUP, question={"question": MARKUP, MARKUP: [MARKUP]})
+        return job.step(MARKUP, fail)
+
+    queue = store.queue(IN_MARKUP, retries=0)
+    for id in (MARKUP, f"dead {MARKUP}"):
+        queue.add({MARKUP: MARKUP}, id=id, owner=MARKUP)
+    queue.add(id=f"schedule {MARKUP}", cron="@yearly")
+    queue.work(work, until_empty=True)
+    with (
+        pytest.raises(ValueError, match="script"),
+        store.workflow(f"failed {MARKUP}", owner=MARKUP).claim() as run,
+    ):
+        run.step(MARKUP, fail)
+
+
+def store_markup(store, url):
     """Store markup in every name and value that a page shows. Return the addresses of these pages."""
     name, data = MARKUP, {MARKUP: MARKUP}
     store.put(f"markup/{name}", name.encode())
@@ -136,6 +223,10 @@ def store_markup(store):
     with store.session() as session:
         session.log_in(name)
         session[name] = name
+    with store.file(name, "w", owner=name) as file:
+        file.write(name)
+    threads.store(url, name, name)
+    run_markup(store)
     return [
         link("key", key=f"markup/{name}"),
         link("workflow", name=name),
@@ -156,13 +247,30 @@ def store_markup(store):
         link("sessions", owner=name),
         link("session", handle=session.handle),
         link("do/job/cancel", queue="markup", id=name),
+        link("home"),
+        link("queues"),
+        link("jobs", queue=IN_MARKUP),
+        link("job", queue=IN_MARKUP, id=name),
+        link("job", queue=IN_MARKUP, id=f"dead {name}"),
+        link("do/job/answer", queue=IN_MARKUP, id=name, wait=name, yes="true"),
+        link("workflows", order="failed"),
+        link("workflow", name=f"failed {name}"),
+        link("threads"),
+        link("thread", id=name),
+        link("files"),
+        link("file", name=name),
+        link("person", owner=name),
+        link("do/person/forget", owner=name),
         link("key", key=f"missing/{name}"),
     ]
 
 
 @pytest.fixture(scope="module")
-def markup(store):
-    return store_markup(store)
+def markup(store, cluster, server):
+    paths = store_markup(store, cluster.url)
+    assert server.post("queue/pause", queue=IN_MARKUP).status == 200  # Home reads again after an action
+    server.home()
+    return paths
 
 
 @pytest.mark.parametrize(
@@ -346,7 +454,7 @@ def test_100_000_keys_under_one_prefix_come_in_pages(browser, server, store):
 
 @pytest.mark.slow
 def test_a_filter_says_that_it_has_looked_at_only_a_part(browser, server, store):
-    shop.add_workflows(store, "part/", LOOKS_MAX + 100)
+    large.add_workflows(store, "part/", LOOKS_MAX + 100)
     with store.workflow("part/last").claim():
         browser.open(server.url + link("workflows", prefix="part/", status="running"))
         assert "only a part of the list" in browser.text("main")

@@ -19,6 +19,7 @@ from raftstate.encryption.keyring import KEYS_VARIABLE, new_master_key
 from raftstate.models.base.tuples import pack
 from raftstate.supervisor import LocalCluster
 from raftstate.ui.routes import VIEWS
+from tests.support import threads
 from tests.ui import shop
 from tests.ui.serving import TIMEOUT_S, serving
 
@@ -53,6 +54,8 @@ def test_every_link_works_whatever_things_are_called(tmp_path):
             store.conversation(name, owner=name).append(data, id=name, pending=True)
             store.memory(name).add("tea")
             store.put(b"\xff" + short.encode(), b"\xff")
+            store.file(name, "w", owner=name).close()
+            threads.store(url, short)
     with serving(url, "--timeout", TIMEOUT_S) as server:
         seen, to_visit = set(), {"/"}
         while to_visit:
@@ -60,8 +63,11 @@ def test_every_link_works_whatever_things_are_called(tmp_path):
             answer = server.ask(path)
             assert answer.status == 200, path
             to_visit |= {each for each in links_of(answer) if "%5Cx07" not in each} - seen
-    for view in ("workflow", "job", "agent", "conversation", "remembered", "key"):
-        assert sum(each.startswith(f"/{view}?") and "revision" not in each for each in seen) == 5, view
+    for view in ("workflow", "job", "agent", "conversation", "remembered", "key", "file", "thread"):
+        assert (
+            sum(each.startswith(f"/{view}?") and not re.search("revision|checkpoint", each) for each in seen)
+            == 5
+        ), view
 
 
 def test_a_list_names_the_rows_that_it_can_t_read_and_shows_the_rest(tmp_path):
@@ -82,6 +88,8 @@ def test_a_list_names_the_rows_that_it_can_t_read_and_shows_the_rest(tmp_path):
     with serving(url, "--timeout", TIMEOUT_S) as server:
         for path, rest in {
             "/workflows": "invoices/march",
+            "/workflows?order=failed": "labels/night",
+            "/jobs": "order-1187",
             "/queues": "thumbnails",
             "/jobs?queue=mail": "receipt-1042",
             "/agents": "billing-7",
@@ -232,6 +240,7 @@ def test_a_forget_takes_the_notes_about_a_person_s_things_and_reaches_open_pages
         store.conversation("c", owner="di").append("hello")
         store.agent("a", states={"on": {"go": "on"}}, owner="di").declare()
         store.workflow("w", owner="di").checkpoint(1, tag="first")
+        store.queue("q").add(id="j", owner="di")
         with store.session() as session:
             session.log_in("di")
         for name, arguments in {
@@ -239,16 +248,19 @@ def test_a_forget_takes_the_notes_about_a_person_s_things_and_reaches_open_pages
             "agent/send": {"name": "a", "event": "go"},
             "workflow/restore": {"name": "w", "checkpoint": "first"},
             "workflow/fork": {"name": "w", "checkpoint": "first", "new_name": "w2"},
+            "job/cancel": {"queue": "q", "id": "j"},
             "session/end": {"handle": session.handle},
         }.items():
             assert server.post(name, **arguments, why="Di is ill").status == 200
         assert server.post("conversation/answer", name="support/1190", text="hi", why="Bo asks").status == 200
-        assert len(server.get("notes")["items"]) == 6
+        assert len(server.get("notes")["items"]) == 7
         with server.events("/live/conversation", name="c") as events:
             next(events)
-            store.forget("di")
+            assert "will be destroyed" in server.get("person/forget", owner="di")["will"]
+            assert server.post("person/forget", owner="di", confirm="di", why="asked for").status == 200
             assert [*events][-1]["data"]["status"] == 404
-        assert [each["why"] for each in server.get("notes")["items"]] == ["Bo asks"]
+        assert [each["why"] for each in server.get("notes")["items"]] == ["asked for", "Bo asks"]
+        assert "hold nothing of this person" in server.ask("/person", owner="di").text
         assert [pair.key for pair in store.range(prefix=b"\x07") if b"is ill" in pair.value] == []
 
 

@@ -86,12 +86,18 @@ def test_the_token_of_a_page_is_good_only_for_its_own_login(server, tokens):
 
 def test_a_token_that_may_read_one_prefix_is_shown_nothing_else(server, tokens):
     alice, reader = bearing(server, tokens["alice"]), bearing(server, tokens["reader"])
-    others = re.compile("config|stock|secret|thumbnails|invoices|billing|support|alice|mailer|ann\\b|x07")
+    others = re.compile(
+        "config|stock|secret|thumbnails|refund|invoices|billing|support|alice|mailer|ann\\b|x07"
+    )
     paths = [
         "/",
         "/keys",
         "/workflows",
+        "/workflows?order=failed",
         "/queues",
+        "/jobs",
+        "/threads",
+        "/files",
         "/agents",
         "/conversations",
         "/memories",
@@ -130,6 +136,25 @@ def test_nobody_steps_in_without_a_note_under_their_name(server, tokens):
     assert desk.get("job", **dead)["status"] == "dead"
     assert desk.post("job/retry", **dead).json["who"] == "desk"
     assert [(it["who"], it["what"]) for it in desk.get("notes")["items"]] == [("desk", "retried the job")]
+
+
+def test_programs_and_people_change_only_what_their_rights_allow(server, tokens):
+    mailer, desk = (bearing(server, tokens[name]) for name in ("mailer", "desk"))
+    assert mailer.post("job/add", queue="mail", id="by-a-program", delay=3_600).json["new"]
+    order = {"queue": "orders", "id": "order-1191"}
+    for name, arguments in {
+        "job/add": {"queue": "orders"},
+        "job/send": order | {"topic": "approval"},
+        "job/answer": order | {"wait": "approval", "yes": True},
+        "queue/pause": {"queue": "orders"},
+        "queue/retry": {"queue": "orders"},
+        "agent/event": {"name": "billing-7", "event": "approve"},
+        "person/forget": {"owner": "ann", "confirm": "ann"},
+    }.items():
+        assert desk.post(name, **arguments).status == 403, name
+    assert [name for name, page in desk.get("person", owner="ann").items() if page] == ["owner", "jobs"]
+    needed = desk.home()["contents"]["attention"]
+    assert (needed["questions"], needed["failed"], "orders" in str(needed)) == ([], [], False)
 
 
 def test_streams_end_with_the_login_and_with_the_user(cluster, server, tokens):

@@ -15,7 +15,7 @@ import msgspec
 from raftstate.errors import OutOfRangeError
 from raftstate.integrations.langgraph.deltas import history
 from raftstate.integrations.langgraph.plain import PlainSerializer
-from raftstate.integrations.langgraph.reading import Reader
+from raftstate.integrations.langgraph.reading import Reader, Written
 from raftstate.integrations.langgraph.rows import (
     CheckpointEntry,
     Namespace,
@@ -35,7 +35,8 @@ _ROLES = {"human": "user", "ai": "assistant"}
 _REMOVE_ALL = "__remove_all__"
 _NAMESPACES_MAX = 100
 
-ThreadStatus = Literal["interrupted", "failed", "unfinished", "done"]
+Stop = Literal["interrupted", "failed"]
+ThreadStatus = Literal[Stop, "unfinished", "done"]
 
 
 class ThreadMessage(msgspec.Struct, frozen=True):
@@ -100,9 +101,7 @@ async def state_of(store: Store, thread: str, namespace: str = "", checkpoint: s
     values, shown = await _values(reader, entry), _checkpoint(entry)
     waiting = [each for each in shown.nodes if each.changes is None and (each.interrupts or each.error)]
     following = _following(values)
-    status: ThreadStatus = "unfinished" if following else "done"
-    if waiting:
-        status = "failed" if any(each.error for each in waiting) else "interrupted"
+    status: ThreadStatus = _stop(entry.writes) or ("unfinished" if following else "done")
     messages = values.pop(_MESSAGES) if isinstance(values.get(_MESSAGES), list) else []
     return ThreadState(
         *(thread, namespace, shown, status, waiting, following),
@@ -118,6 +117,17 @@ async def checkpoints_of(
     """Return the checkpoints of a thread from before one of them, the newest first. Raises DataLossError."""
     place = namespace_of(thread, namespace)
     return [*map(_checkpoint, await Reader(store).checkpoints(*place, before or None, limit, None))]
+
+
+async def stop_at(store: Store, place: Namespace, checkpoint: str) -> Stop | None:
+    """Return whether a node has failed or was interrupted after a checkpoint. This takes one read."""
+    return _stop((await Reader(store).writes(place, [checkpoint]))[checkpoint])
+
+
+def _stop(written: Written) -> Stop | None:
+    finished = {task for task, _, write in written if write.number >= 0}
+    channels = {write.channel for task, _, write in written if task not in finished}
+    return "failed" if "__error__" in channels else "interrupted" if "__interrupt__" in channels else None
 
 
 def _missing(place: Namespace, checkpoint: str) -> OutOfRangeError:

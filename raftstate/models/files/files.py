@@ -84,6 +84,12 @@ def _stamped(head: FileRecord) -> FileRecord:
     return replace(head, changed_ms=now_ms, until_ms=head.keep_ms and now_ms + head.keep_ms)
 
 
+def info_of(head: FileRecord) -> FileInfo:
+    """Return a file as lists show it."""
+    expires_at = time_of(head.until_ms) if head.until_ms else None
+    return FileInfo(head.id, head.size, time_of(head.changed_ms), expires_at, head.owner)
+
+
 def exists_already(name: str) -> FileExistsError:
     """Return the error for mode "x"."""
     return FileExistsError(errno.EEXIST, "the store has a file of this name already", name)
@@ -151,14 +157,17 @@ class Files:
 
     async def listed(self, prefix: str) -> AsyncIterator[FileInfo]:
         """Yield the files whose names begin with a prefix, in the order of their names."""
+        async for head in self.heads.listed(*self.span(prefix), timeout=self.timeout):
+            if head.id.startswith(prefix) and not head.has_expired and self._owner in (None, head.owner):
+                yield info_of(head)
+
+    def span(self, prefix: str) -> tuple[bytes, bytes]:
+        """Return [start, end) of the rows that list the files with a prefix. A long one lists others, too."""
         if not isinstance(prefix, str):
             raise InvalidArgumentError(f"prefix must be a str, got {prefix!r:.80}", field="prefix")
         # Without its terminator, the element is a prefix of all longer ones.
         start = self.heads.key("name", prefix.encode(errors="surrogatepass")[:_LISTED_BYTES])[:-1]
-        async for head in self.heads.listed(start, start + b"\xff", timeout=self.timeout):
-            if head.id.startswith(prefix) and not head.has_expired and self._owner in (None, head.owner):
-                expires_at = time_of(head.until_ms) if head.until_ms else None
-                yield FileInfo(head.id, head.size, time_of(head.changed_ms), expires_at, head.owner)
+        return start, start + b"\xff"
 
     def _replacing(self, old: FileRecord | None, new: FileRecord | None) -> Change:
         change = self.heads.change(old, new)

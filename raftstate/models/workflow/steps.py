@@ -189,8 +189,13 @@ def _named(record: StepRecord) -> str:
 
 async def list_steps(rows: CheckpointRows, timeout: float | None) -> list[Step]:
     """Return a workflow's steps with a stored result, in the order of completion."""
+    return [step for step, _ in await steps_with_rows(rows, timeout)]
+
+
+async def steps_with_rows(rows: CheckpointRows, timeout: float | None) -> list[tuple[Step, Row]]:
+    """Return the steps of `list_steps`, each with its row for `whole_step`."""
     stored = scan(rows.store, *prefix_range((*rows.prefix, "step")), timeout=timeout)
-    return sorted([step_of(row) async for row in stored], key=lambda step: step.revision)
+    return sorted([(step_of(row), row) async for row in stored], key=lambda each: each[0].revision)
 
 
 def step_of(row: Row) -> Step:

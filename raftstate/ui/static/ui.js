@@ -100,7 +100,7 @@ function listen() {
   source = new EventSource(main.dataset.live);
   source.onopen = () => $("#stale").hidden && tellStale("");
   source.onmessage = ({ data }) => {
-    const followsChat = $(".chat") && scrollY > 0 && innerHeight + scrollY > root.scrollHeight - 40;
+    const followsChat = $("main > .chat") && scrollY > 0 && innerHeight + scrollY > root.scrollHeight - 40;
     patch(main, parsed(JSON.parse(data)));
     if (followsChat) scrollTo(0, root.scrollHeight);
     tellStale((failure = ""));
@@ -165,7 +165,7 @@ addEventListener("DOMContentLoaded", () => {
   showTimes(document);
   setInterval(() => showTimes(document), 20_000);
   $(".tabs [aria-current]")?.scrollIntoView({ block: "nearest", inline: "nearest" });
-  if ($(".chat")) scrollTo(0, root.scrollHeight);
+  if ($("main > .chat")) scrollTo(0, root.scrollHeight);
   document.addEventListener("visibilitychange", listen);
   listen();
 });

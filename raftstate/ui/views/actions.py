@@ -46,9 +46,14 @@ class Action(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     why: Annotated[str, Meta(max_length=500, description="The reason, for the note.")] = ""
     ticket: Ticket = ""
 
-    label: ClassVar[str]
-    """The words on its button."""
     inputs: ClassVar[tuple[Input, ...]] = ()
+    is_final: ClassVar[bool] = False
+    """Whether it destroys something. Its button is red then."""
+
+    @property
+    def label(self) -> str:
+        """The words on its button."""
+        raise NotImplementedError
 
     @property
     def subject(self) -> Subject:
@@ -92,7 +97,12 @@ class Action(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         if not plan.ticket.endswith(said):
             raise ConflictError("things have changed since you were asked; nothing was done. Look again")
         owner = await self._owner(visitor)
-        return await noted(visitor, id, owner, self.subject, self.what, self.why, lambda: self.do(visitor))
+        try:
+            return await noted(
+                visitor, id, owner, self.subject, self.what, self.why, lambda: self.do(visitor)
+            )
+        finally:
+            visitor.kept.clear()  # Home must not ask for what this person has just done
 
     async def _owner(self, visitor: Visitor) -> str | None:
         keys = self.owned_keys(visitor)

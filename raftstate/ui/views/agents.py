@@ -29,6 +29,11 @@ _STATES_MAX = 20
 _DRAWN_MAX = 80
 """The most states and events, together. More would take seconds to draw, and be too small to read."""
 
+Seen = Annotated[
+    Annotated[int, Meta(ge=0)] | None,
+    Meta(description="The agent's `position` as you have seen it. If it has moved on, nothing is done."),
+]
+
 
 class Agents(msgspec.Struct, frozen=True):
     """A page of agents. `states`: some of the states that the owner's agents are in."""
@@ -43,6 +48,13 @@ class Agent(msgspec.Struct, frozen=True):
     status: AgentStatus
     history: list[Transition]
     next: int | None
+
+
+class Accepted(msgspec.Struct, frozen=True):
+    """An event that an agent has accepted. `new` is false if it had accepted one with this id before."""
+
+    transition: Transition
+    new: bool
 
 
 async def agents(
@@ -123,15 +135,26 @@ async def _status(visitor: Visitor, name: str) -> AgentStatus:
     return status
 
 
+async def event(
+    visitor: Visitor,
+    *,
+    name: Name,
+    event: Name,
+    data: Any = None,
+    id: Annotated[str, Meta(description="With an id, it is safe to send an event again.")] = "",
+    after: Seen = None,
+) -> Accepted:
+    """Send an event to an agent. It accepts one event with each id."""
+    sent = await visitor.client.agent(name).send(event, data, id=id or None, by=visitor.name, after=after)
+    return Accepted(sent, sent.new)
+
+
 class SendEvent(Action, frozen=True):
     """Send an event to an agent, such as the approval that it waits for."""
 
     name: Name
     event: Name
-    after: Annotated[
-        Annotated[int, Meta(ge=0)] | None,
-        Meta(description="The agent's `position` as you have seen it. If it has moved on, nothing is done."),
-    ] = None
+    after: Seen = None
     data: Any = None
 
     label: ClassVar = "Send event"

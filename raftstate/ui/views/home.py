@@ -1,4 +1,4 @@
-"""Home: whether all is well. The findings are those of `raftstate doctor`."""
+"""Home: what needs a person, and how the cluster is. The findings are those of `raftstate doctor`."""
 
 from __future__ import annotations
 
@@ -19,8 +19,10 @@ from raftstate.ui.live import seldom
 from raftstate.ui.logins import Visitor
 from raftstate.ui.spans import span_of
 from raftstate.ui.status_poller import Sample
-from raftstate.ui.views import jobs
+from raftstate.ui.views import queues
+from raftstate.ui.views.attention import Attention, attention
 from raftstate.ui.views.lists import Page
+from raftstate.ui.views.queues import Queue
 
 _CONTENTS_EVERY_S = 5.0
 _CONTENTS_S_MAX = 1.5
@@ -63,19 +65,22 @@ class User(msgspec.Struct, frozen=True):
 class Contents(msgspec.Struct, frozen=True):
     """The figures that are stored in the cluster. Each is null if the visitor may not read it.
 
-    `backup`: the check of backups. `backup_at`: when the last one ended.
+    `backup`: the check of backups. `backup_at`: when the last one ended. `attention`: the work that needs
+    a person.
     """
 
-    queues: Page[jobs.Queue] | None = None
+    queues: Page[Queue] | None = None
     backup: Check | None = None
     backup_at: datetime | None = None
     users: list[User] | None = None
+    attention: Attention | None = None
 
 
 class Home(msgspec.Struct, frozen=True):
     """The cluster at a glance.
 
-    `verdict`: the worst of `checks`, which come worst first. `samples`: the last ten minutes, since this
+    `verdict`: the worst of `checks`, which come worst first; they are about the cluster, not its work.
+    `samples`: the last ten minutes, since this
     server has been looking. `is_open`: null if no node has said. `rights`: those of the visitor.
     """
 
@@ -90,7 +95,7 @@ class Home(msgspec.Struct, frozen=True):
 
 
 async def home(visitor: Visitor) -> Home:
-    """Show the nodes, what is wrong and how to repair it, the load, jobs, the last backup, and users."""
+    """Show the work that needs a person, the nodes, what is wrong with them, the load, backups, and users."""
     poller, contents = visitor.poller, Contents()
     findings, here = list(_findings(visitor)), [] if poller.error else poller.nodes
     if not any(each.check in ("cluster", "leader") and each.verdict is Verdict.FAILED for each in findings):
@@ -162,14 +167,15 @@ async def _contents(visitor: Visitor) -> Contents:
     client, mark = visitor.client, wrapped_keys.REQUIRED
     if client.encryption is None and visitor.readable(span_of(mark)) and await client.get(mark):
         raise ConfigError(f"this store is encrypted, and this server has no keys; {NO_KEYS}")
-    queues, (backup, backup_at), users = await asyncio.gather(
-        _queues(visitor), _backup(visitor), _users(visitor)
+    (listed, needed), (backup, backup_at), users = await asyncio.gather(
+        _work(visitor), _backup(visitor), _users(visitor)
     )
-    return Contents(queues, backup, backup_at, users)
+    return Contents(listed, backup, backup_at, users, needed)
 
 
-async def _queues(visitor: Visitor) -> Page[jobs.Queue] | None:
-    return await jobs.queues(visitor) if visitor.readable(jobs.KEYS) else None
+async def _work(visitor: Visitor) -> tuple[Page[Queue] | None, Attention]:
+    listed = await queues.queues(visitor) if visitor.readable(queues.KEYS) else None
+    return listed, await attention(visitor, listed.items if listed else [])
 
 
 async def _backup(visitor: Visitor) -> tuple[Check | None, datetime | None]:

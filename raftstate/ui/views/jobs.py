@@ -1,57 +1,39 @@
-"""Queues and their jobs."""
+"""A job: its page, what a front end does with it, and what an operator does."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
-from datetime import datetime
-from typing import Any, ClassVar, cast
+from datetime import UTC, datetime
+from typing import Annotated, Any, ClassVar
 
 import msgspec
+from msgspec import Meta
 
 from raftstate.errors import ConflictError, OutOfRangeError
-from raftstate.models import AsyncJob, QueueStats
-from raftstate.models.base.filters import time_of
-from raftstate.models.base.store import Row
-from raftstate.models.base.tuples import unpack
+from raftstate.models import AsyncJob, Attempt, JobLink, Wait
+from raftstate.models.queue.adding import encoded_data
 from raftstate.models.queue.record import ENDED, Status
 from raftstate.models.queue.rows import JobRows
+from raftstate.models.queue.waits import inbox
+from raftstate.models.queue.waits.record import WaitRecord
 from raftstate.ui.logins import Visitor
 from raftstate.ui.spans import Span, span_of
-from raftstate.ui.views import lists
-from raftstate.ui.views.actions import Action
-from raftstate.ui.views.lists import LIMIT, After, Limit, Name, Page, Since, Until
+from raftstate.ui.views import picture
+from raftstate.ui.views.actions import Action, Input
+from raftstate.ui.views.lists import Name
 from raftstate.ui.views.notes import Subject, notes_about, span_about
+from raftstate.ui.views.picture import ROWS, Picture, Rows
 from raftstate.ui.views.timeline import Entry, timeline
 
-KEYS = lists.named("queue")
-STATUSES: tuple[Status, ...] = ("dead", "running", "waiting", "scheduled", "done", "cancelled")
-"""In the order of lists: those that need somebody come first."""
 _LINES_MAX = 200
 
 
-class Queue(msgspec.Struct, frozen=True):
-    """A queue with its figures."""
-
-    name: str
-    stats: QueueStats
-
-
-class JobLine(msgspec.Struct, frozen=True):
-    """A job in a list. `active_at`: when it was added, began or ended, whichever was last."""
-
-    id: str
-    status: Status
-    tries: int
-    group: str | None
-    error: str | None
-    active_at: datetime
-
-
 class Job(msgspec.Struct, frozen=True):
-    """A job. Only its last try has times and an error; its log has the lines of all tries.
+    """A job. `error` is that of its last failed try; `attempts` has its last 20 tries.
 
-    `lines_left_out`: how many older lines of the log are not in the timeline.
+    `lines_left_out`: how many older lines of the log are not in the timeline. `zone`: that of `cron`.
+    `picture`: null if it has not begun.
     """
 
     queue: str
@@ -69,49 +51,38 @@ class Job(msgspec.Struct, frozen=True):
     traceback: str | None
     timeline: list[Entry]
     lines_left_out: int
+    owner: str | None
+    zone: str | None
+    parent: JobLink | None
+    waiting_for: list[Wait]
+    attempts: list[Attempt]
+    picture: Picture | None
 
 
-async def queues(visitor: Visitor, *, after: After = "", limit: Limit = LIMIT) -> Page[Queue]:
-    """List the queues with their figures."""
+class Added(msgspec.Struct, frozen=True):
+    """A job that `add` has stored. `new` is false if there was one with this id already."""
 
-    async def shown(row: Row) -> Queue:
-        queue = visitor.client.queue(cast(str, unpack(row.key)[1]))  # this refuses what is no name
-        return Queue(queue.name, await queue.stats())
-
-    return await lists.page(visitor, [KEYS], lists.first_rows_of(visitor.store), shown, after, limit)
-
-
-async def jobs(
-    visitor: Visitor,
-    *,
-    queue: Name,
-    status: Status | None = None,
-    group: str = "",
-    since: Since = "",
-    until: Until = "",
-    after: After = "",
-    limit: Limit = LIMIT,
-) -> Page[JobLine]:
-    """List the jobs of a queue: the dead ones first, then those that run, wait, and have ended."""
-    rows, period = JobRows(visitor.store, visitor.client.queue(queue).name), lists.period_of(since, until)
-
-    async def shown(row: Row) -> JobLine | None:
-        for job in await rows.of([row], strict=True):
-            at = time_of(max(job.created_ms, job.started_ms, job.ended_ms))
-            if not job.has_expired and group in ("", job.group) and period.has(at):
-                error = None if job.failure is None else job.failure.text
-                return JobLine(job.id, job.status, job.tries, job.group, error, at)
-        return None
-
-    spans = [span for each in ([status] if status else STATUSES) for span in rows.spans_of(each)]
-    return await lists.page(visitor, spans, lists.rows_of(visitor.store), shown, after, limit)
+    queue: str
+    id: str
+    status: Status
+    new: bool
 
 
-async def job(visitor: Visitor, *, queue: Name, id: Name) -> Job:
-    """Show a job with its data, its result or error, and what has happened to it."""
+class Delivered(msgspec.Struct, frozen=True):
+    """A message that `send` has stored. `new` is false if one with this id was sent before."""
+
+    new: bool
+
+
+async def job(visitor: Visitor, *, queue: Name, id: Name, rows: Rows = ROWS) -> Job:
+    """Show a job with its data, its result or error, and its tries, steps, waits and children."""
     found = await open_job(visitor, queue, id)
-    lines, progress, notes = await asyncio.gather(
-        found.logs(), found.last_progress(), notes_about(visitor, _subject(queue, id))
+    record = found._record
+    lines, progress, notes, drawn = await asyncio.gather(
+        found.logs(),
+        found.last_progress(),
+        notes_about(visitor, _subject(queue, id)),
+        picture.of_job(visitor, queue, record, rows),
     )
     logged = [
         Entry(line.at, "log", line.message, f"try {line.attempt}, {line.level}", is_bad=line.level == "error")
@@ -126,12 +97,18 @@ async def job(visitor: Visitor, *, queue: Name, id: Name) -> Job:
         traceback=found.traceback,
         timeline=timeline(_lifecycle(found, logged), notes),
         lines_left_out=len(lines) - len(logged),
+        owner=found.owner,
+        zone=record.cron and record.zone,
+        parent=found.parent,
+        waiting_for=list(found.waiting_for),
+        attempts=list(record.history),
+        picture=drawn,
     )
 
 
 def _lifecycle(job: AsyncJob, logged: list[Entry]) -> Iterator[Entry]:
     yield Entry(job.created_at, "status", "added")
-    if job.started_at is not None:
+    if job.started_at is not None and job.tries:  # a job that waits has given its try back
         yield Entry(job.started_at, "try", f"{job.tries} began")
     yield from logged
     if job.ended_at is not None:
@@ -158,6 +135,50 @@ def _subject(queue: str, id: str) -> Subject:
     return Subject("job", {"queue": queue, "id": id})
 
 
+# ---- for programs
+
+
+async def add(
+    visitor: Visitor,
+    *,
+    queue: Name,
+    data: Any = None,
+    id: Annotated[str, Meta(description="With an id, it is safe to add a job again.")] = "",
+    delay: Annotated[float, Meta(ge=0, description="Seconds before it may begin.")] = 0,
+    priority: int = 0,
+    group: Annotated[str, Meta(description="The jobs of a group run one at a time, in order.")] = "",
+    owner: str = "",
+    key: Annotated[str, Meta(description="What limits by key count it under; empty: its owner.")] = "",
+) -> Added:
+    """Add a job to a queue. While a job with this id is kept, nothing is added."""
+    added = await visitor.client.queue(queue).add(
+        data,
+        id=id or None,
+        delay=delay,
+        priority=priority,
+        group=group or None,
+        owner=owner or None,
+        key=key or None,
+    )
+    return Added(queue, added.id, added.status, added.new)
+
+
+async def send(
+    visitor: Visitor,
+    *,
+    queue: Name,
+    id: Name,
+    topic: Annotated[Name, Meta(description="What the job's `receive` names.")],
+    data: Any = None,
+    message_id: Annotated[str, Meta(description="With an id, it is safe to send a message again.")] = "",
+) -> Delivered:
+    """Send a message to a job. It may come before the job waits for it."""
+    return Delivered(await (await open_job(visitor, queue, id)).send(topic, data, id=message_id or None))
+
+
+# ---- for operators
+
+
 class _OnJob(Action, frozen=True):
     queue: Name
     id: Name
@@ -165,6 +186,9 @@ class _OnJob(Action, frozen=True):
     @property
     def subject(self) -> Subject:
         return _subject(self.queue, self.id)
+
+    def owned_keys(self, visitor: Visitor) -> Span:
+        return job_keys(visitor, self)[0]
 
     def _refusal(self, job: AsyncJob) -> ConflictError:
         return ConflictError(f"job {self.id!r} is {job.status} by now; nothing was done")
@@ -217,3 +241,118 @@ class CancelJob(_OnJob, frozen=True):
         job = await open_job(visitor, self.queue, self.id)
         if not await job.cancel():
             raise self._refusal(job)
+
+
+class RunJobNow(_OnJob, frozen=True):
+    """End a job's delay, its sleep or the timeout of its wait; or let a schedule add a job now."""
+
+    label: ClassVar = "Run now"
+    what: ClassVar = "let the job run now"
+
+    async def will(self, visitor: Visitor) -> str:
+        """See `Action`."""
+        job = await open_job(visitor, self.queue, self.id)
+        if job.status == "scheduled":
+            return f"The schedule “{self.id}” will add a job now. Its next time stays as it is."
+        if job.status != "waiting" or job.due_at is None or job.due_at <= datetime.now(UTC):
+            raise self._not_delayed()
+        first = min(
+            (each for each in job.waiting_for if each.until), key=lambda it: it.until or 0, default=None
+        )
+        if first is None:
+            return f"Job “{self.id}” will not wait for its time. The next free worker will take it."
+        if first.kind == "sleep":
+            return f"The sleep “{first.name}” of job “{self.id}” will end now."
+        return f"The wait “{first.name}” of job “{self.id}” will time out now, so the job gets no answer."
+
+    async def do(self, visitor: Visitor) -> None:
+        """See `Action`."""
+        job = await open_job(visitor, self.queue, self.id)
+        if job.status == "scheduled":
+            id = f"{job.id}@{datetime.now(UTC):%Y-%m-%dT%H:%M:%S.%fZ}"  # as the schedule names its jobs
+            await visitor.client.queue(self.queue).add(
+                job.data, id=id, priority=job.priority, group=job.group, owner=job.owner, key=job.key
+            )
+        elif not await job.wake():
+            raise self._not_delayed()
+
+    def _not_delayed(self) -> ConflictError:
+        return ConflictError(f"job {self.id!r} does not wait for a time; nothing was done")
+
+
+class _OnWait(_OnJob, frozen=True):
+    """Unlike `send`, this never leaves a message in the inbox, where it could answer a later question."""
+
+    wait: Annotated[Name, Meta(description="The wait's `name`, as `waiting_for` has it.")]
+    since: Annotated[
+        Annotated[datetime, Meta(tz=True)] | None,
+        Meta(description="The wait's `since` as you have seen it. If it is a new wait, nothing is done."),
+    ] = None
+
+    def _open_wait(self, job: AsyncJob) -> WaitRecord:
+        for each in job._record.waits:
+            if (each.kind, each.name) == ("message", self.wait) and self.since in (None, each.shown().since):
+                return each
+        raise ConflictError(f"job {self.id!r} no longer waits for {self.wait!r}; nothing was done")
+
+    async def _will_get(self, visitor: Visitor, what: str) -> str:
+        asked = self._open_wait(await open_job(visitor, self.queue, self.id)).shown().question
+        question = f"“{asked:.300}”" if isinstance(asked, str) else f"its wait “{self.wait}”"
+        return f"Job “{self.id}” will get {what} as the answer to {question}, and will go on."
+
+    async def _answer(self, visitor: Visitor, data: object) -> None:
+        rows, encoded = JobRows(visitor.store, self.queue), encoded_data(data)
+        while True:
+            job = await open_job(visitor, self.queue, self.id)
+            if await inbox.answer(rows, job._record, self._open_wait(job), encoded):
+                return
+
+
+class AnswerJob(_OnWait, frozen=True, kw_only=True):
+    """Answer a job's question with yes or no. Its `receive` returns true or false."""
+
+    yes: bool
+
+    @property
+    def label(self) -> str:
+        """See `Action`."""
+        return f"Answer {self._word}"
+
+    @property
+    def what(self) -> str:
+        """See `Action`."""
+        return f"answered “{self.wait}” with {self._word}"
+
+    @property
+    def _word(self) -> str:
+        return "yes" if self.yes else "no"
+
+    async def will(self, visitor: Visitor) -> str:
+        """See `Action`."""
+        return await self._will_get(visitor, self._word)
+
+    async def do(self, visitor: Visitor) -> None:
+        """See `Action`."""
+        await self._answer(visitor, self.yes)
+
+
+class ReplyToJob(_OnWait, frozen=True):
+    """Give a job that waits for a message any data."""
+
+    data: Any = None
+
+    label: ClassVar = "Send data"
+    inputs: ClassVar = (Input("data", "The data, as JSON", "json"),)
+
+    @property
+    def what(self) -> str:
+        """See `Action`."""
+        return f"answered “{self.wait}” with data"
+
+    async def will(self, visitor: Visitor) -> str:
+        """See `Action`."""
+        return await self._will_get(visitor, "your data")
+
+    async def do(self, visitor: Visitor) -> None:
+        """See `Action`."""
+        await self._answer(visitor, self.data)

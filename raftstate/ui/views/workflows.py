@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from datetime import datetime
 from typing import Annotated, Any, ClassVar, Literal
 
@@ -12,26 +12,33 @@ from msgspec import Meta
 
 from raftstate.errors import ConflictError, OutOfRangeError
 from raftstate.models import AsyncWorkflow, Checkpoint, Event, Restored, Run, Step
+from raftstate.models.base.arguments import plain_owner
 from raftstate.models.base.filters import Period
+from raftstate.models.base.index.rows import CLAIMED, OUTCOME, TIME
+from raftstate.models.base.index.rows import Entry as IndexEntry
 from raftstate.models.base.log.rows import OPEN
-from raftstate.models.base.store import Row
-from raftstate.models.base.tuples import prefix_range
+from raftstate.models.base.tuples import Element, prefix_range
 from raftstate.models.codec.diff import differences, path_text
 from raftstate.models.workflow.checkpoints import is_checkpoint_id
-from raftstate.models.workflow.expiry import WorkflowExpiry, active_at
-from raftstate.models.workflow.lists import Status, newest_of
+from raftstate.models.workflow.expiry import WorkflowExpiry, workflow_index
+from raftstate.models.workflow.lists import Status, Wanted, WorkflowSummary, newest_of, summary_of
 from raftstate.models.workflow.rows import CheckpointRows
-from raftstate.models.workflow.steps import get_step, kept_in, step_key
+from raftstate.models.workflow.runs import Outcome, claim_key
+from raftstate.models.workflow.steps import get_step, kept_in, step_key, steps_with_rows
 from raftstate.ui.logins import Visitor
 from raftstate.ui.spans import Span
-from raftstate.ui.views import lists
+from raftstate.ui.views import indexed, lists, picture
 from raftstate.ui.views.actions import Action, Input
-from raftstate.ui.views.lists import LIMIT, After, Limit, Name, Page, Prefix, Since, Until
+from raftstate.ui.views.lists import LIMIT, After, Limit, Name, Owner, Page, Prefix, Since, Until
 from raftstate.ui.views.notes import Subject, notes_about, span_about
+from raftstate.ui.views.picture import ROWS, Picture, Rows
 from raftstate.ui.views.timeline import Entry, timeline
 
 KEYS = lists.named("workflow")
 _CHOICES_MAX = 100
+_BY_TIME: list[tuple[Element, ...]] = [(TIME,)]
+_GONE_WRONG: list[tuple[Element, ...]] = [(OUTCOME, "failed"), (OUTCOME, "abandoned"), (CLAIMED,)]
+"""A claim ends without a write, so a workflow whose worker has died may still be listed as claimed."""
 
 Which = Annotated[str, Meta(description="The id or tag of a checkpoint; empty: the newest.")]
 
@@ -40,7 +47,7 @@ class WorkflowLine(msgspec.Struct, frozen=True):
     """A workflow in a list.
 
     `worker`: who has claimed it. `checkpoint`, `metadata`: of the newest checkpoint. `active_at`: the time of
-    its last checkpoint, step or event.
+    its last checkpoint, step or event. `outcome`, `error`: of its last run.
     """
 
     name: str
@@ -49,10 +56,16 @@ class WorkflowLine(msgspec.Struct, frozen=True):
     checkpoint: str | None
     metadata: Any
     active_at: datetime | None
+    owner: str | None
+    outcome: Outcome | None
+    error: str | None
 
 
 class Workflow(msgspec.Struct, frozen=True):
-    """A workflow. `checkpoints`: those in the timeline. `next`: give it as `before` for older entries."""
+    """A workflow. `checkpoints`: those in the timeline. `next`: give it as `before` for older entries.
+
+    `outcome`: that of its last run. `picture`: null if it has neither steps nor runs.
+    """
 
     name: str
     status: Status
@@ -60,6 +73,9 @@ class Workflow(msgspec.Struct, frozen=True):
     timeline: list[Entry]
     checkpoints: list[Checkpoint]
     next: datetime | None
+    owner: str | None
+    outcome: Outcome | None
+    picture: Picture | None
 
 
 class State(msgspec.Struct, frozen=True):
@@ -100,30 +116,69 @@ async def workflows(
     *,
     prefix: Prefix = "",
     status: Status | None = None,
+    outcome: Annotated[Outcome | None, Meta(description="Only those whose last run has ended so.")] = None,
+    owner: Owner = "",
+    order: Literal["name", "newest", "failed"] = "name",
     since: Since = "",
     until: Until = "",
     after: After = "",
     limit: Limit = LIMIT,
 ) -> Page[WorkflowLine]:
-    """List workflows by name."""
-    store, period = visitor.store, lists.period_of(since, until)
+    """List workflows by name, the newest first, or the failed and the running ones before the newest.
 
-    async def shown(row: Row) -> WorkflowLine | None:
-        if (name := await lists.name_in(store, row)) is None:
-            return None
-        rows, life = CheckpointRows(store, name), WorkflowExpiry(store, name)
-        worker = await AsyncWorkflow(store, name, expiry=life).owner()
-        if status not in (None, _status(worker)):
+    With `prefix`, they come by name. Otherwise, with `owner` or `outcome`, the newest come first.
+    """
+    await lists.prepare_owner(visitor, owner)
+    wanted, listed = Wanted(status, outcome, owner or None, lists.period_of(since, until)), _BY_TIME
+    if prefix or (order == "name" and not owner and not outcome):
+        listed = []
+    elif owner:
+        listed = [workflow_index(visitor.store).rows.of_owner(owner)]
+    elif status == "running":
+        listed = [(CLAIMED,)]
+    elif outcome:
+        listed = [(OUTCOME, outcome), *([(CLAIMED,)] if outcome == "abandoned" else [])]
+    elif order == "failed":
+        listed = [*_GONE_WRONG, *_BY_TIME]
+    return await _page(visitor, prefix, listed, wanted, wanted.has, after, limit)
+
+
+async def gone_wrong(visitor: Visitor, since: str, limit: int) -> Page[WorkflowLine]:
+    """List the workflows whose last run has failed or was abandoned."""
+    wanted = Wanted(period=lists.period_of(since, ""))
+
+    def fits(found: WorkflowSummary) -> bool:
+        return found.outcome in ("failed", "abandoned") and wanted.has(found)
+
+    return await _page(visitor, "", _GONE_WRONG, wanted, fits, "", limit)
+
+
+async def _page(
+    visitor: Visitor,
+    prefix: str,
+    listed: list[tuple[Element, ...]],
+    wanted: Wanted,
+    fits: Callable[[WorkflowSummary], bool],
+    after: str,
+    limit: int,
+) -> Page[WorkflowLine]:
+    store = visitor.store
+
+    async def shown(name: str, entry: IndexEntry | None) -> WorkflowLine | None:
+        rows = CheckpointRows(store, name)
+        if entry is None and wanted.status == "running" and await store.get(claim_key(rows)) is None:
+            return None  # most are idle, and this takes one read
+        it = await summary_of(store, name, entry, reads_owner=wanted.owner is not None)
+        if it is None or not fits(it):
             return None
         newest = await newest_of(rows)
-        at = await active_at(rows, None)
-        if not lists.is_in(period, at) or await life.has_expired(None):
-            return None
         id, metadata = (None, None) if newest is None else (newest.id, newest.metadata)
-        return WorkflowLine(name, _status(worker), worker, id, metadata, at)
+        return WorkflowLine(
+            name, it.status, it.worker, id, metadata, it.updated_at, it.owner, it.outcome, it.error
+        )
 
-    spans = [lists.named("workflow", prefix=prefix)]
-    return await lists.page(visitor, spans, lists.first_rows_of(store), shown, after, limit)
+    by_name, index = lists.named("workflow", prefix=prefix), workflow_index(store)
+    return await indexed.page(visitor, by_name, index, listed, wanted.period, shown, after, limit)
 
 
 async def workflow(
@@ -132,18 +187,25 @@ async def workflow(
     name: Name,
     before: Annotated[str, Meta(description="Only entries from before this time.")] = "",
     limit: Limit = LIMIT,
+    rows: Rows = ROWS,
 ) -> Workflow:
-    """Show the steps, checkpoints and events of a workflow, the newest first."""
+    """Show the picture of a workflow's runs, and its steps, checkpoints and events, the newest first."""
     opened, period = visitor.client.workflow(name), Period(None, lists.moment_in(before, "before"))
     has_events = visitor.readable(opened.events.interval) and visitor.readable(lists.named("log"))
-    worker, steps, checkpoints, events, notes, runs = await asyncio.gather(
-        opened.owner(),
-        opened.steps(),
+    stored, expiry = CheckpointRows(visitor.store, name), WorkflowExpiry(visitor.store, name)
+    worker, owner, has_expired = await asyncio.gather(
+        opened.owner(), expiry.owner.stored(None), expiry.has_expired(None)
+    )
+    with_rows, attempts, checkpoints, events, notes, runs = await asyncio.gather(
+        steps_with_rows(stored, None),
+        opened.failed_attempts(),
         opened.list(limit + 1, until=period.until),
         opened.events.list(before=OPEN, limit=limit + 1, until=period.until) if has_events else _no_events(),
         notes_about(visitor, _subject(name)),
         opened.runs(limit),
     )
+    with_rows = [] if has_expired else with_rows
+    steps = [each for each, _ in with_rows]
     if not (worker or steps or checkpoints or events or runs or before):
         raise OutOfRangeError(f"there is no workflow {name!r:.80}", field="name")
     entries = [
@@ -156,7 +218,10 @@ async def workflow(
     ids = {each.id for each in shown if each.kind == "checkpoint"}
     older = shown[-1].at if len(shown) < len(entries) else None
     return Workflow(
-        name, _status(worker), worker, shown, [each for each in checkpoints if each.id in ids], older
+        *(name, _status(worker), worker, shown, [each for each in checkpoints if each.id in ids], older),
+        owner=plain_owner(owner),
+        outcome=runs[0].outcome if runs else None,
+        picture=await picture.of_workflow(stored, with_rows, attempts, runs, rows),
     )
 
 

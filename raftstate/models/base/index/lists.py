@@ -101,15 +101,20 @@ class Index:
             return False
         return True
 
-    async def entries(
-        self, name: tuple[Element, ...], period: Period | None = None, first_page: int = _PAGE_ROWS
-    ) -> AsyncGenerator[list[Entry]]:
-        """Yield the entries of a list, in pages. `period`: of a list by time, which has the newest first."""
+    def span(self, name: tuple[Element, ...], period: Period | None) -> tuple[bytes, bytes]:
+        """Return [start, end) of a list; see `entries`."""
         start, end = self.rows.span(*name)
         if period is not None and period.until is not None:
             start = self.rows.key(*name, 1 - microseconds(period.until))
         if period is not None and period.since is not None:
             end = self.rows.key(*name, 1 - microseconds(period.since))
+        return start, end
+
+    async def entries(
+        self, name: tuple[Element, ...], period: Period | None = None, first_page: int = _PAGE_ROWS
+    ) -> AsyncGenerator[list[Entry]]:
+        """Yield the entries of a list, in pages. `period`: of a list by time, which has the newest first."""
+        start, end = self.span(name, period)
         seen: set[str] = set()
         limit = min(first_page, _PAGE_ROWS)
         while start < end:

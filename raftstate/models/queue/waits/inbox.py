@@ -45,6 +45,11 @@ def delivery(rows: JobRows, job: JobRecord, count: Row | None, topic: str, data:
     return change
 
 
+async def answer(rows: JobRows, job: JobRecord, wait: WaitRecord, data: bytes) -> bool:
+    """Give a message to one wait of a parked job. Return False, and store nothing, if the job has moved."""
+    return bool(await rows.commit(rows.change(job, job.made_ready()) + end_of(rows, job, wait, data)))
+
+
 async def send(
     rows: JobRows, known: JobRecord, topic: str, data: bytes, id: str | None, timeout: float | None
 ) -> bool:

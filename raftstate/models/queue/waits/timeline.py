@@ -16,6 +16,7 @@ from raftstate.errors import DataLossError
 from raftstate.models.base.failures import Failure
 from raftstate.models.base.filters import time_of
 from raftstate.models.base.follow import numbers_in, position_of
+from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import unpack
 from raftstate.models.codec import codec
@@ -87,6 +88,18 @@ async def timeline(
     if page.more:  # the store may cut a page short, and later tries must not overtake the rest
         limit = min(limit, sorted(found).index(places[-1]) + 1)
     return [found[place] for place in sorted(found)[:limit]]
+
+
+async def last_events(rows: JobRows, job: JobRecord, count: int) -> tuple[list[JobEvent], int]:
+    """Return a job's last `count` events with all its tries, and how many earlier events there are."""
+    span = below(rows.keys_of(job).of_run("timeline"))
+    earlier = [row.key async for row in scan(rows.store, *span, keys_only=True)][:-count]
+    after = _id(cast(_Place, unpack(earlier[-1])[-3:])) if earlier else None
+    tries = _tries(job)
+    events = await timeline(rows, job, after, count + len(tries), None)
+    return [*(tries[place] for place in sorted(tries)), *(it for it in events if it.kind != "try")], len(
+        earlier
+    )
 
 
 def _id(place: _Place) -> str:

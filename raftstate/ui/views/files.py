@@ -1,0 +1,71 @@
+"""Files."""
+
+from __future__ import annotations
+
+import codecs
+from typing import Any
+
+import msgspec
+
+from raftstate.errors import OutOfRangeError
+from raftstate.models import FileInfo
+from raftstate.models.base.store import Row
+from raftstate.models.files.files import Files, info_of
+from raftstate.ui.logins import Visitor
+from raftstate.ui.spans import Span, span_of
+from raftstate.ui.views import lists
+from raftstate.ui.views.lists import LIMIT, After, Limit, Name, Owner, Page, Prefix, Since, Until
+
+KEYS = lists.named("file")
+_SHOWN_BYTES_MAX = 64 << 10
+
+
+class File(msgspec.Struct, frozen=True):
+    """A file. `text`: its first 64 KiB; null if they are not UTF-8. /api/follow/file sends all of it."""
+
+    info: FileInfo
+    text: str | None
+    is_whole: bool
+
+
+async def files(
+    visitor: Visitor,
+    *,
+    prefix: Prefix = "",
+    owner: Owner = "",
+    since: Since = "",
+    until: Until = "",
+    after: After = "",
+    limit: Limit = LIMIT,
+) -> Page[FileInfo]:
+    """List files by name."""
+    stored, period = Files(visitor.store, None), lists.period_of(since, until)
+
+    async def shown(row: Row) -> FileInfo | None:
+        for each in (info_of(head) for head in await stored.heads.of([row]) if not head.has_expired):
+            if each.name.startswith(prefix) and owner in ("", each.owner) and period.has(each.changed_at):
+                return each
+        return None
+
+    return await lists.page(visitor, [stored.span(prefix)], lists.rows_of(visitor.store), shown, after, limit)
+
+
+async def file(visitor: Visitor, *, name: Name) -> File:
+    """Show a file's size, its owner, and its start."""
+    try:
+        head, _ = await Files(visitor.store, None).find(name)
+        async with visitor.client.file(name, "rb") as opened:
+            start = await opened.read(_SHOWN_BYTES_MAX)
+    except FileNotFoundError:
+        raise OutOfRangeError(f"there is no file {name!r:.80}", field="name") from None
+    is_whole = len(start) >= head.size
+    try:  # the start may end within a character
+        text = codecs.getincrementaldecoder("utf-8")().decode(start, final=is_whole)
+    except UnicodeDecodeError:
+        text = None
+    return File(info_of(head), text, is_whole)
+
+
+def file_keys(visitor: Visitor, arguments: Any) -> list[Span]:
+    """Return the key that changes with what `file` shows."""
+    return [span_of(Files(visitor.store, None).key(arguments.name))]

@@ -1,0 +1,58 @@
+"""Pages of workflows and threads, which have an index by time; see `models.base.index`."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from typing import TypeVar
+
+from raftstate.models.base.filters import Period
+from raftstate.models.base.index.lists import Index
+from raftstate.models.base.index.rows import CLAIMED, Entry, entry_in
+from raftstate.models.base.store import Row
+from raftstate.models.base.tuples import Element
+from raftstate.ui.logins import Visitor
+from raftstate.ui.spans import Span
+from raftstate.ui.views import lists
+from raftstate.ui.views.lists import Page
+
+T = TypeVar("T")
+
+_STALE_MS = 60_000
+"""How late a list may see what an earlier release writes to a large store."""
+
+Shown = Callable[[str, Entry | None], Awaitable[T | None]]
+"""Takes a thing's name, and its entry if the index has listed it. Returns None for what is left out."""
+
+
+async def page(
+    visitor: Visitor,
+    by_name: Span,
+    index: Index,
+    listed: Sequence[tuple[Element, ...]],
+    period: Period,
+    shown: Shown[T],
+    after: str,
+    limit: int,
+) -> Page[T]:
+    """Return a page of some lists of an index, one list after the other. Each thing appears once.
+
+    Without `listed`, or if the visitor may not read the index, it is a page of the things in `by_name`.
+    """
+    store, whole = visitor.store, index.rows.span()
+    if not (listed and visitor.readable(whole) == [whole] and await index.is_usable(_STALE_MS)):
+
+        async def named(row: Row) -> T | None:
+            name = await lists.name_in(store, row)
+            return None if name is None else await shown(name, None)
+
+        return await lists.page(visitor, [by_name], lists.first_rows_of(store), named, after, limit)
+    spans = [index.span(each, None if each == (CLAIMED,) else period) for each in listed]
+
+    async def entered(row: Row) -> T | None:
+        name = row.value.decode(errors="replace")
+        entry = entry_in(await store.get(index.rows.entry_key(name)))
+        keys = index.rows.list_keys(entry)
+        first = next((key for start, end in spans for key in keys if start <= key < end), None)
+        return await shown(name, entry) if row.key == first else None
+
+    return await lists.page(visitor, spans, lists.rows_of(store), entered, after, limit)

@@ -1,0 +1,209 @@
+"""The picture of a run: its tries, steps, waits and children on one axis of time.
+
+Jobs and workflows store these in different ways, and both become the same tracks.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from datetime import UTC, datetime, timedelta
+from typing import Annotated, Any, Literal
+
+import msgspec
+from msgspec import Meta
+from msgspec.structs import replace
+
+from raftstate.errors import DataLossError
+from raftstate.models import FailedAttempt, JobEvent, JobLink, Run, Wait
+from raftstate.models.base.filters import time_of
+from raftstate.models.base.store import Row
+from raftstate.models.queue.record import JobRecord
+from raftstate.models.queue.rows import JobRows
+from raftstate.models.queue.waits.timeline import last_events
+from raftstate.models.workflow.rows import CheckpointRows
+from raftstate.models.workflow.steps import Step, kept_in, whole_step
+from raftstate.ui.logins import Visitor
+from raftstate.ui.spans import span_of
+
+ROWS = 250
+"""A picture shows so many of a run's last calls, unless somebody asks for more."""
+ROWS_MAX = 10_000
+Rows = Annotated[int, Meta(ge=1, le=ROWS_MAX, description="How many of its last calls the picture shows.")]
+_RESULT_BYTES_MAX = 10_000
+"""A workflow's step has a page of its own for a larger result."""
+_BAD = ("failed", "dead", "lost", "abandoned")
+
+
+class Bar(msgspec.Struct, frozen=True):
+    """A stretch of time in a track: a try, an attempt of a step, a wait, or the life of a child.
+
+    `ended_at`: null while it lasts. `number`: that of a try or a failed attempt. `worker`: that of a try.
+    """
+
+    status: str
+    started_at: datetime
+    ended_at: datetime | None
+    number: int | None = None
+    worker: str | None = None
+    error: str | None = None
+    traceback: str | None = None
+
+    @property
+    def is_bad(self) -> bool:
+        """Whether it has gone wrong."""
+        return self.status in _BAD
+
+
+class Track(msgspec.Struct, frozen=True):
+    """A row of the picture. Its last bar says how it stands.
+
+    `result`: that of a step or a child, or the message that a wait has taken. `is_large`: the result is left
+    out; /api/workflow/step has it.
+    """
+
+    kind: Literal["tries", "runs", "step", "wait", "child", "cancel"]
+    name: str
+    bars: list[Bar]
+    result: Any = None
+    is_large: bool = False
+    wait: Wait | None = None
+    child: JobLink | None = None
+
+
+class Picture(msgspec.Struct, frozen=True):
+    """A run. `left_out`: how many earlier calls are not in it. `culprit`: the position of the track in which
+    the run has failed; null: it has not.
+    """
+
+    started_at: datetime
+    ended_at: datetime
+    tracks: list[Track]
+    left_out: int
+    culprit: int | None
+
+    @property
+    def seconds(self) -> float:
+        """The length of its axis."""
+        return max((self.ended_at - self.started_at).total_seconds(), 0.004)
+
+    @property
+    def more_rows(self) -> int:
+        """The argument `rows` that shows the calls that are left out."""
+        return min(ROWS_MAX, self.left_out + ROWS + sum(len(track.bars) for track in self.tracks))
+
+    def percent(self, at: datetime | None) -> str:
+        """Return a moment's place on the axis; None: its end."""
+        share = 1 if at is None else (at - self.started_at).total_seconds() / self.seconds
+        return f"{min(1, max(0, share)):.2%}"
+
+
+async def of_job(visitor: Visitor, queue: str, job: JobRecord, rows: int) -> Picture | None:
+    """Return the picture of a job; None: it has not begun."""
+    events, left_out = await last_events(JobRows(visitor.store, queue), job, rows)
+    children = await asyncio.gather(*(_of_child(visitor, each) for each in events if each.kind == "child"))
+    bars = iter(children)
+    calls = [
+        Track(
+            "step" if each.kind == "attempt" else each.kind,
+            each.name,
+            [next(bars) if each.kind == "child" else _bar(each)],
+            *(each.result, False, each.wait, each.child),
+        )
+        for each in events
+        if each.kind != "try"
+    ]
+    tries = [replace(_bar(each), worker=each.name) for each in events if each.kind == "try"]
+    error = job.failure.text if job.failure is not None and job.status in ("dead", "waiting") else None
+    return _picture(Track("tries", "", tries), calls, left_out, None if job.waits else error)
+
+
+def _bar(event: JobEvent) -> Bar:
+    # Only what still lasts reaches to the end of the axis.
+    ended_at = event.ended_at or (None if event.status in ("running", "waiting") else event.started_at)
+    return Bar(event.status, event.started_at, ended_at, event.number, None, event.error, event.traceback)
+
+
+async def _of_child(visitor: Visitor, event: JobEvent) -> Bar:
+    """Only a child's own record says when it has ended. That may have expired, or be in a closed queue."""
+    if event.child is None or event.status == "running":
+        return _bar(event)
+    rows = JobRows(visitor.store, event.child.queue)
+    try:
+        child = (
+            await rows.get(event.child.id) if visitor.readable(span_of(rows.key_of(event.child.id))) else None
+        )
+    except DataLossError:
+        child = None  # its own page says so
+    return _bar(replace(event, ended_at=time_of(child.ended_ms) if child and child.ended_ms else None))
+
+
+async def of_workflow(
+    rows: CheckpointRows,
+    steps: list[tuple[Step, Row]],
+    attempts: list[FailedAttempt],
+    runs: list[Run],
+    limit: int,
+) -> Picture | None:
+    """Return the picture of a workflow; None: it has neither steps nor runs. `runs`: the newest first."""
+    stored: list[tuple[int, FailedAttempt | tuple[Step, Row]]] = [(each.revision, each) for each in attempts]
+    stored += [(step.revision, (step, row)) for step, row in steps]
+    stored.sort(key=lambda each: each[0])
+    calls = [
+        _of_attempt(each) if isinstance(each, FailedAttempt) else await _of_step(rows, *each)
+        for _, each in stored[-limit:]
+    ]
+    bars = [
+        Bar(it.outcome or "running", it.started_at, _end_of(it), it.number, it.worker, it.error, it.traceback)
+        for it in reversed(runs)
+    ]
+    error = bars[-1].error or bars[-1].status if bars and bars[-1].is_bad else None
+    return _picture(Track("runs", "", bars), calls, len(stored) - len(calls), error)
+
+
+def _end_of(run: Run) -> datetime | None:
+    """A worker that has died could not store its end."""
+    return run.at if run.outcome else None
+
+
+def _of_attempt(it: FailedAttempt) -> Track:
+    bar = Bar("failed", it.started_at, it.ended_at, it.number, None, it.error, it.traceback or None)
+    return Track("step", it.step, [bar])
+
+
+async def _of_step(rows: CheckpointRows, step: Step, row: Row) -> Track:
+    began = step.done_at - timedelta(seconds=step.seconds or 0)
+    bar, result, is_large = Bar("done", began, step.done_at), None, step.size > _RESULT_BYTES_MAX
+    try:
+        if not is_large and (record := await whole_step(rows, row, None)) is not None:
+            result = kept_in(record).value
+    except DataLossError as error:
+        bar = replace(bar, status="failed", error=f"this can't be read: {error}")
+    if step.error is not None:
+        bar, result = replace(bar, status="failed", error=f"{step.error}: {result or ''}"), None
+    return Track("step", step.name, [bar], result, is_large)
+
+
+def _picture(tries: Track, calls: Iterable[Track], left_out: int, error: str | None) -> Picture | None:
+    """Return a picture in which the attempts of a step share a track. `error`: why the run has failed."""
+    named: dict[tuple[str, str], Track] = {}
+    for call in calls:
+        earlier = named.get((call.kind, call.name))
+        named[call.kind, call.name] = call if earlier is None else _continued(earlier, call)
+    tracks = [*([tries] if tries.bars else []), *named.values()]
+    bars = [bar for track in tracks for bar in track.bars]
+    if not bars:
+        return None
+    now = datetime.now(UTC)
+    ended_at = max(bar.ended_at or max(now, bar.started_at) for bar in bars)
+    # The last track with the run's error is the most exact one. The first track stands for the whole run.
+    same = [at for at, it in enumerate(tracks) if it.bars[-1].is_bad and it.bars[-1].error == error]
+    culprit = None if error is None else same[-1] if same else 0
+    return Picture(min(bar.started_at for bar in bars), ended_at, tracks, left_out, culprit)
+
+
+def _continued(earlier: Track, call: Track) -> Track:
+    """The time of a finished step includes its failed attempts, so its bar would hide theirs."""
+    [bar], last = call.bars, earlier.bars[-1]
+    began = max(bar.started_at, last.ended_at or last.started_at)
+    return replace(call, bars=[*earlier.bars, replace(bar, started_at=min(began, bar.ended_at or began))])

@@ -1,0 +1,235 @@
+"""Queues: their figures, the lists of their jobs, and what changes a whole queue."""
+
+from __future__ import annotations
+
+import asyncio
+from datetime import datetime
+from typing import Annotated, ClassVar, cast
+
+import msgspec
+from msgspec import Meta
+
+from raftstate.errors import ConflictError
+from raftstate.models import QueueLimits, QueueStats, Wait
+from raftstate.models.base.filters import time_of
+from raftstate.models.base.store import Row
+from raftstate.models.base.tuples import unpack
+from raftstate.models.queue.record import JobRecord, Status, lists_of, owner_hashes
+from raftstate.models.queue.rows import JobRows
+from raftstate.models.queue.waits.record import NEVER_MS, WaitingFor
+from raftstate.ui.logins import Visitor
+from raftstate.ui.spans import Span
+from raftstate.ui.views import lists
+from raftstate.ui.views.actions import Action
+from raftstate.ui.views.lists import LIMIT, After, Limit, Name, Owner, Page, Since, Until
+from raftstate.ui.views.notes import Subject
+
+KEYS = lists.named("queue")
+STATUSES: tuple[Status, ...] = ("dead", "running", "waiting", "scheduled", "done", "cancelled")
+"""In the order of lists: those that need somebody come first."""
+_QUEUES_MAX = 500
+"""A list of jobs looks into so many queues."""
+
+
+class Queue(msgspec.Struct, frozen=True):
+    """A queue with its figures. `limits` also says whether it is paused."""
+
+    name: str
+    stats: QueueStats
+    limits: QueueLimits
+
+
+class JobLine(msgspec.Struct, frozen=True):
+    """A job in a list.
+
+    `active_at`: when it was added, began or ended, whichever was last. `due_at`: when its delay ends, or when
+    a schedule adds its next job. `zone`: that of `cron`. `wait`: what its function waits for; of several
+    waits, one with a question.
+    """
+
+    id: str
+    status: Status
+    tries: int
+    group: str | None
+    error: str | None
+    active_at: datetime
+    queue: str
+    owner: str | None
+    due_at: datetime | None
+    cron: str | None
+    zone: str | None
+    wait: Wait | None
+
+
+class Jobs(Page[JobLine], frozen=True):
+    """A page of jobs. `queue`: null if they are of all queues."""
+
+    queue: Queue | None
+
+
+async def queues(visitor: Visitor, *, after: After = "", limit: Limit = LIMIT) -> Page[Queue]:
+    """List the queues with their figures."""
+
+    async def shown(row: Row) -> Queue:
+        return await _queue(visitor, _queue_of(row))
+
+    return await lists.page(visitor, [KEYS], lists.first_rows_of(visitor.store), shown, after, limit)
+
+
+async def _queue(visitor: Visitor, name: str) -> Queue:
+    queue = visitor.client.queue(name)  # this refuses what is no name
+    return Queue(queue.name, *await asyncio.gather(queue.stats(), queue.limits()))
+
+
+def _queue_of(row: Row) -> str:
+    return cast(str, unpack(row.key)[1])
+
+
+async def jobs(
+    visitor: Visitor,
+    *,
+    queue: Annotated[str, Meta(description="Empty: all queues, one after the other.")] = "",
+    status: Status | None = None,
+    group: str = "",
+    owner: Owner = "",
+    waiting_for: WaitingFor | None = None,
+    since: Since = "",
+    until: Until = "",
+    after: After = "",
+    limit: Limit = LIMIT,
+) -> Jobs:
+    """List jobs: the dead ones first, then those that run, wait, and have ended.
+
+    With `owner` or `waiting_for`, the oldest of each queue come first.
+    """
+    period = lists.period_of(since, until)
+
+    async def shown(row: Row) -> JobLine | None:
+        name = _queue_of(row)
+        for job in await JobRows(visitor.store, name).of([row], strict=True):
+            line = _line(name, job)
+            fits = status in (None, job.status) and group in ("", job.group) and owner in ("", job.owner)
+            waits_so = waiting_for is None or ("parked", waiting_for, job.created_ms) in lists_of(job)
+            if fits and waits_so and not job.has_expired and period.has(line.active_at):
+                return line
+        return None
+
+    async def listed() -> Page[JobLine]:
+        spans = await _spans(visitor, queue, status, owner, waiting_for)
+        return await lists.page(visitor, spans, lists.rows_of(visitor.store), shown, after, limit)
+
+    if not queue:
+        return Jobs(*msgspec.structs.astuple(await listed()), None)
+    found, figures = await asyncio.gather(listed(), _queue(visitor, queue))
+    return Jobs(*msgspec.structs.astuple(found), figures)
+
+
+async def _spans(
+    visitor: Visitor, queue: str, status: Status | None, owner: str, waiting_for: WaitingFor | None
+) -> list[Span]:
+    """Return the lists in which the wanted jobs stand."""
+
+    async def name_in(row: Row) -> str:
+        return visitor.client.queue(_queue_of(row)).name
+
+    names = [visitor.client.queue(queue).name] if queue else []
+    if not queue:
+        source = lists.first_rows_of(visitor.store)
+        names = (await lists.page(visitor, [KEYS], source, name_in, "", _QUEUES_MAX)).items
+    rows = [JobRows(visitor.store, name) for name in names]
+    if owner:
+        await lists.prepare_owner(visitor, owner)
+        hashes = await owner_hashes(visitor.store, owner, None)
+        return [each.span("owner", hashed) for each in rows for hashed in hashes]
+    if waiting_for:
+        return [each.span("parked", waiting_for) for each in rows]
+    return [span for it in ([status] if status else STATUSES) for each in rows for span in each.spans_of(it)]
+
+
+async def newest_dead(visitor: Visitor, queue: str) -> JobLine | None:
+    """Return the job of a queue that has died last."""
+    rows = JobRows(visitor.store, queue)
+    first = await visitor.store.range(*rows.kept("dead"), limit=1, skip_count=True)
+    return next((_line(queue, job) for job in await rows.of(first.kvs)), None)
+
+
+def _line(queue: str, job: JobRecord) -> JobLine:
+    wait = max(job.waits, key=lambda each: bool(each.question), default=None)
+    is_due = 0 < job.due_ms < NEVER_MS and job.status in ("waiting", "scheduled")
+    return JobLine(
+        *(job.id, job.status, job.tries, job.group),
+        error=None if job.failure is None else job.failure.text,
+        active_at=time_of(max(job.created_ms, job.started_ms, job.ended_ms)),
+        queue=queue,
+        owner=job.owner,
+        due_at=time_of(job.due_ms) if is_due else None,
+        cron=job.cron,
+        zone=job.cron and job.zone,
+        wait=wait and wait.shown(),
+    )
+
+
+class _OnQueue(Action, frozen=True):
+    queue: Name
+
+    @property
+    def subject(self) -> Subject:
+        return Subject("jobs", {"queue": self.queue})
+
+
+class RetryDeadJobs(_OnQueue, frozen=True):
+    """Let all dead jobs of a queue run again."""
+
+    label: ClassVar = "Retry all"
+    what: ClassVar = "retried all dead jobs"
+
+    async def will(self, visitor: Visitor) -> str:
+        """See `Action`. It names no number, or nobody could confirm it while jobs keep dying."""
+        dead = JobRows(visitor.store, visitor.client.queue(self.queue).name).kept("dead")
+        if not (await visitor.client.range(*dead, limit=1, keys_only=True, skip_count=True)).kvs:
+            raise ConflictError(f"queue {self.queue!r} has no dead jobs; nothing was done")
+        return (
+            f"All dead jobs of “{self.queue}” will go back into the queue, each with all its tries. Steps"
+            " that they have finished will not run again."
+        )
+
+    async def do(self, visitor: Visitor) -> None:
+        """See `Action`."""
+        await visitor.client.queue(self.queue).retry_all()
+
+
+class PauseQueue(_OnQueue, frozen=True):
+    """Let no job of a queue begin."""
+
+    label: ClassVar = "Pause"
+    what: ClassVar = "paused the queue"
+
+    async def will(self, visitor: Visitor) -> str:
+        """See `Action`."""
+        if (await visitor.client.queue(self.queue).limits()).paused:
+            raise ConflictError(f"queue {self.queue!r} is paused already; nothing was done")
+        return (
+            f"No job of “{self.queue}” will begin until somebody resumes the queue. Jobs that run will go on,"
+            " and programs can still add jobs."
+        )
+
+    async def do(self, visitor: Visitor) -> None:
+        """See `Action`."""
+        await visitor.client.queue(self.queue).pause()
+
+
+class ResumeQueue(_OnQueue, frozen=True):
+    """Let the jobs of a paused queue begin again."""
+
+    label: ClassVar = "Resume"
+    what: ClassVar = "resumed the queue"
+
+    async def will(self, visitor: Visitor) -> str:
+        """See `Action`."""
+        if not (await visitor.client.queue(self.queue).limits()).paused:
+            raise ConflictError(f"queue {self.queue!r} is not paused; nothing was done")
+        return f"Workers will begin the jobs of “{self.queue}” again."
+
+    async def do(self, visitor: Visitor) -> None:
+        """See `Action`."""
+        await visitor.client.queue(self.queue).resume()
