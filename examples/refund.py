@@ -47,6 +47,8 @@ def see_through(cluster: LocalCluster, store: raftstate.Client, job: Job, *, app
             try:
                 job.refresh()
                 while job.status in ("waiting", "running") and not job.waiting_for:
+                    if worker.poll() is not None:
+                        sys.exit("the worker has ended by itself")
                     time.sleep(0.02)
                     job.refresh()
             finally:

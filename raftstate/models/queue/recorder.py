@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable
 from functools import partial
 
 from msgspec.structs import replace
@@ -62,8 +63,11 @@ class Recorder:
 
         `may_wait`: claims will follow in a moment, and their commit can take this end along.
         """
+        await self._or_dead(job, self._record(job, after, data, may_wait), data)
+
+    async def _or_dead(self, job: JobRecord, recording: Awaitable[None], data: bytes) -> None:
         try:
-            await self._record(job, after, data, may_wait)
+            await recording
         except InvalidArgumentError as error:  # too large for the store
             dead = outcomes.after(
                 self._rules, job, Failure(f"its end can't be stored: {error}", is_final=True)

@@ -38,8 +38,8 @@ async def park(queue: AsyncQueue, count: int) -> None:
     jobs = [await queue.add(is_timed) for is_timed in (True, False)]
     await JobDriver().run_async({queue: approve}, skip=0)
     parked = [await queue._rows.get(job.id) for job in jobs]
-    for first in range(2, count, 200):
-        numbers = range(first, min(count, first + 200))
+    for first in range(2, count, 150):
+        numbers = range(first, min(count, first + 150))
         changes = [queue._rows.change(None, replace(parked[n % 2], id=str(n))) for n in numbers]
         assert await queue._rows.commit(sum(changes, Change()))
 
