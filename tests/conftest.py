@@ -32,6 +32,9 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--one-in", type=int, default=1, metavar="N", help="run one test in N, chosen by --draw")
     parser.addoption("--draw", default="", metavar="TEXT", help="another TEXT chooses other tests")
     parser.addoption("--with-keys", action="store_true", help="give all clients a master key")
+    parser.addoption(
+        "--on-postgres", action="store_true", help="give tests/integrations stores in PostgreSQL"
+    )
 
 
 def pytest_configure(config: pytest.Config) -> None:

@@ -1,7 +1,7 @@
 """Runs the tests of agent and web frameworks on raftstate: `python -m tests.integrations [NAME...]`.
 
 Each framework gets its own virtual environment in out/integrations. The tests run on three nodes whose leader
-is killed repeatedly.
+is killed repeatedly. With `--postgres`, they run on a PostgreSQL that ends all connections instead.
 """
 
 from __future__ import annotations
@@ -12,10 +12,13 @@ import sys
 import tarfile
 import tempfile
 import venv
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
 from raftstate.supervisor import LocalCluster
+from tests.support.postgres_server import PostgresServer
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 FOLDER = ROOT / "out" / "integrations"
@@ -78,6 +81,35 @@ KILL_EVERY = 5
 TEST_PACKAGES = ("hypothesis", "pytest", "pytest-asyncio", "pytest-timeout")
 
 
+Store = Callable[[], AbstractContextManager[tuple[str, Callable[[], str]]]]
+"""Starts a store. Yields its URL, and a function that causes a fault and describes it."""
+
+
+@contextmanager
+def three_nodes() -> Iterator[tuple[str, Callable[[], str]]]:
+    """A `Store`. A fault restarts the node that was killed before, and kills the leader."""
+    killed = ""
+
+    def kill() -> str:
+        nonlocal killed
+        if killed:
+            cluster.restart(killed)
+        killed = cluster.wait_for_leader()
+        cluster.kill(killed)
+        return f"killed the leader, {killed}"
+
+    with tempfile.TemporaryDirectory() as data, LocalCluster(Path(data), nodes=3, port=0) as cluster:
+        cluster.wait_for_leader()
+        yield cluster.url, kill
+
+
+@contextmanager
+def postgres() -> Iterator[tuple[str, Callable[[], str]]]:
+    """A `Store`. A fault ends all its connections."""
+    with PostgresServer() as server:
+        yield server.new_url(), lambda: f"ended {server.end_connections()} connections"
+
+
 def install(name: str, *packages: str) -> Path:
     """Install a framework into its environment, and return the path of that environment's Python."""
     folder = FOLDER / name
@@ -106,10 +138,10 @@ def fetch(python: Path, package: str) -> Path:
     return folder
 
 
-def run(name: str, framework: Framework) -> bool:
+def run(name: str, framework: Framework, store: Store) -> bool:
     """Return whether all tests of a framework pass."""
     print(f"== {name}", flush=True)
-    python = install(name, *framework.packages)
+    python = install(name, *framework.packages, *(["psycopg[binary]"] if store is postgres else []))
     tests = map(str, sorted(ROOT.glob(framework.tests)))
     shared = (
         "tests/integrations/test_roles.py",
@@ -122,32 +154,28 @@ def run(name: str, framework: Framework) -> bool:
     # "integrations" also matches each program in the docs that imports one: its test's id ends so.
     chosen = "integrations or _agent or frameworks or objects"
     ours = (*tests, *shared, "-k", chosen)
-    passes = run_tests(python, ROOT, *ours)
+    passes = run_tests(store, python, ROOT, *ours)
     if framework.source:
         folder = fetch(python, framework.source)
         plugin = ("-p", framework.plugin) if framework.plugin else ()
-        passes = run_tests(python, folder, *plugin, *framework.suite) and passes
+        passes = run_tests(store, python, folder, *plugin, *framework.suite) and passes
     elif framework.suite:
         # Without raftstate's pytest settings, which disable the plugins that these suites need.
         options = ("-c", os.devnull, "--rootdir", ".")
-        passes = run_tests(python, SUITES, *options, *framework.suite) and passes
+        passes = run_tests(store, python, SUITES, *options, *framework.suite) and passes
     return passes
 
 
-def run_tests(python: Path, folder: Path, *arguments: str) -> bool:
-    """Run pytest on three nodes, and return whether all tests passed.
+def run_tests(store: Store, python: Path, folder: Path, *arguments: str) -> bool:
+    """Run pytest on a store, and return whether all tests passed.
 
-    After the first test, and then after every `KILL_EVERY` tests, restart the node that was killed before,
-    and kill the leader. Meanwhile the next test is running.
+    After the first test, and then after every `KILL_EVERY` tests, cause a fault. Meanwhile the next test is
+    running.
     """
     command = [python, "-m", "pytest", "-v", "-rs", "-p", "no:cacheprovider", *arguments]
-    with tempfile.TemporaryDirectory() as data, LocalCluster(Path(data), nodes=3, port=0) as cluster:
-        cluster.wait_for_leader()
-        environment = os.environ | {
-            "RAFTSTATE_TEST_URL": cluster.url,
-            "PYTHONPATH": str(SUITES),
-        }
-        passed, killed = 0, ""
+    with store() as (url, cause_fault):
+        environment = os.environ | {"RAFTSTATE_TEST_URL": url, "PYTHONPATH": str(SUITES)}
+        passed = 0
         with subprocess.Popen(
             command, cwd=folder, env=environment, stdout=subprocess.PIPE, text=True
         ) as tests:
@@ -157,13 +185,9 @@ def run_tests(python: Path, folder: Path, *arguments: str) -> bool:
                 if " PASSED" not in line:
                     continue
                 if passed % KILL_EVERY == 0:
-                    if killed:
-                        cluster.restart(killed)
-                    killed = cluster.wait_for_leader()
-                    cluster.kill(killed)
-                    print(f"killed the leader, {killed}", flush=True)
+                    print(cause_fault(), flush=True)
                 passed += 1
-    return tests.returncode == 0 and bool(killed)
+    return tests.returncode == 0 and passed > 0
 
 
 def _pip(python: Path, *arguments: str) -> None:
@@ -172,7 +196,8 @@ def _pip(python: Path, *arguments: str) -> None:
 
 def main() -> int:
     """Run the frameworks that the command line names, or all. Return the exit code."""
-    names = sys.argv[1:] or list(FRAMEWORKS)
+    store = postgres if "--postgres" in sys.argv else three_nodes
+    names = [each for each in sys.argv[1:] if each != "--postgres"] or list(FRAMEWORKS)
     unknown = set(names) - set(FRAMEWORKS)
     if unknown:
         print(
@@ -181,7 +206,7 @@ def main() -> int:
         )
         return 2
     FOLDER.mkdir(parents=True, exist_ok=True)
-    failed = [name for name in names if not run(name, FRAMEWORKS[name])]
+    failed = [name for name in names if not run(name, FRAMEWORKS[name], store)]
     print(
         f"{len(names) - len(failed)} of {len(names)} frameworks passed"
         + "".join(f"; {name} failed" for name in failed)

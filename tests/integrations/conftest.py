@@ -1,4 +1,6 @@
-"""Fixtures with an empty store. It is embedded, or the cluster that `python -m tests.integrations` starts."""
+"""Fixtures with an empty store. It is embedded; in PostgreSQL, with `--on-postgres`; or the one that
+`python -m tests.integrations` starts.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,9 @@ from raftstate.integrations._shared import retry
 
 
 @pytest.fixture
-def url(tmp_path: Path) -> str:
+def url(request: pytest.FixtureRequest, tmp_path: Path) -> str:
+    if request.config.getoption("on_postgres"):
+        return request.getfixturevalue("postgres").new_url()
     return os.environ.get("RAFTSTATE_TEST_URL") or f"embedded:{tmp_path / 'store'}"
 
 

@@ -1,4 +1,4 @@
-"""The stores on which random programs run: an embedded one, and in `make test-slow` three nodes and etcd."""
+"""The stores on which random programs run: an embedded one, and in `make test-slow` the other engines."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import pytest
 
 from raftstate.supervisor import LocalCluster
 from tests.support.etcd_server import EtcdServer, needs_etcd
+from tests.support.postgres_server import ON_POSTGRES
 
 _LONG = pytest.mark.slow, pytest.mark.processes
 
@@ -18,6 +19,7 @@ with_seeds = pytest.mark.parametrize(
         pytest.param("embedded", range(1, 7), marks=pytest.mark.slow),
         pytest.param("three nodes", range(7, 10), marks=_LONG),
         pytest.param("etcd", range(10, 13), marks=[*_LONG, needs_etcd]),
+        pytest.param("postgres", range(13, 14), marks=ON_POSTGRES),
     ],
     indirect=["url"],
     ids=str,
@@ -29,6 +31,8 @@ def url(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
     folder = tmp_path_factory.mktemp("store")
     if request.param == "embedded":
         yield f"embedded:{folder}"
+    elif request.param == "postgres":
+        yield request.getfixturevalue("postgres").new_url()
     else:
         with EtcdServer(folder) if request.param == "etcd" else LocalCluster(folder, port=0) as server:
             yield server.url

@@ -39,6 +39,8 @@ MISSING = (
     else ""
 )
 needs_postgres = pytest.mark.skipif(bool(MISSING), reason=MISSING)
+ON_POSTGRES = [pytest.mark.slow, pytest.mark.postgres, needs_postgres]
+"""The marks of a test that `make test-postgres` runs, and `make test` does not."""
 needs_pgbouncer = pytest.mark.skipif(
     _PGBOUNCER is None, reason="there is no pgbouncer; on Debian: apt-get install pgbouncer"
 )
@@ -118,6 +120,14 @@ class PostgresServer:
         self.sql(f"alter system set {name} = '{value}'", admin=True)
         self.sql("select pg_reload_conf()", admin=True)
         until(lambda: self.sql(f"show {name}", admin=True) == [(value,)], f"{name} is {value}")
+
+    def end_connections(self) -> int:
+        """End all connections of raftstate's clients. Return their number."""
+        return len(
+            self.sql(
+                "select pg_terminate_backend(pid) from pg_stat_activity where application_name = 'raftstate'"
+            )
+        )
 
     def run(self, program: str, *arguments: str) -> None:
         """Run one of PostgreSQL's programs."""

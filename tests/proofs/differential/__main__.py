@@ -1,6 +1,7 @@
 """Runs a random program on our node and on a real etcd, and compares every answer.
 
     python -m tests.proofs.differential [--operations N] [--seed N] [--batch N] [--json FILE|-] [--plant NAME]
+        [--postgres]
 
 Exit codes: 0: all answers were equivalent; 1: there was a difference, which is reported with its seed and a
 shortened program, or a store did not start; 2: wrong usage, or etcd is not installed.
@@ -27,6 +28,7 @@ from tests.proofs.differential.plants import PLANTS
 from tests.proofs.differential.report import shown, shown_difference, shown_program
 from tests.proofs.differential.runner import SHRINKING_S, Arena, Outcome, run, shrink
 from tests.support.etcd_server import EtcdFailedError, EtcdMissingError
+from tests.support.postgres_server import MISSING
 
 SHOWN_OPERATIONS = 20
 BATCH_MAX = 100
@@ -40,7 +42,7 @@ def main(arguments: list[str] | None = None) -> int:
     told = Console(stderr=options.json == "-", soft_wrap=True, highlight=False, markup=False)
     told.print(f"seed {options.seed}, {options.operations:,} operations, batches of {options.batch}")
     try:
-        with Arena(options.plant, options.batch) as arena:
+        with Arena(options.plant, options.batch, postgres=options.postgres) as arena:
             outcome = _run(arena, options.seed, options.operations)
             report: dict[str, object] = {
                 "seed": options.seed,
@@ -88,7 +90,10 @@ def _parse(arguments: list[str] | None) -> argparse.Namespace:
         "--json", metavar="FILE|-", help="write the result as JSON; -: to stdout, and nothing else there"
     )
     parser.add_argument("--plant", choices=PLANTS, help="add this fault to our node; the run must find it")
+    parser.add_argument("--postgres", action="store_true", help="judge a store in PostgreSQL, not our node")
     options = parser.parse_args(arguments)
+    if options.postgres and MISSING:
+        parser.error(MISSING)
     if options.operations < 1:
         parser.error(f"--operations is {options.operations}; at least 1 is needed")
     if not 1 <= options.batch <= BATCH_MAX:

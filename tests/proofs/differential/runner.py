@@ -41,6 +41,7 @@ from tests.proofs.differential.operations import (
 from tests.proofs.differential.ours import OurNode
 from tests.proofs.differential.pipelined import OurPipelinedNode
 from tests.proofs.differential.plants import PLANTS
+from tests.proofs.differential.postgres import served_postgres
 from tests.proofs.differential.store import OpenWatch, Ours
 from tests.support.etcd_server import EtcdServer
 
@@ -194,11 +195,13 @@ class Arena:
     replaced.
 
     `plant`: the name of a fault to add to our node. `batch`: above 1, our node gets so many writes at a time,
-    over a pipeline. The data is kept in memory if possible, as this is no test of durability.
+    over a pipeline. `postgres`: a store in PostgreSQL takes our node's place. The data is kept in memory if
+    possible, as this is no test of durability.
     """
 
-    def __init__(self, plant: str | None = None, batch: int = 1) -> None:
+    def __init__(self, plant: str | None = None, batch: int = 1, *, postgres: bool = False) -> None:
         self.plant = plant
+        self._postgres = postgres
         self._batch = batch
         self.etcd_version = ""
         self._running: ExitStack | None = None
@@ -243,12 +246,17 @@ class Arena:
             (folder / "etcd").mkdir()
             server = starting.enter_context(EtcdServer(folder / "etcd"))
             self.etcd_version = server.version
-            cluster = starting.enter_context(
-                LocalCluster(folder / "ours", nodes=1, port=0, command=("env", *_SETTINGS, *SERVE_COMMAND))
-            )
-            cluster.wait_for_leader()
+            if self._postgres:
+                address = starting.enter_context(served_postgres())
+            else:
+                command = ("env", *_SETTINGS, *SERVE_COMMAND)
+                cluster = starting.enter_context(
+                    LocalCluster(folder / "ours", nodes=1, port=0, command=command)
+                )
+                cluster.wait_for_leader()
+                address = cluster.endpoints[0]
             etcd = Etcd(server.addresses[0])
-            ours = (OurNode if self._batch == 1 else OurPipelinedNode)(cluster.endpoints[0])
+            ours = (OurNode if self._batch == 1 else OurPipelinedNode)(address)
             starting.callback(etcd.close)
             starting.callback(ours.close)
             self._running = starting.pop_all()

@@ -17,6 +17,7 @@ from raftstate.models import Conversation, Workflow
 from raftstate.supervisor import LocalCluster
 from tests.models.older import Clock
 from tests.support.etcd_server import EtcdServer, needs_etcd
+from tests.support.postgres_server import ON_POSTGRES
 
 NAMES = ["a", "b" * 300, "\0" * 100]
 OWNER = "\0" * 100
@@ -24,11 +25,18 @@ SLOW = [pytest.mark.slow, pytest.mark.processes]
 
 
 @pytest.fixture(
-    params=["embedded", pytest.param("cluster", marks=SLOW), pytest.param("etcd", marks=[*SLOW, needs_etcd])]
+    params=[
+        "embedded",
+        pytest.param("cluster", marks=SLOW),
+        pytest.param("etcd", marks=[*SLOW, needs_etcd]),
+        pytest.param("postgres", marks=ON_POSTGRES),
+    ]
 )
 def url(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
     if request.param == "embedded":
         yield f"embedded:{tmp_path / 'store'}"
+    elif request.param == "postgres":
+        yield request.getfixturevalue("postgres").new_url()
     elif request.param == "etcd":
         with EtcdServer(tmp_path) as etcd:
             yield etcd.url

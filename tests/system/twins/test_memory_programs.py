@@ -22,6 +22,7 @@ from raftstate.models.memory import index, writes
 from tests.models.memory import memories
 from tests.models.memory.memories import Clock
 from tests.support.etcd_server import needs_etcd
+from tests.support.postgres_server import ON_POSTGRES
 from tests.system.twins import test_queue_programs
 
 clock = memories.clock
@@ -221,6 +222,7 @@ LONG = pytest.mark.slow, pytest.mark.processes
         pytest.param("embedded", range(1, 7), marks=pytest.mark.slow),
         pytest.param("three nodes", range(7, 10), marks=LONG),
         pytest.param("etcd", range(10, 13), marks=[*LONG, needs_etcd]),
+        pytest.param("postgres", range(13, 14), marks=ON_POSTGRES),
     ],
     indirect=["url"],
     ids=str,

@@ -20,6 +20,7 @@ from raftstate.models.base import records
 from raftstate.models.web_session.rows import SessionRows
 from raftstate.supervisor import LocalCluster
 from tests.support.etcd_server import EtcdServer, needs_etcd
+from tests.support.postgres_server import ON_POSTGRES
 
 KEEP_S, WAIT_S = 1_000, 600
 """A session survives one wait without use, but not two."""
@@ -136,11 +137,14 @@ class Program:
         "embedded",
         pytest.param("three nodes", marks=[pytest.mark.slow, pytest.mark.processes]),
         pytest.param("etcd", marks=[pytest.mark.slow, pytest.mark.processes, needs_etcd]),
+        pytest.param("postgres", marks=ON_POSTGRES),
     ]
 )
 def url(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
     if request.param == "embedded":
         yield f"embedded:{tmp_path}"
+    elif request.param == "postgres":
+        yield request.getfixturevalue("postgres").new_url()
     elif request.param == "etcd":
         with EtcdServer(tmp_path) as etcd:
             yield etcd.url
