@@ -11,7 +11,7 @@ FIND_PYTHON := for p in python3.14 python3.13 python3.12 python3.11 python3; do 
 	if $$p -c 'import sys, venv, ensurepip; sys.exit(sys.version_info < (3, 11))' >/dev/null 2>&1; then echo $$p; break; fi; done
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo docker test test-slow test-keys test-all prove chaos coverage verify fix proto docs site bench record-sim record-chaos test-peers test-ui test-integrations mutants cases release clean
+.PHONY: help setup demo docker test test-slow test-keys test-all prove chaos coverage verify fix proto docs site bench record-sim record-chaos test-peers test-ui test-postgres test-integrations mutants cases release clean
 
 help:  ## List the targets.
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 18
@@ -104,7 +104,11 @@ test-peers: $(VENV)/.peers  ## Play the schedules on pysyncobj that are played o
 test-ui: $(VENV)/.dev  ## Run all tests of `raftstate ui`; those in a browser need Debian's chromium and chromium-driver.
 	@$(PY) -m pytest -q -m 'not prove' tests/ui
 
-# ARGS=openai-agents runs that one alone.
+test-postgres: $(VENV)/.all  ## Run the tests on PostgreSQL, and compare it with etcd; needs Debian's postgresql and pgbouncer.
+	@$(PYTEST) -m 'postgres and not prove' $(ARGS)
+	@$(PY) -m tests.proofs.differential --postgres --operations 1000 --batch 16 --seed 1
+
+# ARGS=openai-agents runs that one alone. ARGS=--postgres runs them on PostgreSQL.
 test-integrations: $(VENV)/.dev  ## Run the suites of agent frameworks and Django on three nodes, each in an environment of its own.
 	@$(PY) -m tests.integrations $(ARGS)
 

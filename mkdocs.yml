@@ -73,6 +73,7 @@ nav:
       - operations/monitoring.md
       - operations/tracing.md
       - operations/backup.md
+      - operations/postgres.md
       - operations/security.md
       - operations/encryption.md
       - operations/ui.md

@@ -12,6 +12,7 @@
     python -m bench memory --memories 100000 --alone
     python -m bench keys
     python -m bench folder
+    python -m bench postgres --parts put,jobs
     python -m bench lag --runs 3 --peers etcd-batched,etcd,release
     python -m bench failover --times 25 --peers etcd
     python -m bench growth
@@ -43,6 +44,7 @@ from bench import (
     lag,
     memory,
     pages,
+    postgres,
     recovery,
     sessions,
     suite,
@@ -61,6 +63,7 @@ ALONE = {
     "memory": memory,
     "keys": keys,
     "folder": folder,
+    "postgres": postgres,
     "lag": lag,
     "failover": failover,
     "growth": growth,

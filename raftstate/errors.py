@@ -18,7 +18,7 @@
     │   ├── PermissionDeniedError       the user lacks a right; the message names it
     │   ├── WrongClusterError           the node belongs to another cluster
     │   ├── FailedPreconditionError     the cluster, or a directory, is not in a state to do this
-    │   ├── UnimplementedError          the cluster, or an etcd in its place, does not know this command
+    │   ├── UnimplementedError          the cluster, or an engine in its place, does not know this command
     │   ├── DataLossError               damaged bytes were found (and not served)
     │   ├── DeadlineError               a read, or a request that was never sent, timed out
     │   └── ClosedError                 the client, or the node, was closed
@@ -107,7 +107,9 @@ class JobCancelledError(RaftstateError):
 
 
 class WrongClusterError(RaftstateError):
-    """The node belongs to another cluster than the client or the data directory."""
+    """The node belongs to another cluster than the client or the data directory. Or a PostgreSQL has lost
+    commits that the client has seen.
+    """
 
 
 class UnauthenticatedError(RaftstateError):
@@ -123,7 +125,7 @@ class FailedPreconditionError(RaftstateError):
 
 
 class UnimplementedError(RaftstateError):
-    """The cluster's machine version does not support this command yet, or the store is an etcd."""
+    """The cluster's machine version does not support this command yet, or the engine lacks it."""
 
 
 class DataLossError(RaftstateError):

@@ -2,7 +2,8 @@
 
     RAFTSTATE = {"URL": "10.0.0.1:7001,10.0.0.2:7001", "TIMEOUT": 5, "TLS": "certs/app", "TOKEN": "..."}
 
-The keys are the arguments of `raftstate.connect`. Each may be missing, and so may the setting.
+The keys are the arguments of `raftstate.connect`. Each may be missing, and so may the setting. In place of
+`URL`, `"DATABASE": "default"` puts the store into one of `DATABASES`, which must be a PostgreSQL.
 """
 
 from __future__ import annotations
@@ -11,14 +12,25 @@ import os
 import threading
 from collections.abc import Mapping
 from typing import Any
+from urllib.parse import quote, urlencode
 
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
+from django.db import connections
 
 import raftstate
 from raftstate.errors import ConfigError, InvalidArgumentError
 
-_KEYS = ("URL", "TIMEOUT", "CLUSTER", "TLS", "TOKEN", "KEYS")
+_KEYS = ("URL", "TIMEOUT", "CLUSTER", "TLS", "TOKEN", "KEYS", "DATABASE")
+_NOT_FOR_LIBPQ = (
+    "assume_role",
+    "client_encoding",
+    "isolation_level",
+    "pool",
+    "prepare_threshold",
+    "server_side_binding",
+)
+"""OPTIONS of a database that only Django or psycopg know."""
 _clients: dict[tuple[Any, ...], raftstate.Client] = {}
 _connecting = threading.RLock()
 
@@ -47,9 +59,57 @@ def client(url: str | None = None) -> raftstate.Client:
     if not isinstance(given, Mapping) or not given.keys() <= set(_KEYS):
         got = list(given) if isinstance(given, Mapping) else type(given).__name__  # values may be secret
         raise ImproperlyConfigured(f"RAFTSTATE must be a dict with some of {', '.join(_KEYS)}; got {got}")
-    options = {**given, "URL": url} if url else given
+    options = dict(given)
+    alias = options.pop("DATABASE", None)
+    if alias is not None and "URL" in options:
+        raise ImproperlyConfigured("RAFTSTATE takes either URL or DATABASE")
+    if url or alias is not None:
+        options["URL"] = url or _url_of(alias)
     key = tuple(str(options.get(name)) for name in _KEYS)
     return _clients.get(key) or _connect(key, options)
+
+
+def open_transaction() -> Any:
+    """Return Django's connection, if the store is in its database and it is in a transaction; else None."""
+    alias = getattr(settings, "RAFTSTATE", {}).get("DATABASE")
+    if alias is None:
+        return None
+    connection = connections[alias]
+    return connection if connection.in_atomic_block or not connection.get_autocommit() else None
+
+
+def _url_of(alias: str) -> str:
+    """Return the URL of a store in one of DATABASES. During tests, that is the test database."""
+    if alias not in connections or connections[alias].vendor != "postgresql":
+        raise ImproperlyConfigured(
+            f"RAFTSTATE['DATABASE'] must name a PostgreSQL in DATABASES; got {alias!r}"
+        )
+    _close_before_drop(connections[alias].creation)
+    database = connections[alias].settings_dict
+    given = database["OPTIONS"]
+    options = {name: value for name, value in given.items() if isinstance(value, str | int | os.PathLike)}
+    options = {name: value for name, value in options.items() if name not in _NOT_FOR_LIBPQ}
+    if role := given.get("assume_role"):
+        options["options"] = f"{options.get('options', '')} -c role={role}"
+    options |= {name.lower(): database[name] for name in ("PASSWORD", "PORT") if database[name]}
+    user, name = (quote(database[each] or "", safe="") for each in ("USER", "NAME"))
+    place = f"{user}{'@' if user else ''}{quote(database['HOST'], safe=',')}/{name}"
+    return f"postgresql://{place}?{urlencode(options, quote_via=quote)}"
+
+
+def _close_before_drop(creation: Any) -> None:
+    """Close the clients before Django drops its test database, which fails while anybody is connected.
+
+    Django sends no signal for that.
+    """
+    if "destroy_test_db" not in vars(creation):
+        destroy = creation.destroy_test_db
+
+        def close_and_destroy(*arguments: Any, **named: Any) -> None:
+            close()
+            destroy(*arguments, **named)
+
+        creation.destroy_test_db = close_and_destroy
 
 
 def _connect(key: tuple[Any, ...], options: Mapping[str, Any]) -> raftstate.Client:

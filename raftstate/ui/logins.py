@@ -35,7 +35,9 @@ class Visitor:
         self.client = client
         self.store = client
         self.poller = StatusPoller(client, guesses=not url)
-        self.has_tls = bool(certificates_for(parse_url(url)))
+        parsed = parse_url(url)
+        self.has_tls = bool(certificates_for(parsed))
+        self.postgres = parsed.postgres
         self.used_at = time.monotonic()
         self.kept: dict[Callable[..., Awaitable[Any]], tuple[float, Any]] = {}
         """See `live.seldom`."""

@@ -11,6 +11,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import reduce
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Self
@@ -44,6 +45,11 @@ ON_POSTGRES = [pytest.mark.slow, pytest.mark.postgres, needs_postgres]
 needs_pgbouncer = pytest.mark.skipif(
     _PGBOUNCER is None, reason="there is no pgbouncer; on Debian: apt-get install pgbouncer"
 )
+
+
+def marked(marks: list[pytest.MarkDecorator]) -> Callable[[Any], Any]:
+    """Return a decorator that gives one test all these marks."""
+    return lambda test: reduce(lambda its, mark: mark(its), marks, test)
 
 
 def until(condition: Callable[[], object], what: str) -> None:
@@ -113,7 +119,7 @@ class PostgresServer:
 
         with psycopg.connect(self.admin_url if admin else self.database_url, autocommit=True) as connection:
             cursor = connection.execute(statement, arguments or None)
-            return cursor.fetchall() if cursor.description else []
+            return cursor.fetchall() if cursor.description is not None else []
 
     def configure(self, name: str, value: str) -> None:
         """Change a setting of the running server."""

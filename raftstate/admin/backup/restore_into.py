@@ -1,4 +1,4 @@
-"""Copies keys from a backup into a running cluster."""
+"""Copies keys into a running store, from a backup or from another running store."""
 
 from __future__ import annotations
 
@@ -12,8 +12,9 @@ from tempfile import SpooledTemporaryFile
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.key_file_writer import has_had_keys
 from raftstate.admin.backup.layout import BackupRecord
+from raftstate.admin.backup.pending import to_record
 from raftstate.admin.backup.reader import Selection, read_parts
-from raftstate.client import AsyncClient, Put, where
+from raftstate.client import AsyncClient, Client, Put, where
 from raftstate.encryption.key_rows import KEYS, SWEPT
 from raftstate.encryption.sealing import ID, is_sealed
 from raftstate.errors import InvalidArgumentError, NeededKeyMissingError, PermissionDeniedError
@@ -78,8 +79,8 @@ async def restore_into(
             if record.mod_revision > selection.chain.base_revision and record.key.startswith(prefix)
         }
     done = RestoredKeys()
-    await _give_keys(client, selection, prefix, done)
-    is_encrypted = await _is_encrypted(client)
+    if (keys := selection.keys) is not None:
+        await _give_keys(client, keys.records, prefix, done, (keys.place_id, keys.revision))
     wanted = (
         record
         for part in read_parts(catalog, selection)
@@ -88,12 +89,37 @@ async def restore_into(
         and record.key.startswith(prefix)
         and latest.get(record.key, record.mod_revision) == record.mod_revision
     )
+    await _write_all(client, wanted, done, overwrite=overwrite)
+    return done
+
+
+async def copy_into(
+    client: AsyncClient, source: Client, revision: int, prefix: bytes, *, overwrite: bool
+) -> RestoredKeys:
+    """Like `restore_into`, but read the keys from a running store of any engine, as of a revision.
+
+    Both clients must pass values on as they are stored. Raises as `AsyncClient.put`, and `OutOfRangeError` if
+    the source compacts that revision.
+    """
+    done = RestoredKeys()
+    # Like a backup, it takes the present encryption keys. An older one may have been forgotten since.
+    if keys := list(map(to_record, source.scan(prefix=wrapped_keys.PREFIX))):
+        await _give_keys(client, keys, prefix, done, None)
+    pairs = source.scan(prefix=prefix, revision=revision)
+    wanted = (to_record(pair) for pair in pairs if not pair.key.startswith(wrapped_keys.PREFIX))
+    await _write_all(client, wanted, done, overwrite=overwrite)
+    return done
+
+
+async def _write_all(
+    client: AsyncClient, wanted: Iterable[BackupRecord], done: RestoredKeys, *, overwrite: bool
+) -> None:
+    is_encrypted = await _is_encrypted(client)
     for records in _batches(_workflows_in_order(wanted)):
         await _write(client, records, done, overwrite=overwrite, is_encrypted=is_encrypted)
     for index in (WORKFLOW_INDEX, THREAD_INDEX):  # the next list then looks for things that it lacks
         with suppress(PermissionDeniedError):  # `upkeep` finds them
             await client.delete(pack((index, CHECKED)))
-    return done
 
 
 def _workflows_in_order(records: Iterable[BackupRecord]) -> Iterator[BackupRecord]:
@@ -134,25 +160,29 @@ async def _is_encrypted(client: AsyncClient) -> bool:
         return False  # users of a plain store have no reason to have this right
 
 
-async def _give_keys(client: AsyncClient, selection: Selection, prefix: bytes, done: RestoredKeys) -> None:
+async def _give_keys(
+    client: AsyncClient,
+    keys: Sequence[BackupRecord],
+    prefix: bytes,
+    done: RestoredKeys,
+    key_file: tuple[str, int] | None,
+) -> None:
     """Copy the key file's rows, if the prefix covers them, into a cluster that lost them or never had them.
 
     It must have no other keys. Otherwise they could bring back a key that was forgotten since, or mix the
-    keys of two stores.
+    keys of two stores. `key_file`: its place's id and its revision; None: the rows come from a store.
     """
-    keys, is_covered = selection.keys, wrapped_keys.PREFIX.startswith(prefix)
-    if keys is None:
-        return
+    is_covered = wrapped_keys.PREFIX.startswith(prefix)
     try:
         present = {pair.key: pair.value async for pair in client.scan(prefix=wrapped_keys.PREFIX)}
-        if present and await has_had_keys(client, keys.place_id, keys.revision):
+        if present and key_file and await has_had_keys(client, *key_file):
             return  # it has all keys that were not forgotten
     except PermissionDeniedError:
         if is_covered:
             raise
         return  # a user may restore the keys of one prefix without the right to read others
-    saved = {record.key: record.value for record in keys.records}
-    lacking = [record for record in keys.records if record.key not in present]
+    saved = {record.key: record.value for record in keys}
+    lacking = [record for record in keys if record.key not in present]
     if not is_covered or not present.items() <= saved.items():
         done.encryption_keys_left_out = len(lacking)
         return

@@ -8,9 +8,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 from raftstate._connect import connect
-from raftstate.admin.doctor import access
+from raftstate.admin.doctor import access, postgres
 from raftstate.admin.doctor.finding import Finding, all_of, failed, note, ok, warning
 from raftstate.client import Client, KeyValue, NodeStatus
+from raftstate.client.connection.url import parse_url
 from raftstate.errors import NoLeaderError, RaftstateError
 from raftstate.protocol.backup_note import (
     FAILED_PREFIX,
@@ -43,6 +44,13 @@ def diagnose(
 
     `must_run`: it was named explicitly, so not answering is a failure. `tls`: see `connect`.
     """
+    if (database := parse_url(url).postgres) is not None:
+        findings = postgres.diagnose(database)
+        yield from findings
+        if findings[0].check != "postgres":  # it has a store
+            with connect(url, timeout=timeout_s, keys=False) as client:
+                yield _backup(client)
+        return
     with connect(url, timeout=timeout_s, tls=tls, keys=False) as client:
         try:
             looked = ask(client, lambda: time.time_ns() // 1_000_000)

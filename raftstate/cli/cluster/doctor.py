@@ -16,6 +16,7 @@ from raftstate.admin.doctor.finding import Finding, Verdict, all_of, failed
 from raftstate.admin.offline.find import NO_LISTENER, find
 from raftstate.cli._shared.common import JsonOption, console, print_json
 from raftstate.cli._shared.remote import TimeoutOption
+from raftstate.client.connection.postgres_url import SCHEME
 from raftstate.config.settings import NodeSettings
 from raftstate.config.sources import load_settings
 from raftstate.errors import ConfigError, FailedPreconditionError
@@ -42,7 +43,7 @@ def doctor(
     Args:
         data: The node's directory, as for `serve`, or any directory on the disk that the node will use.
         config: The node's settings, a TOML file.
-        url: Address of a running cluster.
+        url: Address of a running cluster, or of a store in PostgreSQL.
     """
     findings = list(_diagnose(data, config, url, timeout))
     failures = sum(finding.verdict is Verdict.FAILED for finding in findings)
@@ -67,7 +68,8 @@ def _diagnose(data: Path | None, config: Path | None, url: str | None, timeout_s
         yield host.settings_finding(error)
     except FailedPreconditionError as error:
         yield failed("data directory", error.message, "run this as the user who runs the node")
-    yield from all_of("this machine", host.diagnose(settings))
+    if folder is not None or not SCHEME.match(url or ""):  # with PostgreSQL, this machine runs no node
+        yield from all_of("this machine", host.diagnose(settings))
     yield from all_of("master keys", master_keys.diagnose())
     if folder is not None:
         yield from all_of("disk", disk.diagnose(folder))

@@ -12,6 +12,7 @@ import typer
 from raftstate.cli._shared.common import megabytes, print_json, print_text, raw_argument
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.client import Client, MemberErase, NodeStatus
+from raftstate.client.connection.engine import POSTGRES, engine_of
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError
 
 _POLL_S = 0.5
@@ -42,6 +43,11 @@ def erase(
     if keep_other_history and key is None:
         raise InvalidArgumentError("--keep-other-history needs KEY", field="key")
     with options.client() as client:
+        if wait and engine_of(client.endpoints) is POSTGRES:
+            raise InvalidArgumentError(
+                "PostgreSQL keeps erased values in its WAL, backups and free pages; leave out --wait",
+                field="wait",
+            )
         if key is None:
             assert progress is not None
             index, fields = progress, {"index": progress}

@@ -26,7 +26,7 @@ from raftstate.cli._shared.common import (
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.cli.cluster.erase import members_after_erase
 from raftstate.client import Client
-from raftstate.client.connection.engine import engine_of
+from raftstate.client.connection.engine import ETCD, POSTGRES, engine_of
 from raftstate.encryption import managing, migration
 from raftstate.encryption.client import EncryptingClient
 from raftstate.encryption.keyring import Keyring, new_master_key
@@ -50,6 +50,10 @@ _NEXT = {
     "moving": "a move to encryption has begun; if it no longer runs, run `raftstate keys init --move` again",
     "encrypted": "the store is encrypted. Keep a copy of the master key: without it, nobody can read the"
     " store or its backups",
+}
+_STILL_HOLDS = {
+    ETCD: "the etcd until you compact and defragment it",
+    POSTGRES: "PostgreSQL in its WAL, its backups and its free pages",
 }
 
 
@@ -113,8 +117,8 @@ def init(options: ClusterOptions, move: bool = False, wait: bool = False) -> Non
         written, index = client._run(migration.move(inner, progress))
         fields: dict[str, object] = {"phase": "encrypted", "written": written, "index": index}
         text = f"wrote {written:,} rows; {_NEXT['encrypted']}. Earlier backups still hold values in clear"
-        if not engine_of(client.endpoints).has("nodes"):
-            options.report(fields, f"{text}, and so does the etcd until you compact and defragment it")
+        if (engine := engine_of(client.endpoints)) in _STILL_HOLDS:
+            options.report(fields, f"{text}, and so does {_STILL_HOLDS[engine]}")
         else:
             _print_with_members(options, client, fields, text, index, wait)
 
@@ -176,8 +180,8 @@ def rewrite(options: ClusterOptions, wait: bool = False) -> None:
         )
         fields: dict[str, object] = {"written": written, "index": index}
         text = f"wrote {written:,} rows. Earlier backups still hold values under the old secrets"
-        if not engine_of(client.endpoints).has("nodes"):
-            options.report(fields, f"{text}, and so does the etcd until you compact and defragment it")
+        if (engine := engine_of(client.endpoints)) in _STILL_HOLDS:
+            options.report(fields, f"{text}, and so does {_STILL_HOLDS[engine]}")
         else:
             _print_with_members(options, client, fields, text, index, wait)
 
@@ -215,6 +219,7 @@ def forget(
     no_sweep: bool = False,
     wait: bool = False,
     plain: bool = False,
+    copies_expire: bool = False,
 ) -> None:
     """Destroy the key of OWNER, and with it all that was encrypted under it. This can't be undone.
 
@@ -225,6 +230,7 @@ def forget(
         no_sweep: Leave the owner's rows to the next upkeep. Deleting them reads the whole store.
         wait: Wait until every member has removed the key from its files, also those that are down.
         plain: On a store without encryption, delete the owner's things. History and backups keep them.
+        copies_expire: Needed on PostgreSQL: you expire its WAL, backups and free pages, which keep the key.
     """
     if not plain:
         try:
@@ -233,7 +239,7 @@ def forget(
             hint = "If the store is not encrypted, `--plain` deletes the owner's things"
             raise ConfigError(f"{error}. {hint}", field="keys") from None
     with options.client() as client:
-        done = client.forget(owner, sweep=not no_sweep, plain=plain)
+        done = client.forget(owner, sweep=not no_sweep, plain=plain, copies_expire=copies_expire)
         fields, keys = msgspec.to_builtins(done), client._async.encryption
         if keys is None or client._run(keys.phase(None)) == "announced":
             options.report(fields, f"deleted {done.rows:,} things; the history and backups still have them")
@@ -242,7 +248,10 @@ def forget(
             options.report(fields, f"{owner!r} never had a key; `raftstate keys list` shows all owners")
             raise typer.Exit(1)
         text = f"{owner!r} is forgotten{'' if done.had_key else ' already'}; deleted {done.rows:,} rows"
-        _print_with_members(options, client, fields, text, done.index, wait)
+        if engine_of(client.endpoints) is POSTGRES:
+            options.report(fields, f"{text}. The key stays with {_STILL_HOLDS[POSTGRES]}")
+        else:
+            _print_with_members(options, client, fields, text, done.index, wait)
 
 
 def _print_with_members(

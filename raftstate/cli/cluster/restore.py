@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Sequence
 from dataclasses import asdict
 from datetime import datetime
@@ -18,9 +19,9 @@ from raftstate._util.tomlfile import dump_toml
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.locations import open_place
 from raftstate.admin.backup.reader import Selection, select, time_text
-from raftstate.admin.backup.restore_into import RestoredKeys, restore_into
+from raftstate.admin.backup.restore_into import RestoredKeys, copy_into, restore_into
 from raftstate.cli._shared.common import JsonOption, interrupted_once, print_json, program, raw_argument
-from raftstate.cli._shared.remote import TimeoutOption
+from raftstate.cli._shared.remote import ClusterOptions, TimeoutOption
 from raftstate.cli.cluster.backup import MachineIdentityOption
 from raftstate.config.folder import CLIENT_PORT_DEFAULT, HOST, NAME_DEFAULT, PEER_PORT_OFFSET, new_cluster_id
 from raftstate.config.settings import ClusterConfig, MemberConfig
@@ -30,6 +31,7 @@ from raftstate.protocol.limits import TIMEOUT_S_DEFAULT
 from raftstate.supervisor import NODES_DEFAULT, free_ports, is_free
 
 _SESSIONS = pack(("web session",))
+_STORE_URL = re.compile(r"embedded:|(raftstate|etcd|postgres[\w+]*)://", re.IGNORECASE)
 
 
 def restore(
@@ -51,21 +53,21 @@ def restore(
     timeout: TimeoutOption = TIMEOUT_S_DEFAULT,
     json: JsonOption = False,
 ) -> None:
-    """Make a new cluster from a backup, or copy keys from it into a running cluster.
+    """Make a new cluster from a backup, or copy keys from it into a running store.
 
     In a new cluster, keys keep their revisions, versions and leases. The next revisions and lock tokens are
     far above all earlier ones, so that none is given out twice. In a running cluster, the copied keys are new
     writes.
 
     Args:
-        source: Where the backup is.
+        source: Where the backup is. With --into, also the URL of a running store, with its scheme.
         folder: An empty directory for the new node.
         revision: Restore as of this revision.
         time: Restore as of this time, such as 2026-05-01T12:30Z. Without a time zone, it is local time.
         port: The new node's port.
         node: A node of the new cluster, and where clients will reach it. Repeat this for each node. With
             several, each gets a folder in DIR: the first one has the data, and the others join it.
-        into: Copy keys into the running cluster at this URL, instead of making a new one.
+        into: Copy keys into the running store at this URL, instead of making a new cluster.
         prefix: With --into: copy the keys with this prefix; "" matches every key.
         overwrite: With --into: also replace keys that exist there.
         without_keys: Leave out the key file, if both copies are lost. Encrypted values then stay unreadable.
@@ -78,6 +80,13 @@ def restore(
         raise InvalidArgumentError("--node has the port already, and is only for a new cluster")
     if (into is None) != (prefix is None) or (overwrite and into is None):
         raise InvalidArgumentError("--into needs --prefix, and --prefix and --overwrite need --into")
+    if _STORE_URL.match(source):
+        if into is None or prefix is None or time is not None or without_keys:
+            raise InvalidArgumentError(
+                "a running store as FROM needs --into, and takes no --time or --without-keys"
+            )
+        _copy_into(source, into, timeout, revision, raw_argument(prefix), overwrite=overwrite, json=json)
+        return
     time_ms = None if time is None else _time_ms(time)
     if folder is not None:
         # Imported here, because the other commands don't need the store.
@@ -132,11 +141,33 @@ def _restore_into(
         async with connect_async(url, timeout=timeout, keys=False) as client:
             return await restore_into(client, catalog, selection, prefix, overwrite=overwrite)
 
-    done = asyncio.run(run())
+    _report_copy(asyncio.run(run()), selection.revision, prefix, json=json)
+
+
+def _copy_into(
+    source_url: str,
+    url: str,
+    timeout: float,
+    revision: int | None,
+    prefix: bytes,
+    *,
+    overwrite: bool,
+    json: bool,
+) -> None:
+    async def run(revision: int) -> RestoredKeys:
+        async with connect_async(url, timeout=timeout, keys=False) as client:
+            return await copy_into(client, source, revision, prefix, overwrite=overwrite)
+
+    with interrupted_once(), ClusterOptions(source_url, timeout).client(keys=False) as source:
+        revision = revision or source.range(prefix=prefix, limit=1, keys_only=True, skip_count=True).revision
+        _report_copy(asyncio.run(run(revision)), revision, prefix, json=json)
+
+
+def _report_copy(done: RestoredKeys, revision: int, prefix: bytes, *, json: bool) -> None:
     if json:
-        print_json({"revision": selection.revision, **asdict(done)})
+        print_json({"revision": revision, **asdict(done)})
         return
-    typer.echo(f"wrote {done.written:,} keys as they were at revision {selection.revision:,}")
+    typer.echo(f"wrote {done.written:,} keys as they were at revision {revision:,}")
     if done.written and (_SESSIONS.startswith(prefix) or prefix.startswith(_SESSIONS)):
         _tell_of_logouts()
     if done.present:

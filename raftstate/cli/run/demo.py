@@ -3,6 +3,8 @@
 The steps: start a cluster and the worker (demo_worker). After a third of the files, kill the leader with
 SIGKILL. After two thirds, kill the worker. Restart the dead node and let a new worker finish. Then compare
 what is stored with the files, and with all checkpoints that the workers reported.
+
+On a store that the user names, it kills only the worker, and deletes its workflow at the end.
 """
 
 from __future__ import annotations
@@ -15,8 +17,9 @@ import sysconfig
 import time
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from secrets import token_hex
 from tempfile import TemporaryDirectory
 from typing import Annotated
 
@@ -31,8 +34,12 @@ from raftstate._util.lifeline import Lifeline
 from raftstate.cli._shared.common import console, interrupted_once, megabytes, print_json
 from raftstate.cli.run import demo_worker
 from raftstate.cli.run.demo_worker import Manifest, Report
+from raftstate.client import Client
+from raftstate.client.connection.url import ENVIRONMENT_VARIABLE
+from raftstate.encryption.keyring import KEYS_FILE_VARIABLE, KEYS_VARIABLE
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError
 from raftstate.models import Checkpoint
+from raftstate.protocol.limits import TIMEOUT_S_DEFAULT
 from raftstate.supervisor import LocalCluster
 
 NODES = 3
@@ -42,7 +49,10 @@ _SHOWN_FAULTS = 10
 
 
 class Outcome(msgspec.Struct, kw_only=True):
-    """The result of the demo, as in --json. Sizes are in bytes and cover all checkpoints."""
+    """The result of the demo, as in --json. Sizes are in bytes and cover all checkpoints.
+
+    `failover_ms`: None with --url.
+    """
 
     path: str
     files: int
@@ -51,7 +61,7 @@ class Outcome(msgspec.Struct, kw_only=True):
     create_ms: dict[str, float]
     state_bytes: int
     stored_bytes: int
-    failover_ms: float
+    failover_ms: float | None
     worker_killed_at_files: int
     resumed_at_files: int
     checkpoints_lost: int
@@ -63,12 +73,14 @@ class Outcome(msgspec.Struct, kw_only=True):
 def demo(
     path: Annotated[Path | None, typer.Argument(show_default="the Python standard library")] = None,
     json: Annotated[str | None, typer.Option(metavar="FILE|-")] = None,
+    url: Annotated[str | None, typer.Option(show_default="three new nodes")] = None,
 ) -> None:
     """Run a resumable job on three nodes, kill the leader and the worker, and check that nothing was lost.
 
     Args:
         path: Folder to hash.
         json: Write the result as JSON to this file.
+        url: Use this store, such as postgresql://user@host/database, and kill only the worker.
     """
     output = console(err=json == "-")
     if json not in (None, "-"):
@@ -79,10 +91,15 @@ def demo(
             interrupted_once(),
             TemporaryDirectory(prefix="raftstate-demo-") as folder,
             Lifeline() as lifeline,
-            LocalCluster(Path(folder), nodes=NODES, port=0) as cluster,
+            ExitStack() as started,
         ):
-            log = Path(folder, "worker.log")
-            outcome = _Demo(cluster, lifeline, log, paths, output).run()
+            demo = _Demo(lifeline, Path(folder, "worker.log"), paths, output)
+            if url is None:
+                outcome = demo.run_on_nodes(
+                    started.enter_context(LocalCluster(Path(folder), nodes=NODES, port=0))
+                )
+            else:
+                outcome = demo.run_on_store(url)
     except KeyboardInterrupt:
         output.print("interrupted; stopped and removed everything")
         raise typer.Exit(130) from None
@@ -96,17 +113,18 @@ def demo(
 
 
 class _Demo:
-    """One run of the demo on a running cluster. `run` returns the result."""
+    """One run of the demo. Each `run_on` method does all steps, or raises a `RaftstateError`."""
 
     def __init__(
         self,
-        cluster: LocalCluster,
         lifeline: Lifeline,
         log: Path,
         paths: list[bytes],
         output: Console,
     ) -> None:
-        self._cluster = cluster
+        self._workflow = demo_worker.WORKFLOW
+        self._environment = dict(os.environ)
+        """For the workers."""
         self._lifeline = lifeline
         self._log = log
         self._paths = paths
@@ -128,28 +146,58 @@ class _Demo:
         self._acknowledged: list[Checkpoint] = []
         """All checkpoints that the workers reported."""
 
-    def run(self) -> Outcome:
-        """Run all steps. Raises RaftstateError if that is impossible."""
+    def run_on_store(self, url: str) -> Outcome:
+        """Run on a store that others may use, too."""
         began_s = time.monotonic()
-        leader = self._cluster.wait_for_leader()
-        pids = ", ".join(f"{node.name} pid {node.pid}" for node in self._cluster.nodes)
+        self._workflow += f"/{token_hex(4)}"
+        self._environment[ENVIRONMENT_VARIABLE] = url
+        with connect(url, timeout=demo_worker.TIMEOUT_S) as store:
+            store.get(self._workflow, timeout=TIMEOUT_S_DEFAULT)  # a wrong URL fails here, and soon
+            self._print(f"{', '.join(store.endpoints)} serves")
+            try:
+                with self._progress:
+                    with self._worker() as reports:
+                        for _ in reports:
+                            if self._done >= WORKER_DIES_AT * self._files:
+                                break
+                    killed_at = self._tell_of_kill()
+                    resumed_at = self._finish()
+                return self._check(store, began_s, None, killed_at, resumed_at, [])
+            finally:
+                store.workflow(self._workflow).delete()
+
+    def run_on_nodes(self, cluster: LocalCluster) -> Outcome:
+        """Run on nodes of its own, and kill their leader, too."""
+        began_s = time.monotonic()
+        self._environment |= {ENVIRONMENT_VARIABLE: cluster.url, KEYS_VARIABLE: "", KEYS_FILE_VARIABLE: ""}
+        leader = cluster.wait_for_leader()
+        pids = ", ".join(f"{node.name} pid {node.pid}" for node in cluster.nodes)
         self._print(f"three nodes serve ({pids}); {leader} leads")
         with self._progress:
-            leader, failover_ms = self._work_without_leader()
-            killed_at = self._done
-            self._print(f"killed the worker with SIGKILL, {killed_at:,} files into the job")
+            leader, failover_ms = self._work_without_leader(cluster)
+            killed_at = self._tell_of_kill()
             # Don't restart it earlier: the worker might finish while the node starts.
-            self._cluster.restart(leader)
+            cluster.restart(leader)
             self._print(f"started {leader} again")
-            with self._worker() as reports:
-                resumed_at = next(reports).done
-                self._print(f"a new worker resumed at {resumed_at:,} files")
-                for _ in reports:
-                    pass
-        self._print("comparing with a fresh hash of all files, and with what the workers reported")
-        return self._check(began_s, failover_ms, killed_at, resumed_at)
+            resumed_at = self._finish()
+        deaths = [f"{death.name} ended unexpectedly: {death.cause}" for death in cluster.deaths()]
+        with connect(cluster.url, timeout=demo_worker.TIMEOUT_S, keys=False) as store:
+            return self._check(store, began_s, failover_ms, killed_at, resumed_at, deaths)
 
-    def _work_without_leader(self) -> tuple[str, float]:
+    def _tell_of_kill(self) -> int:
+        self._print(f"killed the worker with SIGKILL, {self._done:,} files into the job")
+        return self._done
+
+    def _finish(self) -> int:
+        """Let a new worker finish the job. Return how many files it found done."""
+        with self._worker() as reports:
+            resumed_at = next(reports).done
+            self._print(f"a new worker resumed at {resumed_at:,} files")
+            for _ in reports:
+                pass
+        return resumed_at
+
+    def _work_without_leader(self, cluster: LocalCluster) -> tuple[str, float]:
         """Run a worker until two thirds of the job are done, and kill the leader after one third. Return the
         leader, and how many ms later the next checkpoint was acknowledged.
         """
@@ -157,10 +205,10 @@ class _Demo:
         with self._worker() as reports:
             for report in reports:
                 if not leader and self._done >= LEADER_DIES_AT * self._files:
-                    leader = self._cluster.wait_for_leader()
-                    pid = self._cluster.node(leader).pid
+                    leader = cluster.wait_for_leader()
+                    pid = cluster.node(leader).pid
                     killed_s = time.monotonic()
-                    self._cluster.kill(leader)
+                    cluster.kill(leader)
                     self._print(f"killed the leader, {leader} (pid {pid}), with SIGKILL")
                 elif leader and not failover_ms and report.began_s > killed_s:
                     # Its write began after the kill: the old leader may have answered an earlier one.
@@ -168,7 +216,7 @@ class _Demo:
                 if failover_ms and self._done >= WORKER_DIES_AT * self._files:
                     break
         if not failover_ms:  # there were so few files that the worker has finished already
-            self._cluster.wait_for_leader()
+            cluster.wait_for_leader()
             failover_ms = self._failed_over(killed_s, time.monotonic())
         return leader, failover_ms
 
@@ -180,11 +228,12 @@ class _Demo:
     @contextmanager
     def _worker(self) -> Iterator[Iterator[Report]]:
         """Start a worker, and yield its reports. It is killed at the end of the block."""
-        options = [self._cluster.url, str(self._lifeline.child_fd), *map(os.fsdecode, self._paths)]
+        options = [self._workflow, str(self._lifeline.child_fd), *map(os.fsdecode, self._paths)]
         with (
             self._log.open("ab") as errors,
             subprocess.Popen(
                 [sys.executable, "-m", "raftstate.cli.run.demo_worker", *options],
+                env=self._environment,
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
                 stderr=errors,
@@ -212,12 +261,20 @@ class _Demo:
             said = self._log.read_text("utf-8", errors="replace").strip()
             raise FailedPreconditionError(f"the worker ended with exit code {status}: {said}")
 
-    def _check(self, began_s: float, failover_ms: float, killed_at: int, resumed_at: int) -> Outcome:
-        with connect(self._cluster.url, timeout=demo_worker.TIMEOUT_S, keys=False) as store:
-            workflow = store.workflow(demo_worker.WORKFLOW)
-            restored = workflow.restore()
-            made = workflow.list(limit=len(self._acknowledged) + 100)
-            damaged = {each.id: each.reason for each in workflow.verify()}
+    def _check(
+        self,
+        store: Client,
+        began_s: float,
+        failover_ms: float | None,
+        killed_at: int,
+        resumed_at: int,
+        deaths: list[str],
+    ) -> Outcome:
+        self._print("comparing with a fresh hash of all files, and with what the workers reported")
+        workflow = store.workflow(self._workflow)
+        restored = workflow.restore()
+        made = workflow.list(limit=len(self._acknowledged) + 100)
+        damaged = {each.id: each.reason for each in workflow.verify()}
         lost = [
             f"checkpoint {each.id} was acknowledged, and {damaged.get(each.id, 'is not there any more')}"
             for each in self._acknowledged
@@ -225,7 +282,6 @@ class _Demo:
         ]
         manifest: Manifest = restored.state if restored is not None else {}
         wrong = _differences(manifest, *self._paths)
-        deaths = [f"{death.name} ended unexpectedly: {death.cause}" for death in self._cluster.deaths()]
         create_ms = sorted(self._create_ms)
         skipped = Counter(found for found in manifest.values() if isinstance(found, str))
         return Outcome(
@@ -302,9 +358,10 @@ def _show(output: Console, outcome: Outcome) -> None:
     share = outcome.stored_bytes / outcome.state_bytes
     sizes = f"{megabytes(outcome.stored_bytes)} / {megabytes(outcome.state_bytes)} ({share:.1%})"
     table.add_row("stored / state", sizes)
-    table.add_row(
-        "failover", f"{outcome.failover_ms:,.0f} ms from SIGKILL to the next acknowledged checkpoint"
-    )
+    if outcome.failover_ms is not None:
+        table.add_row(
+            "failover", f"{outcome.failover_ms:,.0f} ms from SIGKILL to the next acknowledged checkpoint"
+        )
     resumed = (
         f"{outcome.resumed_at_files:,} files; killed after {outcome.worker_killed_at_files:,} were reported"
     )

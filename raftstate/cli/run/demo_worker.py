@@ -94,13 +94,16 @@ def report(what: Report) -> None:
     print_json(msgspec.to_builtins(what))
 
 
-def main(url: str, lifeline: str, *paths: str) -> None:
-    """Run as a process of its own, as `python -m raftstate.cli.run.demo_worker`. `paths`: see `work`."""
+def main(workflow: str, lifeline: str, *paths: str) -> None:
+    """Run as a process of its own, as `python -m raftstate.cli.run.demo_worker`. `paths`: see `work`.
+
+    The store's URL may hold a password, so it comes in RAFTSTATE_URL, which other users can't see.
+    """
     watch(int(lifeline), grace_s=0.0)
     try:
         with (
-            connect(url, timeout=TIMEOUT_S, keys=False) as store,
-            store.workflow(WORKFLOW).claim(ttl=CLAIM_S) as run,
+            connect(timeout=TIMEOUT_S) as store,
+            store.workflow(workflow).claim(ttl=CLAIM_S) as run,
         ):
             work(run, *map(os.fsencode, paths))
     except RaftstateError as error:

@@ -247,7 +247,7 @@ class KvCalls(ValueCalls):
         disks of removed members.
 
         On an etcd, this only deletes the key; the history goes when the etcd is compacted. The returned
-        revision is 0.
+        revision is 0. On PostgreSQL, no read finds the values, but its WAL, backups and free pages keep them.
 
         Args:
             key: one key. It may already be deleted.

@@ -49,7 +49,9 @@ def parse_postgres_url(url: str, source: str) -> PostgresUrl:
     user, has_password, password = login.partition(":")
     pairs = [part.partition("=") for part in query.split("&") if part]
     # With a bare / or ? in a password, a part of it would pass for the host or the database, and be shown.
-    is_cut = "@" in database or ("@" in query and ":" in hosts and not login and not slash)
+    is_cut = "@" in database or (
+        ":" in hosts and not login and "@" in re.sub("(^|&)(user|password)=[^&]*", "", query)
+    )
     is_garbled = not all(re.fullmatch("[a-z_]+", name) and equals for name, equals, _ in pairs)
     if is_cut or is_garbled or "\0" in unquote(url) or not _HOSTS.fullmatch(hosts):
         raise ConfigError(

@@ -254,7 +254,7 @@ def answer_of(command: pipeline_pb2.Command, answer: Answer, pairs: Pairs, head:
         response = found.txn.responses.add()
         if op.HasField("put"):
             response.put.SetInParent()
-            if place in kvs:
+            if kvs.get(place):
                 response.put.prev_kv.CopyFrom(kvs[place][0])
         elif op.HasField("delete"):
             response.delete.deleted = results[place].count or 0

@@ -178,7 +178,7 @@ class PostgresTransport:
         header, leases = await self._ask_for_leases(id=signed(request.id), with_keys=request.keys)
         if not leases:
             raise as_error(refusal("no lease", request.id))
-        keys = [bytes.fromhex(key.removeprefix("\\x")) for key in leases[0].keys or ()]
+        keys = list(map(bytes.fromhex, leases[0].hex_keys or ()))
         return lease_pb2.LeaseTimeToLiveResponse(header=header, keys=keys, **_fields(leases[0]))
 
     async def _leases(self, request: lease_pb2.LeaseListRequest) -> lease_pb2.LeaseListResponse:

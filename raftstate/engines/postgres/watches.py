@@ -128,7 +128,7 @@ class WatchStream:
         watches = self._whose_turn()
         is_all, self._looked_at = len(watches) == len(self._watches), self._loop.time()
         tells_progress = self._looked_at >= self._progress_at
-        if tells_progress:
+        if tells_progress and not self._is_turn_of_behind:
             self._progress_at = self._looked_at + PROGRESS_S
         request = {
             "since": min((each.next for each in watches.values() if each.next), default=None),
@@ -152,6 +152,8 @@ class WatchStream:
                 watch.next = max(watch.next, reply.next)
                 if tells_progress and is_current:
                     told.progress.append(id)
+        if tells_progress and not is_current:
+            self._progress_at = 0.0
         self._plan(head, has_more=not (is_current and is_all))
         return told
 

@@ -24,7 +24,7 @@ class LeaseStatus(msgspec.Struct):
     ttl_ms: int
     remaining_ms: int
     key_count: int
-    keys: list[str] | None
+    hex_keys: list[str] | None
 
 
 class WriteReply(Reply):

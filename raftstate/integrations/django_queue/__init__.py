@@ -23,7 +23,7 @@ from django.utils import timezone
 from django.utils.module_loading import import_string
 
 import raftstate
-from raftstate.integrations.django_client import client
+from raftstate.integrations.django_client import client, open_transaction
 from raftstate.models import Worker
 from raftstate.models.codec.subclasses import without_subclasses
 
@@ -57,20 +57,28 @@ class RaftBackend(BaseTaskBackend):
 
     def queue(self, name: str) -> raftstate.Queue:
         """Return the store's queue for one of Django's."""
+        return _TaskQueue(self._queue_of(client(), name), self)
+
+    def _queue_of(self, store: raftstate.Client | raftstate.Together, name: str) -> raftstate.Queue:
         # Django's own back ends repeat no task, so a task may not expect that.
         rules = {"retries": 0} | {option.lower(): value for option, value in self.options.items()}
-        return _TaskQueue(client().queue(f"django:{name}", **rules), self)
+        return store.queue(f"django:{name}", **rules)
 
     def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
         """See Django's `BaseTaskBackend`."""
         self.validate_task(task)
         data = {"task": task.module_path, "args": _plain(args), "kwargs": _plain(kwargs)}
-        job = self.queue(task.queue_name).add(
-            data | {"run_after": task.run_after},
-            id=f"{task.queue_name}:{token_hex(12)}",
-            delay=0 if task.run_after is None else max(0, task.run_after.timestamp() - time.time()),
-            priority=int(task.priority),
-        )
+
+        def add(store: raftstate.Client | raftstate.Together) -> raftstate.Job:
+            return self._queue_of(store, task.queue_name).add(
+                data | {"run_after": task.run_after},
+                id=f"{task.queue_name}:{token_hex(12)}",
+                delay=0 if task.run_after is None else max(0, task.run_after.timestamp() - time.time()),
+                priority=int(task.priority),
+            )
+
+        store, connection = client(), open_transaction()
+        job = add(store) if connection is None else store.together(add, connection=connection)
         result = self._result(job, task)
         signals.task_enqueued.send(type(self), task_result=result)
         return result

@@ -7,10 +7,11 @@ from datetime import datetime
 
 import msgspec
 
-from raftstate.admin.doctor import access, cluster
+from raftstate._util.threads import to_thread
+from raftstate.admin.doctor import access, cluster, postgres
 from raftstate.admin.doctor.finding import Finding, Verdict, failed, note, warning
 from raftstate.client import NodeStatus
-from raftstate.client.connection.engine import engine_of
+from raftstate.client.connection.engine import POSTGRES, engine_of
 from raftstate.errors import ConfigError, RaftstateError, UnimplementedError
 from raftstate.models.base.filters import time_of
 from raftstate.protocol import backup_note, wrapped_keys
@@ -80,8 +81,8 @@ class Home(msgspec.Struct, frozen=True):
     """The cluster at a glance.
 
     `verdict`: the worst of `checks`, which come worst first; they are about the cluster, not its work.
-    `samples`: the last ten minutes, since this
-    server has been looking. `is_open`: null if no node has said. `rights`: those of the visitor.
+    `samples`: the last ten minutes, since this server has been looking. `is_open`: null if no node has said,
+    and for a PostgreSQL. `rights`: those of the visitor.
     """
 
     verdict: Verdict
@@ -98,6 +99,8 @@ async def home(visitor: Visitor) -> Home:
     """Show the work that needs a person, the nodes, what is wrong with them, the load, backups, and users."""
     poller, contents = visitor.poller, Contents()
     findings, here = list(_findings(visitor)), [] if poller.error else poller.nodes
+    if visitor.postgres is not None:
+        findings += await seldom(visitor, _postgres_findings, _CONTENTS_EVERY_S)
     if not any(each.check in ("cluster", "leader") and each.verdict is Verdict.FAILED for each in findings):
         try:
             async with asyncio.timeout(_CONTENTS_S_MAX):
@@ -121,7 +124,7 @@ async def home(visitor: Visitor) -> Home:
         nodes=_nodes(poller.nodes, here),
         keys=max((node.keys for node in here if not node.restricted), default=None),
         samples=list(poller.samples),
-        is_open=not visitor.user if poller.nodes else None,
+        is_open=not visitor.user if poller.nodes and visitor.postgres is None else None,
         rights=[str(right) for right in visitor.rights or ()],
         contents=contents,
     )
@@ -131,6 +134,8 @@ def _findings(visitor: Visitor) -> list[Finding]:
     poller = visitor.poller
     if isinstance(poller.error, UnimplementedError):
         return [note("cluster", "the store is an etcd", "etcdctl shows how its nodes are")]
+    if visitor.postgres is not None:
+        return [failed("cluster", poller.error.message, "see the other checks")] if poller.error else []
     if poller.error is not None:
         advice = "start its nodes (raftstate dev), or name their client ports (raftstate ui --url)"
         return [failed("cluster", poller.error.message, advice)]
@@ -140,6 +145,16 @@ def _findings(visitor: Visitor) -> list[Finding]:
         addresses = {member.client_address for node in poller.nodes for member in node.members}
         findings.append(access.judge_users(not visitor.user, addresses, visitor.has_tls))
     return findings
+
+
+async def _postgres_findings(visitor: Visitor) -> list[Finding]:
+    assert visitor.postgres is not None
+    try:
+        async with asyncio.timeout(_CONTENTS_S_MAX):
+            return await to_thread(postgres.diagnose, visitor.postgres)
+    except (RaftstateError, TimeoutError) as error:
+        why = error.message if isinstance(error, RaftstateError) else "no answer in time"
+        return [warning("postgres", f"its health is not known: {why}", "ask it again (raftstate doctor)")]
 
 
 def _nodes(known: list[NodeStatus], here: list[NodeStatus]) -> list[Node]:
@@ -155,7 +170,8 @@ def _nodes(known: list[NodeStatus], here: list[NodeStatus]) -> list[Node]:
         if node is None:
             nodes.append(Node(member.name, member.client_address, "unreachable"))
             continue
-        numbers = commit - node.applied_index, node.log_bytes + node.state_bytes, node.disk_free_bytes
+        free_bytes = None if engine_of([node.endpoint]) is POSTGRES else node.disk_free_bytes
+        numbers = commit - node.applied_index, node.log_bytes + node.state_bytes, free_bytes
         role = "learner" if member.learner else node.role
         nodes.append(
             Node(member.name, node.endpoint, role, node.version, *(() if node.restricted else numbers))

@@ -45,6 +45,7 @@ def id_of(program: Block) -> str:
 GOES_ON = {"dev", "serve"}
 """These commands run until they are interrupted. tests/cli and tests/system/processes run them."""
 TIMEOUT_S = 60.0
+POSTGRES_URL = "postgresql://app@db/app"
 PROGRAMS = [block for block in blocks("python") if not file_of(block)]
 
 raftstate_url = testing.raftstate_url
@@ -116,8 +117,12 @@ def test_a_program_gives_the_values_in_its_comments(
     for name in ("connect", "connect_async"):  # a busy machine may need longer than the default timeout
         monkeypatch.setattr(raftstate, name, partial(getattr(raftstate, name), timeout=TIMEOUT_S))
     # Only a program that is about a cluster gets one.
-    url = URL_DEFAULT if "embedded:" in program.text else request.getfixturevalue("url")
-    code, printed, comments = checked(program.text.replace(URL_DEFAULT, url))
+    text = program.text
+    if POSTGRES_URL in text:
+        text = text.replace(POSTGRES_URL, request.getfixturevalue("postgres").database_url)
+    elif "embedded:" not in text:
+        text = text.replace(URL_DEFAULT, request.getfixturevalue("url"))
+    code, printed, comments = checked(text)
     exec(compile(code, program.id, "exec", dont_inherit=True), {"__name__": "__main__"})
     output = capsys.readouterr()
     assert (output.out.splitlines(), output.err) == (printed, "")

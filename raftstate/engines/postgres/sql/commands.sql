@@ -12,10 +12,13 @@ create or replace function raftstate.lock_history() returns void language sql as
     select pg_advisory_xact_lock('raftstate.log'::regclass::int, 1)
 $$;
 
--- Returns whether one of these keys is a wrapped encryption key.
+-- Returns whether a range holds a wrapped encryption key. Those begin with `wrapped_keys.PREFIX`.
 create or replace function raftstate.has_wrapped_key(first_key bytea, range_end bytea) returns bool
 language plpgsql stable as $$
 begin
+    if first_key >= '\x076b65797301' or range_end <= '\x076b65797300' then
+        return false;
+    end if;
     return exists (
         select from raftstate.keys
         where key >= greatest(first_key, '\x076b65797300') and key < least(range_end, '\x076b65797301')
@@ -28,39 +31,45 @@ language sql immutable as $$
         else got < wanted end
 $$;
 
--- Returns whether all compares hold. Flipping the highest bit makes signed numbers compare like unsigned ones.
+-- Returns whether a compare holds for a key; all fields of `pair` are null if it does not exist.
+create or replace function raftstate.holds_for(compare raftstate.compare, pair raftstate.keys) returns bool
+language plpgsql as $$
+declare
+    stored bytea;
+    number int8;
+begin
+    if compare.target = 'value' then
+        select value into stored from raftstate.log where id = pair.id;
+        return found and raftstate.holds(compare.result, stored, compare.value);
+    end if;
+    number := coalesce(case compare.target when 'mod_revision' then pair.id >> 24 when 'version' then pair.version
+        when 'create_revision' then pair.created else pair.lease end, 0);
+    -- With the highest bit flipped, signed numbers compare like unsigned ones.
+    return raftstate.holds(compare.result, number # (1::int8 << 63), compare.number # (1::int8 << 63));
+end $$;
+
+-- Returns whether all compares hold. A range without keys counts as one key that does not exist.
 create or replace function raftstate.all_hold(serial int8, compares raftstate.compare[]) returns bool
 language plpgsql as $$
 declare
-    each raftstate.compare;
-    does_hold bool;
-    key_count int8;
+    compare raftstate.compare;
+    pair raftstate.keys;
+    key_count int := 0;
 begin
-    foreach each in array compares loop
-        if each.range_end is null and each.target <> 'value' then
-            select case each.target when 'mod_revision' then id >> 24 when 'version' then version
-                when 'create_revision' then created else lease end
-            into key_count from raftstate.keys where key = each.key;
-            does_hold := raftstate.holds(each.result, coalesce(key_count, 0) # (1::int8 << 63), each.number # (1::int8 << 63));
+    foreach compare in array compares loop
+        if compare.range_end is null then
+            select * into pair from raftstate.keys where key = compare.key;
         else
-            select count(*), bool_and(case each.target
-                when 'value' then raftstate.holds(each.result, (select value from raftstate.log where id = found.id), each.value)
-                else raftstate.holds(each.result, case each.target when 'mod_revision' then id >> 24
-                    when 'version' then version when 'create_revision' then created else lease end # (1::int8 << 63),
-                    each.number # (1::int8 << 63)) end)
-            into key_count, does_hold
-            from (
-                select * from raftstate.keys
-                where key >= each.key and key < coalesce(each.range_end, each.key || '\x00'::bytea) limit 100001
-            ) found;
-            if key_count > 100000 then
-                perform raftstate.refuse(serial, 'too many to read');
-            elsif key_count = 0 then
-                does_hold := each.target <> 'value'
-                    and raftstate.holds(each.result, 1::int8 << 63, each.number # (1::int8 << 63));
-            end if;
+            pair := null;
+            for pair in select * from raftstate.keys where key >= compare.key and key < compare.range_end loop
+                key_count := key_count + 1;
+                if key_count > 100000 then
+                    perform raftstate.refuse(serial, 'too many to read');
+                end if;
+                exit when not raftstate.holds_for(compare, pair);
+            end loop;
         end if;
-        if not does_hold then
+        if not raftstate.holds_for(compare, pair) then
             return false;
         end if;
     end loop;
@@ -110,33 +119,34 @@ begin
     end loop;
 end $$;
 
--- Puts a key as the change `new_id`. Returns the id of the put that it replaces, or 0.
-create or replace function raftstate.put(serial int8, op raftstate.operation, new_id int8) returns int8
-language plpgsql as $$
-declare
-    prev_id int8;
-    key_count int8;
+-- Puts keys, as the changes with these ids.
+create or replace function raftstate.put_all(ids int8[], puts raftstate.operation[]) returns void language plpgsql as $$
 begin
     with put as (
-        insert into raftstate.keys as present values (new_id, 0, new_id >> 24, 1, coalesce(op.lease, 0), op.key)
+        insert into raftstate.keys as present
+        select ids[place], 0, ids[place] >> 24, 1, coalesce(puts[place].lease, 0), puts[place].key
+        from (select generate_subscripts(ids, 1) as place) places
         on conflict (key) do update
         set id = excluded.id, prev = present.id, version = present.version + 1, lease = excluded.lease
         returning *
     )
-    insert into raftstate.log select id, prev, created, version, lease, clock_timestamp(), key, op.value from put
-    returning prev into prev_id;
-    if op.lease is not null then
-        update raftstate.leases set attached = attached + 1 where id = op.lease returning attached into key_count;
-        if key_count > 100000 then
-            update raftstate.leases
-            set attached = (select count(*) from raftstate.keys where lease = op.lease and lease <> 0)
-            where id = op.lease returning attached into key_count;
-        end if;
+    insert into raftstate.log
+    select id, prev, created, version, lease, clock_timestamp(), key, puts[array_position(ids, id)].value from put;
+end $$;
+
+-- Counts a put for its lease. Only near the limit does it count the lease's keys.
+create or replace function raftstate.check_lease_size(serial int8, lease_id int8) returns void language plpgsql as $$
+declare
+    key_count int8;
+begin
+    update raftstate.leases set attached = attached + 1 where id = lease_id returning attached into key_count;
+    if key_count > 100000 then
+        select count(*) into key_count from raftstate.keys where lease = lease_id and lease <> 0;
         if key_count > 100000 then
             perform raftstate.refuse(serial, 'lease is full');
         end if;
+        update raftstate.leases set attached = key_count where id = lease_id;
     end if;
-    return prev_id;
 end $$;
 
 -- Deletes keys, as the changes from `first_id` on. Returns the ids of their last puts.
@@ -217,6 +227,8 @@ begin
 end $$;
 
 -- Runs the operations of a checked branch. `revision`: the store's, before and after.
+--
+-- No other write of a branch touches the key of a put. So puts share one statement, unless a range must see them.
 create or replace function raftstate.run_branch(
     serial int8, branch raftstate.operation[], inout revision int8, out results raftstate.result[]
 ) language plpgsql as $$
@@ -225,15 +237,23 @@ declare
     result raftstate.result;
     place int := 0;
     next_id int8 := (revision + 1) << 24;
-    prev_id int8;
     ids int8[];
+    put_ids int8[];
+    puts raftstate.operation[];
+    lease_ids int8[] := '{}';
+    lease_id int8;
 begin
     foreach op in array branch loop
         if op.kind = 'put' then
-            prev_id := raftstate.put(serial, op, next_id);
+            put_ids := array_append(put_ids, next_id);
+            puts := array_append(puts, op);
             next_id := next_id + 1;
-            if op.prev_kv and prev_id > 0 then
-                results := array_append(results, row(place, 0, false, array[prev_id], null, null)::raftstate.result);
+            if op.lease is not null then
+                lease_ids := array_append(lease_ids, op.lease);
+            end if;
+            if op.prev_kv then
+                ids := array(select id from raftstate.keys where key = op.key);
+                results := array_append(results, row(place, 0, false, ids, null, null)::raftstate.result);
             end if;
         elsif op.kind = 'delete' then
             ids := raftstate.delete_range(serial, op, next_id);
@@ -241,6 +261,11 @@ begin
             results := array_append(results,
                 row(place, cardinality(ids), false, case when op.prev_kv then ids end, null, null)::raftstate.result);
         elsif op.kind = 'range' then
+            if puts is not null then
+                perform raftstate.put_all(put_ids, puts);
+                put_ids := null;
+                puts := null;
+            end if;
             result := raftstate.select_range(op, coalesce(op.revision, revision + 1), revision + 1, 9 << 20);
             if result.refusal is not null or result.more and cardinality(result.ids) < op.row_limit then
                 perform raftstate.refuse(serial, coalesce(result.refusal, 'too many pairs'));
@@ -252,6 +277,12 @@ begin
             return;
         end if;
         place := place + 1;
+    end loop;
+    if puts is not null then
+        perform raftstate.put_all(put_ids, puts);
+    end if;
+    foreach lease_id in array lease_ids loop
+        perform raftstate.check_lease_size(serial, lease_id);
     end loop;
     revision := revision + least(next_id & 16777215, 1);
 end $$;

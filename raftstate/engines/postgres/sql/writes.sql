@@ -44,7 +44,7 @@ begin
             id, ttl_ms, greatest(0, 1000 * extract(epoch from due - clock_timestamp())),
             (select count(*) from raftstate.keys where lease = chosen.id and lease <> 0),
             case when query.with_keys then array(
-                select key from (
+                select encode(key, 'hex') from (
                     select key, sum(length(key)) over (order by key) as bytes
                     from raftstate.keys where lease = chosen.id and lease <> 0
                 ) sizes where bytes <= 3 << 20 order by key

@@ -1,0 +1,245 @@
+"""Crashes, promotions, old dumps and ended connections. Each test has servers of its own."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import random
+import time
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import ExitStack
+
+import pytest
+
+import raftstate
+from chaos.checker import Outcome, check_history
+from chaos.history import Recorder
+from raftstate import Delete, Put, where
+from raftstate.admin.doctor import postgres as doctor
+from raftstate.admin.doctor.finding import Verdict
+from raftstate.client.connection.url import parse_url
+from tests.support.postgres_server import ON_POSTGRES, PostgresServer, until
+
+pytestmark = ON_POSTGRES
+_WAITING = "select pid from pg_stat_activity where wait_event = 'SyncRep'"
+
+
+@pytest.fixture
+def server() -> Iterator[PostgresServer]:
+    with PostgresServer() as server:
+        yield server
+
+
+def url_of(*servers: PostgresServer) -> str:
+    hosts = ",".join(f"127.0.0.1:{server.port}" for server in servers)
+    return f"postgresql://app:{servers[0].password}@{hosts}/app"
+
+
+async def contents(store: raftstate.AsyncClient) -> dict[bytes, bytes]:
+    return {row.key: row.value for row in (await store.range()).kvs}
+
+
+async def test_nothing_is_shown_before_the_standby_has_it(server: PostgresServer) -> None:
+    url = url_of(server) + "?options=-csynchronous_commit=off"
+    async with (
+        raftstate.connect_async(url, timeout=60) as writer,
+        raftstate.connect_async(url, timeout=60) as reader,
+    ):
+        await writer.put_many([("a", b"old"), ("b", b"old")])
+        async with reader.watch(prefix="") as watch:
+            server.configure("synchronous_standby_names", "nobody")
+            until(lambda: _commits_wait(server), "commits wait for the standby")
+            txn = writer.txn().then(Put("a", b"new"), Delete("b"), Put("c", b"new"))
+            writing = asyncio.create_task(txn.commit())
+            # Whoever ends such a wait makes PostgreSQL show that commit. Then a crash does the same.
+            for end in ("pg_terminate_backend", None):
+                await asyncio.to_thread(until, lambda: server.sql(_WAITING), "the write waits")
+                assert server.sql("select key from raftstate.keys order by 1") == [(b"a",), (b"c",)]
+                assert await contents(reader) == {b"a": b"old", b"b": b"old"}
+                if end:
+                    server.sql(f"select {end}(pid, 60000) from ({_WAITING}) waiting")
+            verdicts = {each.check: each.verdict for each in doctor.diagnose(parse_url(url).postgres)}
+            assert verdicts["synchronous standby"] is Verdict.FAILED
+            server.kill()
+            server.start()
+            for call in (reader.get("a", timeout=1), reader.leases(timeout=1), watch.next(0.1)):
+                with pytest.raises((raftstate.DeadlineError, raftstate.NoLeaderError)):
+                    await call
+            assert not writing.done()
+            server.configure("synchronous_standby_names", "")
+            assert (await writing).revision == 4
+            assert (await watch.next(60)).value == b"new"
+        assert await contents(reader) == {b"a": b"new", b"c": b"new"}
+
+
+def _commits_wait(server: PostgresServer) -> bool:
+    """The checkpointer is the last to learn of the setting. A cancelled wait comes with a warning."""
+    import psycopg
+
+    with psycopg.connect(server.database_url, autocommit=True) as connection:
+        notices: list[object] = []
+        connection.add_notice_handler(notices.append)
+        connection.execute("set statement_timeout = 300")
+        connection.execute("do $$ begin create table probe (); drop table probe; commit; end $$")
+        return bool(notices)
+
+
+async def assert_all_say_lost(store: raftstate.AsyncClient, watch: raftstate.AsyncWatch) -> None:
+    calls: list[Callable[[], Awaitable[object]]] = [
+        lambda: watch.next(60),
+        lambda: store.get("a"),
+        lambda: store.range(),
+        lambda: store.put("a", b""),
+        store.leases,
+        store.status,
+        store.watch("b").__aenter__,
+        lambda: asyncio.to_thread(asyncio.run, store.get("a")),  # on another event loop
+    ]
+    for call in calls:
+        with pytest.raises(raftstate.WrongClusterError, match="has lost commits"):
+            await call()
+
+
+async def test_after_a_promotion_that_lost_commits_those_who_saw_them_are_told(
+    server: PostgresServer,
+) -> None:
+    with PostgresServer(server) as standby:
+        url = url_of(server, standby)
+        saw, idle, unaware = (raftstate.connect_async(url, timeout=60) for _ in range(3))
+        async with saw, idle, unaware:
+            await unaware.put("a", b"kept")
+            until(lambda: _has_revision(standby, 2), "the standby has the first write")
+            standby.stop()
+            await saw.put("a", b"lost")
+            await idle.get("a")
+            async with saw.watch("a") as watch:
+                server.kill()
+                standby.start()
+                standby.promote()
+                assert (await unaware.get("a")).value == b"kept"
+                for _ in range(3):  # the new history has the same revision, and even that is deleted
+                    await unaware.compact((await unaware.put("a", b"other")).revision)
+                standby.sql("delete from raftstate.log where id < 5::int8 << 24")
+                await assert_all_say_lost(saw, watch)
+            with pytest.raises(raftstate.WrongClusterError, match="has lost commits"):
+                await idle.put("a", b"")
+            assert (await unaware.get("a")).value == b"other"
+
+
+def _has_revision(standby: PostgresServer, revision: int) -> bool:
+    has_tables = standby.sql("select from pg_tables where schemaname = 'raftstate'")
+    return bool(has_tables and standby.sql("select from raftstate.log where id >> 24 = %s", revision))
+
+
+async def test_after_an_old_dump_is_restored_those_who_saw_more_are_told(
+    postgres: PostgresServer, url: str, schema: str, store: raftstate.AsyncClient
+) -> None:
+    await store.put("a", b"kept")
+    postgres.run(
+        "pg_dump", f"--dbname={postgres.database_url}", f"--schema={schema}", "-Fc", f"--file={schema}"
+    )
+    await store.put("a", b"lost")
+    async with store.watch("a") as watch, raftstate.connect_async(url, timeout=60) as new:
+        postgres.run(
+            "pg_restore", f"--dbname={postgres.database_url}", "--clean", "--single-transaction", schema
+        )
+        assert (await new.put("a", b"other", prev_kv=True)).prev_kv.value == b"kept"
+        await assert_all_say_lost(store, watch)
+
+
+async def test_a_crash_keeps_writes_and_renews_leases(server: PostgresServer) -> None:
+    async with raftstate.connect_async(url_of(server), timeout=60) as store:
+        await store.lease(600, id=1).grant()
+        await store.put("a", b"", lease=1)
+        server.sql("update raftstate.leases set due = now()")  # as after a long outage
+        server.kill()
+        server.start()
+        assert (await store.get("a")).lease == 1
+
+
+class Load:
+    """Clients that write and read registers, and count by compare-and-swap, while one of them watches."""
+
+    def __init__(self, url: str) -> None:
+        self.stores = [raftstate.connect_async(url, timeout=200) for _ in range(3)]
+        self.history = Recorder()
+        self.revisions: list[int] = []
+        self.is_over = False
+        self._values = itertools.count(1)
+
+    async def use_registers(self, process: int) -> None:
+        store, draw = self.stores[process % 3], random.Random(process)
+        while not self.is_over:
+            key = f"register/{draw.randrange(3)}"
+            if draw.random() < 0.5:
+                operation = self.history.invoke(process, "read", key, None, time.monotonic_ns())
+                row = await store.get(key)
+                self.history.end(operation, "ok", time.monotonic_ns(), row and int(row.value))
+            else:
+                value = next(self._values)
+                operation = self.history.invoke(process, "write", key, value, time.monotonic_ns())
+                self.revisions.append((await store.put(key, b"%d" % value)).revision)
+                self.history.end(operation, "ok", time.monotonic_ns())
+
+    async def count(self, number: int) -> None:
+        """A lost or doubled write would make the next compare fail."""
+        key = f"counter/{number}"
+        for version in itertools.takewhile(lambda _: not self.is_over, itertools.count()):
+            done = (
+                await self.stores[number]
+                .txn()
+                .when(where(key).version == version)
+                .then(Put(key, b""))
+                .commit()
+            )
+            assert done.succeeded
+            self.revisions.append(done.revision)
+
+    async def advance(self) -> None:
+        wanted = len(self.revisions) + 30
+        await asyncio.to_thread(until, lambda: len(self.revisions) >= wanted, "the load goes on")
+
+
+def _follow(primary: PostgresServer, port: int, servers: ExitStack) -> PostgresServer:
+    """Start a standby, and wait until the primary's commits wait for it."""
+    standby = servers.enter_context(PostgresServer(primary, port))
+    is_synchronous = "select from pg_stat_replication where sync_state = 'sync'"
+    until(lambda: primary.sql(is_synchronous, admin=True), "the standby is synchronous")
+    return standby
+
+
+@pytest.mark.timeout(1_800)
+@pytest.mark.parametrize("kills", [3, pytest.param(21, marks=pytest.mark.prove)])
+async def test_with_a_synchronous_standby_kills_lose_and_double_nothing(kills: int) -> None:
+    """In turn: the primary is killed for good, all connections are ended, and the primary crashes."""
+    with ExitStack() as servers:
+        primary = servers.enter_context(PostgresServer())
+        primary.configure("synchronous_standby_names", "*")
+        standby = _follow(primary, 0, servers)
+        load = Load(url_of(primary, standby))
+        async with load.stores[0], load.stores[1], load.stores[2], load.stores[0].watch(prefix="") as watch:
+            async with asyncio.TaskGroup() as tasks:
+                for work in (*map(load.use_registers, range(6)), *map(load.count, range(3))):
+                    tasks.create_task(work)
+                for number in range(kills):
+                    await load.advance()
+                    if number % 3 == 1:
+                        assert await asyncio.to_thread(primary.end_connections)
+                        continue
+                    await asyncio.to_thread(primary.kill)
+                    if number % 3 == 2:
+                        await asyncio.to_thread(primary.start)
+                        continue
+                    await asyncio.to_thread(standby.promote)
+                    primary, standby = (
+                        standby,
+                        await asyncio.to_thread(_follow, standby, primary.port, servers),
+                    )
+                await load.advance()
+                load.is_over = True
+            watched = [(await watch.next(60)).kv.mod_revision for _ in load.revisions]
+            newest = (await load.stores[0].range()).revision
+    assert watched == sorted(load.revisions) == list(range(2, newest + 1))
+    verdict = check_history(load.history.operations, "register")
+    assert verdict.outcome is Outcome.VALID
+    print(f"{kills} kills, {len(watched)} writes, {len(load.history.operations)} operations on registers")

@@ -1,0 +1,205 @@
+"""`together(connection=...)`: the store's writes commit with the application's own, or neither do."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import raftstate
+from tests.support.postgres_server import ON_POSTGRES, PostgresServer, until
+
+psycopg = pytest.importorskip("psycopg")
+pytestmark = ON_POSTGRES
+
+
+@pytest.fixture(params=["plain", "encrypted"])
+def client(request: pytest.FixtureRequest, url: str) -> Iterator[raftstate.Client]:
+    keys = raftstate.Keyring(lambda name: bytes(32), "k") if request.param == "encrypted" else None
+    with raftstate.connect(url, timeout=60, keys=keys) as client:
+        client.get("a")
+        yield client
+
+
+@pytest.fixture
+def app(postgres: PostgresServer) -> Iterator[Any]:
+    with psycopg.connect(
+        postgres.database_url, autocommit=True, row_factory=psycopg.rows.dict_row
+    ) as connection:
+        connection.execute("create temporary table orders (id int)")
+        yield connection
+
+
+def orders(app: Any) -> list[int]:
+    return [row["id"] for row in app.execute("select id from orders")]
+
+
+def say(text: str) -> Callable[[Any], Any]:
+    return lambda t: t.conversation("c").append(text)
+
+
+def said(client: raftstate.Client) -> list[object]:
+    return [message.content for message in client.conversation("c").messages()]
+
+
+def test_both_commit_or_neither(client: raftstate.Client, app: Any) -> None:
+    with app.transaction():
+        app.execute("insert into orders values (1)")
+        job = client.together(lambda t: t.queue("mail").add("order 1"), connection=app)
+        client.queue("mail").add("another")  # nobody waits for this transaction
+        assert client.queue("mail").job(job.id) is None
+    with app.transaction(force_rollback=True):
+        app.execute("insert into orders values (2)")
+        client.together(lambda t: t.queue("mail").add("order 2"), connection=app)
+    assert (orders(app), sorted(job.data for job in client.queue("mail").jobs())) == (
+        [1],
+        ["another", "order 1"],
+    )
+
+
+def test_later_calls_see_earlier_ones_unless_a_savepoint_undid_them(
+    client: raftstate.Client, app: Any
+) -> None:
+    for round in ("a", "b"):
+        with app.transaction():
+            client.together(say(f"{round}1"), connection=app)
+            with app.transaction(force_rollback=True):
+                client.together(say("undone"), connection=app)
+            client.together(say(f"{round}2"), connection=app)
+    assert said(client) == ["a1", "a2", "b1", "b2"]
+
+
+def test_a_conflict_fails_the_applications_commit(client: raftstate.Client, app: Any) -> None:
+    def order() -> None:
+        with app.transaction():
+            app.execute("insert into orders values (1)")
+            client.together(say("mine"), connection=app)
+            client.conversation("c").append("theirs")
+
+    with pytest.raises(psycopg.errors.SerializationFailure, match="run the transaction again"):
+        order()
+    assert (orders(app), said(client)) == ([], ["theirs"])
+
+
+def test_a_commit_that_waits_for_a_foreign_key_holds_up_no_writer(
+    postgres: PostgresServer, url: str, schema: str
+) -> None:
+    async def run(store: raftstate.AsyncClient, app: Any, other: Any) -> None:
+        await store.get("a")
+        postgres.sql(
+            f"create table {schema}.users (id int primary key); insert into {schema}.users values (1);"
+            f"create table {schema}.orders (id int references {schema}.users initially deferred)"
+        )
+        await store.together(lambda t: t.put("a", b"joined"), connection=app)
+        await app.execute(f"insert into {schema}.orders values (1)")
+        await other.execute(f"select from {schema}.users for update")
+        committing = asyncio.create_task(app.commit())
+        waiting = "select from pg_stat_activity where wait_event = 'transactionid'"
+        await asyncio.to_thread(until, lambda: postgres.sql(waiting), "the commit waits")
+        await store.put("a", b"alone")
+        await other.rollback()
+        await committing
+        assert (await store.get("a")).value == b"joined"
+
+    async def main() -> None:
+        connect = psycopg.AsyncConnection.connect
+        async with (
+            raftstate.connect_async(url, timeout=60) as store,
+            await connect(postgres.database_url) as app,
+            await connect(postgres.database_url) as other,
+        ):
+            await run(store, app, other)
+
+    asyncio.run(main())
+
+
+def test_what_cannot_be_joined_is_refused_at_once(url: str, app: Any, tmp_path: Path) -> None:
+    with raftstate.connect(url, timeout=60) as client, raftstate.connect(f"embedded:{tmp_path}") as embedded:
+        with pytest.raises(raftstate.InvalidArgumentError, match="only a store in PostgreSQL"):
+            embedded.together(say("a"), connection=app)
+        with pytest.raises(raftstate.InvalidArgumentError, match=r"got builtins\.str"):
+            client.together(say("a"), connection="app")
+        app.isolation_level = psycopg.IsolationLevel.REPEATABLE_READ
+        with app.transaction(), pytest.raises(raftstate.FailedPreconditionError, match="READ COMMITTED"):
+            client.together(say("a"), connection=app)
+
+
+async def test_sqlalchemy_in_both_styles(
+    postgres: PostgresServer, url: str, store: raftstate.AsyncClient
+) -> None:
+    pytest.importorskip("sqlalchemy")
+    from sqlalchemy import NullPool, create_engine, orm
+    from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+
+    address = postgres.database_url.replace("postgresql:", "postgresql+psycopg:")
+    engine, async_engine = (
+        make(address, poolclass=NullPool) for make in (create_engine, create_async_engine)
+    )
+    with raftstate.connect(url, timeout=60) as client:
+        for begin in (engine.connect, lambda: orm.Session(engine)):
+            for end in ("commit", "rollback"):
+                with begin() as connection:
+                    for _ in range(2):
+                        client.together(say(end), connection=connection)
+                    getattr(connection, end)()
+        for begin in (async_engine.connect, lambda: AsyncSession(async_engine)):
+            for end in ("commit", "rollback"):
+                async with begin() as connection:
+                    for _ in range(2):
+                        await store.together(say(end), connection=connection)
+                    await getattr(connection, end)()
+        assert said(client) == ["commit"] * 8
+
+
+DJANGO_TESTS = """
+from django.db import transaction
+from django.test import TestCase, TransactionTestCase
+from raftstate.integrations.django_client import client
+from raftstate.integrations.django_queue import base
+
+@base.task
+def mail(number):
+    return number
+
+def enqueued():
+    return sorted(job.data["args"][0] for job in client().queue("django:default").jobs())
+
+class Rolled(TestCase):
+    def test(self):
+        mail.enqueue(9)
+
+class Committed(TransactionTestCase):
+    def test(self):
+        self.assertIn("/test_app", client().endpoints[0])
+        mail.enqueue(1)
+        with transaction.atomic():
+            results = mail.enqueue(2), mail.enqueue(3)
+            self.assertEqual(enqueued(), [1])
+        with self.assertRaises(KeyError), transaction.atomic():
+            mail.enqueue(4)
+            raise KeyError
+        self.assertEqual(enqueued(), [1, 2, 3])
+        self.assertEqual(mail.get_result(results[0].id).status, "READY")
+"""
+
+
+def test_djangos_tasks_commit_with_its_database(postgres: PostgresServer, tmp_path: Path) -> None:
+    if pytest.importorskip("django").VERSION < (6, 0):
+        pytest.importorskip("django_tasks")
+    login = {"USER": "app", "PASSWORD": postgres.password, "HOST": "127.0.0.1", "PORT": postgres.port}
+    settings = {
+        "DATABASES": {"default": {"ENGINE": "django.db.backends.postgresql", "NAME": "app", **login}},
+        "RAFTSTATE": {"DATABASE": "default", "TIMEOUT": 60},
+        "TASKS": {"default": {"BACKEND": "raftstate.integrations.django_queue.RaftBackend"}},
+    }
+    (tmp_path / "shop.py").write_text("".join(f"{name} = {value!r}\n" for name, value in settings.items()))
+    (tmp_path / "test_shop.py").write_text(DJANGO_TESTS)
+    command = [sys.executable, "-m", "django", "test", "--settings=shop", "--noinput"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, env=os.environ, check=False)
+    assert (done.returncode, "Ran 2 tests" in done.stderr) == (0, True), done.stderr
