@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Iterator, Sequence
+from contextvars import copy_context
 from datetime import datetime
 from functools import partial
 from secrets import token_hex
@@ -159,7 +160,7 @@ class AsyncRaftSaver(BaseCheckpointSaver):
         entry = await self._do(self._get(config))
         if entry is None:
             return None
-        return await in_thread(
+        return await _serializing(
             size_of(entry.content.values), partial(self._tuple, entry, begins=is_run(config))
         )
 
@@ -217,7 +218,7 @@ class AsyncRaftSaver(BaseCheckpointSaver):
         # The graph goes on meanwhile, and a node may append to a list of its state.
         checkpoint = {**checkpoint, "channel_values": detached(checkpoint["channel_values"])}
         size_bytes = rough_size(checkpoint["channel_values"])
-        place, draft = await in_thread(size_bytes, self._draft, config, checkpoint, metadata, new_versions)
+        place, draft = await _serializing(size_bytes, self._draft, config, checkpoint, metadata, new_versions)
         self._check_same(draft, await self._do(self._threads.put(place, draft)))
         return config_of(place, draft.id)
 
@@ -563,6 +564,11 @@ class RaftSaver(WithClient, AsyncRaftSaver):
     def prune(self, thread_ids: Sequence[str], *, strategy: str = "keep_latest") -> None:
         """See `AsyncRaftSaver.aprune`."""
         self.client._run(self._prune(thread_ids, strategy))
+
+
+async def _serializing(size_bytes: int, function: Callable[..., T], *args: Any) -> T:
+    """Call a function that uses the program's serializer, which may read context variables."""
+    return await in_thread(size_bytes, partial(copy_context().run, function), *args)
 
 
 async def _next(items: AsyncIterator[T]) -> T | None:
