@@ -23,8 +23,8 @@ Commit = Callable[[Change], Awaitable[int]]
 ITEMS_MAX = 120
 """Operations in a shared transaction, and also compares. An etcd takes 126 of each."""
 BYTES_MAX = 256 << 10
-WAIT_S = 0.02
-"""The longest wait of a change for others."""
+WAIT_S = 0.1
+"""The longest wait of a change for others. A busy store needs the sharing most, and answers slowly."""
 _ALONE = -1
 """In place of a revision: nothing was applied, and the change must be tried alone."""
 

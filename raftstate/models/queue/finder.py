@@ -59,7 +59,7 @@ class JobFinder:
         self.workers = [worker]
         """All that are alive, in order."""
         self.has_more = False
-        """Whether the last poll has left jobs behind, in a queue without limits."""
+        """Whether the last poll has left jobs behind in a queue without limits, and no wait has followed."""
         self._seen_s: dict[bytes, float] = {}
         """Since when the rows of other workers' shares have been there."""
         self._revision = 0
@@ -242,6 +242,7 @@ class JobFinder:
         """Wait until there may be something to claim, after a poll has found nothing. Return the job that has
         just been added, if that was the reason. `until_s`: the latest end, on the loop's clock.
         """
+        self.has_more = False
         if self._is_woken:
             return []
         rows, after = self._rows, self._revision + 1

@@ -251,6 +251,7 @@ class JobRunner:
         return min(self._pool.idle, size - len(tries) + min(len(self._only_to_record), size))
 
     async def _until_try_ends(self, until_s: float) -> None:
+        self._merger.flush()
         self._try_ended.clear()
         with suppress(TimeoutError):
             async with asyncio.timeout_at(until_s):
