@@ -166,7 +166,8 @@ class WaitingWrites:
                 place.release(own)
 
     def _place(self, namespace: Namespace) -> _Place:
-        place = self._places[namespace] = self._places.pop(namespace, None) or _Place()
+        place = self._places.pop(namespace) if namespace in self._places else _Place()
+        self._places[namespace] = place
         if len(self._places) > _PLACES_MAX:
             del self._places[next(iter(self._places))]
         return place

@@ -193,9 +193,13 @@ class Threads(Reader):
             if place.namespace:  # the graph around it has looked at the thread
                 return await self._at(place, checkpoint_id, await self.look(place, checkpoint_id))
             expiry = self._listings.of(place.thread)
-            look, has_expired, _ = await asyncio.gather(
-                self.look(place, checkpoint_id, through), expiry.clear(None), expiry.read_entry(None)
+            # An entry in memory is mostly right if the checkpoint in memory is, and a wrong one is repaired.
+            is_listed = expiry.entry is not None and place in self._recent
+            look, has_expired = await asyncio.gather(
+                self.look(place, checkpoint_id, through), (expiry.clear if is_listed else expiry.look)(None)
             )
+            if is_listed and look.known is None:
+                await expiry.read_entry(None)
             if self._keep_ms is not None and expiry.seen is None:
                 await expiry.clear_others()
             return None if has_expired else await self._at(place, checkpoint_id, look)

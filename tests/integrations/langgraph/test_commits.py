@@ -134,6 +134,7 @@ def builder_of(kind: str) -> Any:
 
 
 @pytest.mark.usefixtures("patient")
+@pytest.mark.gate
 @pytest.mark.parametrize("durability", ["sync", "async", "exit"])
 @pytest.mark.parametrize("kind", ["parallel", "subgraph", "deltas", "interrupt", "one at a time"])
 async def test_no_writes_wait_in_vain_and_all_are_stored(
