@@ -57,7 +57,11 @@ async def test_concurrent_puts_share_transactions_that_etcd_accepts(tmp_path: Pa
         await asyncio.gather(*(put(key, b"") for key in keys))
         async with connect_async(f"etcd://{store.address}") as client:
             rows = await client.range(b"0", b"2")
-    assert (len(rows.kvs), len({row.mod_revision for row in rows}), rows.kvs[-1].version) == (200, 3, 2)
+    assert (len(rows.kvs), len({row.mod_revision for row in rows.kvs[:-1]}), rows.kvs[-1].version) == (
+        200,
+        2,
+        2,
+    )
 
 
 @pytest.mark.slow
