@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -47,12 +47,12 @@ class ClusterOptions:
     timeout: TimeoutOption = TIMEOUT_S_DEFAULT
     json: JsonOption = False
 
-    def client(self, *, keys: Literal[False] | None = None) -> Client:
-        """Return a client of the cluster, to be used in `with`. `keys`: see `connect`."""
+    def client(self) -> Client:
+        """Return a client of the cluster, to be used in `with`."""
         endpoints = endpoints_of(self.url)
         folder, _ = folder_of(endpoints[0])
         begins = engine_of(endpoints).has("folder") and not (os.path.isdir(folder) and entries(folder))
-        client = connect(self.url, timeout=self.timeout, keys=keys)
+        client = connect(self.url, timeout=self.timeout)
         if begins:
             # Say it on stderr: otherwise a mistyped directory looks like a store without the requested key.
             typer.echo(f"{folder} was empty, so a new store begins there", err=True)

@@ -13,7 +13,7 @@ from typing import Annotated
 import typer
 from pydantic import ValidationError
 
-from raftstate._connect import connect_async
+from raftstate._connect import connect, connect_async
 from raftstate._util.address import check_new_address, is_loopback, join_address, split_address
 from raftstate._util.tomlfile import dump_toml
 from raftstate.admin.backup.catalog import Catalog
@@ -21,8 +21,10 @@ from raftstate.admin.backup.locations import open_place
 from raftstate.admin.backup.reader import Selection, select, time_text
 from raftstate.admin.backup.restore_into import RestoredKeys, copy_into, restore_into
 from raftstate.cli._shared.common import JsonOption, interrupted_once, print_json, program, raw_argument
-from raftstate.cli._shared.remote import ClusterOptions, TimeoutOption
+from raftstate.cli._shared.remote import TimeoutOption
 from raftstate.cli.cluster.backup import MachineIdentityOption
+from raftstate.client.connection.engine import engine_of
+from raftstate.client.connection.url import endpoints_of, folder_of
 from raftstate.config.folder import CLIENT_PORT_DEFAULT, HOST, NAME_DEFAULT, PEER_PORT_OFFSET, new_cluster_id
 from raftstate.config.settings import ClusterConfig, MemberConfig
 from raftstate.errors import ConfigError, DataLossError, InvalidArgumentError
@@ -158,7 +160,10 @@ def _copy_into(
         async with connect_async(url, timeout=timeout, keys=False) as client:
             return await copy_into(client, source, revision, prefix, overwrite=overwrite)
 
-    with interrupted_once(), ClusterOptions(source_url, timeout).client(keys=False) as source:
+    endpoints = endpoints_of(source_url)
+    if engine_of(endpoints).has("folder") and not folder_of(endpoints[0])[0].is_dir():
+        raise InvalidArgumentError(f"there is no store at {endpoints[0]}", field="source")
+    with interrupted_once(), connect(source_url, timeout=timeout, keys=False) as source:
         revision = revision or source.range(prefix=prefix, limit=1, keys_only=True, skip_count=True).revision
         _report_copy(asyncio.run(run(revision)), revision, prefix, json=json)
 

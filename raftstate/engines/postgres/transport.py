@@ -125,8 +125,10 @@ class PostgresTransport:
         connections = [self._writing, self._reading, *(stream.connection for stream in streams)]
         for connection in connections:
             connection.close()
-        for part in (*connections, self._confirmer, self._reader):
-            await part.wait_closed()
+        for connection in connections:
+            await connection.wait_closed()
+        await self._confirmer.wait_closed()
+        await self._reader.wait_closed()
 
     def _forget(self, stream: WatchStream) -> None:
         self._watching.discard(stream)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import threading
 from pathlib import Path
 
 import pytest
@@ -73,7 +74,7 @@ def test_an_encrypted_store_with_a_running_job_moves_through_all_engines(
         done = run("restore", source, "--into", target, "--prefix", "", "--timeout", 60)
         assert done.code == 0, done.err
 
-    def back_up(job: raftstate.Job) -> None:
+    def back_up() -> None:
         assert run("backup", tmp_path / "backup", "--url", url, "--timeout", 60).code == 0
 
     with raftstate.connect(url, timeout=60) as store:
@@ -81,8 +82,12 @@ def test_an_encrypted_store_with_a_running_job_moves_through_all_engines(
         store.workflow("w").checkpoint({"step": 1})
         store.queue("q").add("under way", id="running")
         store.queue("q").add("later", id="delayed", delay=3_600)
-        assert run("backup", tmp_path / "backup", "--url", url, "--timeout", 60).code == 0
-        work_one(store, back_up)
+        back_up()  # the next one adds changes
+        may_end = threading.Event()
+        with store.queue("q").worker(lambda job: may_end.wait(120)):
+            until(lambda: store.queue("q").job("running").status == "running", "the job runs")
+            back_up()
+            may_end.set()
     move(tmp_path / "backup", folder)
     (tmp_path / "etcd").mkdir()
     with EtcdServer(tmp_path / "etcd") as etcd:
@@ -91,16 +96,14 @@ def test_an_encrypted_store_with_a_running_job_moves_through_all_engines(
     with raftstate.connect(last, timeout=60) as store:
         assert [message.content for message in store.conversation("c", owner="ann").messages()] == ["secret"]
         assert store.workflow("w").restore().state == {"step": 1}
-        assert {job.id: job.status for job in store.queue("q").jobs()}.keys() == {"running", "delayed"}
-        assert store.queue("q").job("running").status == "running"
-        assert work_one(store, lambda job: job.data) == "under way"
+        assert {job.id: job.status for job in store.queue("q").jobs()} == {
+            "running": "running",
+            "delayed": "waiting",
+        }
+        with store.queue("q").worker(lambda job: job.data):
+            assert store.queue("q").job("running").result(timeout=120) == "under way"
     with raftstate.connect(last, keys=False) as raw:
         assert not any(b"secret" in row.value for row in raw.scan())
-
-
-def work_one(store: raftstate.Client, function: object) -> object:
-    with store.queue("q").worker(function):
-        return store.queue("q").job("running").result(timeout=120)
 
 
 def test_the_pages_show_the_servers_health_and_no_password(postgres: PostgresServer, url: str) -> None:
