@@ -92,6 +92,20 @@ def test_lists_are_whole_while_a_store_moves(plain, store, other, raw):
     assert not data_keys(raw)
 
 
+def test_the_index_of_workflows_and_the_timeouts_of_agents_move_to_their_owner(plain, store, other, raw):
+    with pytest.raises(ValueError, match="secret"), plain.workflow("hers", owner=ANN, keep=3600).claim():
+        raise ValueError("secret")
+    plain.agent("hers", states={"on": {"go": "on"}}, timeouts={"on": (3600, "go")}, owner=ANN).declare()
+    before = plain.recent_workflows(owner=ANN)
+    _init(store)
+    _move(store)
+    assert b"example.org" not in stored(raw)
+    assert {row.owner for row in other.scan() if b"hers" in row.key} == {ANN}
+    assert other.recent_workflows(owner=ANN) == other.recent_workflows(outcome="failed") == before != []
+    store.forget(ANN)
+    assert not data_keys(raw)
+
+
 def test_a_move_loses_no_write_and_waits_for_a_running_job(plain, store, other, raw):
     plain.queue("q").add("secret")
     plain.memory(ANN).add_many(f"secret {number}" for number in range(30))

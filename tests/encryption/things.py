@@ -56,6 +56,7 @@ def seen(store, name, owner):
         "recent": [each.title for each in store.recent_conversations(owner)],
         "state": restored and restored.state,
         "workflows": [each for each in store.workflows() if each.startswith(name)],
+        "her workflows": [each for each in store.workflows(owner=owner) if each.startswith(name)],
         "files": [each.size for each in store.files(name)],
         "sessions": [dict(each) for each in store.sessions(owner=owner)],
         "memories": [each.text for each in store.memory(owner).search("secret")],

@@ -116,6 +116,9 @@ def test_a_program_gives_the_values_in_its_comments(
     monkeypatch.chdir(tmp_path)
     for name in ("connect", "connect_async"):  # a busy machine may need longer than the default timeout
         monkeypatch.setattr(raftstate, name, partial(getattr(raftstate, name), timeout=TIMEOUT_S))
+    if "set_tracer_provider" in program.text:  # it can be set only once, and would trace all later tests
+        monkeypatch.setattr("opentelemetry.trace._TRACER_PROVIDER", None)
+        monkeypatch.setattr("opentelemetry.trace._TRACER_PROVIDER_SET_ONCE._done", False)
     # Only a program that is about a cluster gets one.
     text = program.text
     if POSTGRES_URL in text:
