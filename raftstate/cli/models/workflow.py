@@ -122,7 +122,7 @@ def show(
     since: SinceOption = None,
     until: UntilOption = None,
 ) -> None:
-    """Show who has claimed a workflow, how its last run ended, its steps, and its newest checkpoints.
+    """Show who has claimed a workflow, its steps, its newest checkpoints, and how its last run ended.
 
     The filters choose among the checkpoints.
 
@@ -150,10 +150,6 @@ def show(
         )
         return
     print_text(f"claimed by {owner}" if owner else "claimed by nobody")
-    if runs and runs[0].outcome is not None:
-        print_text(f"run {runs[0].number}: {runs[0].outcome}, {runs[0].at:{_TIME}}")
-        for line in (runs[0].traceback or "").splitlines():
-            print_text(line)
     table = new_table("step", "done", "took", "result", right=["took"])
     for step in steps:
         took = "" if step.seconds is None else f"{step.seconds:,.3f} s"
@@ -164,6 +160,10 @@ def show(
         sizes = (f"{each.size:,} bytes", f"{each.stored_bytes:,} bytes")
         table.add_row(each.id, f"{each.created_at:{_TIME}}", *sizes, cell(each.tag or ""))
     print_table(table)
+    if runs and runs[0].outcome is not None:
+        print_text(f"run {runs[0].number}: {runs[0].outcome}, {runs[0].at:{_TIME}}")
+        for line in (runs[0].traceback or "").splitlines():
+            print_text(line)
 
 
 @app.command()

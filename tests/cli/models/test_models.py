@@ -53,6 +53,20 @@ def test_workflow_list_show_prune_and_delete(run: Run, url: str) -> None:
     assert json.loads(run("workflow", "list", "--json").out) == long
 
 
+def test_a_failed_workflow_is_listed_and_shows_its_traceback(run: Run, url: str) -> None:
+    with raftstate.connect(url) as store:
+        with pytest.raises(ZeroDivisionError), store.workflow("bad").claim() as claimed:
+            claimed.step("divide", lambda: 1 / 0)
+        store.workflow("good").checkpoint(1)
+    error = "ZeroDivisionError: division by zero"
+    assert run("workflow", "list", "--outcome", "failed").out == b"bad\n"
+    recent = map(json.loads, run("workflow", "recent", "--json").out.splitlines())
+    assert [(each["name"], each["error"]) for each in recent] == [("good", None), ("bad", error)]
+    assert run("workflow", "show", "bad").out.decode().splitlines()[-1] == error
+    last = json.loads(run("workflow", "timeline", "bad", "--json").out.splitlines()[-1])
+    assert (last["what"], last["name"], last["error"]) == ("run", "failed", error)
+
+
 def test_workflows_checkpoints_and_events_are_filtered(run: Run, url: str) -> None:
     with raftstate.connect(url) as store:
         store.workflow("a").checkpoint(1, {"status": "done", "tries": 2}, tag="t")
