@@ -19,6 +19,7 @@ from raftstate.testing import JobDriver
 from tests.models.queue import orders, queues
 from tests.models.queue.test_bad_jobs import end_leases
 
+pytestmark = pytest.mark.gate
 store = queues.store
 DAY = timedelta(days=1)
 Function = Callable[[AsyncJob], Awaitable[object]]
@@ -358,7 +359,6 @@ async def test_again_drops_the_history_and_keeps_unread_messages(
     assert "loop with job.again()" in caplog.text
 
 
-@pytest.mark.gate
 @pytest.mark.parametrize("model", ["job", "workflow"])
 async def test_a_long_run_resumes_by_pages(
     store: raftstate.AsyncClient, queue: AsyncQueue, monkeypatch: pytest.MonkeyPatch, model: str
@@ -528,7 +528,6 @@ async def test_the_timeline_tells_all_and_is_read_by_pages(store: raftstate.Asyn
     assert "raise error" in whole[0].traceback
 
 
-@pytest.mark.gate
 async def test_bad_calls_say_what_is_wrong(store: raftstate.AsyncClient) -> None:
     zeros = "\0" * 70
     queue = store.queue(zeros, retries=0)
@@ -559,7 +558,6 @@ async def test_bad_calls_say_what_is_wrong(store: raftstate.AsyncClient) -> None
     assert await job.result(0) == "fine"
 
 
-@pytest.mark.gate
 @pytest.mark.parametrize(
     ("function", "how"),
     [
