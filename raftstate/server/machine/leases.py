@@ -221,6 +221,11 @@ class Leases:
 
     # -- their keys
 
+    def has_room(self, id: int, keys: int) -> bool:
+        """Return whether the current user may attach so many more keys to a lease."""
+        lease = self.find(id)
+        return isinstance(lease, Lease) and lease.key_count + keys <= LEASE_KEYS_MAX
+
     def check_room(self, id: int) -> Fault | None:
         """Return why a lease can't take another key, or None."""
         lease = self.find(id)

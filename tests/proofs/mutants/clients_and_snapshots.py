@@ -54,7 +54,7 @@ MUTANTS: tuple[Mutant, ...] = (
             "raftstate/server/machine/commands/items.py",
             """\
         if not batch.HasField("session"):
-            result, _ = run_batch(keyspace, at, batch, checked.faults, None)
+            result, _ = run_batch(keyspace, at, batch, checked, None)
             self._erase(keyspace, index)
             return result
         session = self._find(SessionId(batch.session.index, batch.session.nonce))
@@ -64,7 +64,7 @@ MUTANTS: tuple[Mutant, ...] = (
             """\
         session = self._sessions.find(SessionId(batch.session.index, batch.session.nonce))
         if session is None:
-            result, _ = run_batch(keyspace, at, batch, checked.faults, None)
+            result, _ = run_batch(keyspace, at, batch, checked, None)
             self._erase(keyspace, index)
             return result
 """,

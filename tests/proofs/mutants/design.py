@@ -68,12 +68,9 @@ MUTANTS: tuple[Mutant, ...] = (
         66,
         "nodes apply commands without checking them again",
         Edit(
-            "raftstate/server/machine/commands/items.py", "batch, checked.faults, None)", "batch, {}, None)"
-        ),
-        Edit(
-            "raftstate/server/machine/commands/items.py",
-            "batch, checked.faults, session)",
-            "batch, {}, session)",
+            "raftstate/server/machine/commands/batch.py",
+            "faults, budget = checked.faults, keyspace.budget",
+            "faults, budget = {}, keyspace.budget",
         ),
         caught_by="test_a_refused_command_gets_an_answer_and_the_rest_of_its_batch_runs",
     ),

@@ -28,10 +28,10 @@ def forgets_answers() -> None:
     """Forget the answers of sessions, so that a write that is sent again is applied again."""
     run_batch = items.run_batch
 
-    def forget(keyspace: Any, place: Any, batch: Any, faults: Any, session: Any) -> Any:
+    def forget(keyspace: Any, place: Any, batch: Any, checked: Any, session: Any) -> Any:
         if session is not None:
             session.results.clear()
-        return run_batch(keyspace, place, batch, faults, session)
+        return run_batch(keyspace, place, batch, checked, session)
 
     items.run_batch = forget
 

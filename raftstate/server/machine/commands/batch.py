@@ -12,7 +12,7 @@ A stored answer is always returned in full.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 
 import msgspec
 
@@ -20,6 +20,8 @@ from raftstate.errors import InvariantError
 from raftstate.pb.v1.pipeline_pb2 import Command, CommandBatch, EraseCommand, LeaseGrantCommand
 from raftstate.pb.v1.txn_pb2 import DeleteCommand
 from raftstate.server.machine.commands.budget import answer_bytes, answer_pairs, names
+from raftstate.server.machine.commands.checks import BatchCheck
+from raftstate.server.machine.commands.simple_txn import SimpleTxn, run_simple
 from raftstate.server.machine.commands.step import Step
 from raftstate.server.machine.commands.txn import run_txn
 from raftstate.server.machine.erasing import erase_alone, erase_deleted
@@ -56,7 +58,7 @@ def run_batch(
     keyspace: Keyspace,
     at: LogPosition,
     batch: CommandBatch,
-    faults: Mapping[int, Fault],
+    checked: BatchCheck,
     session: Session | None,
 ) -> tuple[BatchResult, StoredAnswers]:
     """Run the commands of a batch in their order.
@@ -64,8 +66,8 @@ def run_batch(
     Args:
         keyspace: the keys that they read and write.
         at: the batch's position in the log.
-        batch: as parsed and checked.
-        faults: the commands that failed their checks, by position.
+        batch: as parsed.
+        checked: the result of its checks.
         session: with the batch's floor and given-up serials applied. Its results are extended here.
 
     Returns:
@@ -85,7 +87,7 @@ def run_batch(
     repeated = BatchResult([], [], [])
     repeated_bytes = repeated_pairs = 0
     has_many_pairs = False
-    budget = keyspace.budget
+    faults, budget = checked.faults, keyspace.budget
     budget.begin_batch()
 
     for position, command in enumerate(batch.commands):
@@ -125,7 +127,7 @@ def run_batch(
             answer = _erase(keyspace, serial, command.erase)
             forgotten |= _forgotten(command.erase.key, answers)
         else:
-            answer = _run(keyspace, at, command)
+            answer = _run(keyspace, at, command, checked.simple.get(position))
             if keyspace.to_erase:
                 for key in erase_deleted(keyspace):
                     forgotten |= _forgotten(key, (*answers, answer))
@@ -210,8 +212,10 @@ def _repeat(
     return answer_bytes(answer), len(answer_pairs(answer))
 
 
-def _run(keyspace: Keyspace, at: LogPosition, command: Command) -> Answer:
-    """Run any command but a put."""
+def _run(keyspace: Keyspace, at: LogPosition, command: Command, simple: SimpleTxn | None) -> Answer:
+    """Run any command but a put. `simple`: the same command, if it is a simple transaction."""
+    if simple is not None and (ran := run_simple(keyspace, simple)) is not None:
+        return Answer(command.serial, keyspace.revision, txn=ran)
     operation = command.WhichOneof("op")
     leases = keyspace.leases
     done: Answer | Fault

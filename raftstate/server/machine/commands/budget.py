@@ -124,9 +124,9 @@ class Budget:
             "range",
         )
 
-    def add_response(self) -> None:
-        """Count an operation of a transaction, whose answer takes some bytes even without pairs."""
-        self.answer_bytes += RESPONSE_OVERHEAD_BYTES_MAX
+    def add_responses(self, count: int) -> None:
+        """Count operations of a transaction, whose answers take some bytes even without pairs."""
+        self.answer_bytes += count * RESPONSE_OVERHEAD_BYTES_MAX
 
     # -- keys
 

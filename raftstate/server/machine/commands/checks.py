@@ -34,6 +34,7 @@ from raftstate.pb.v1.txn_pb2 import (
     SortTarget,
     TxnCommand,
 )
+from raftstate.server.machine.commands.simple_txn import SimpleTxn, as_simple
 from raftstate.server.machine.limits import (
     BATCH_BYTES_MAX,
     BATCH_COMMANDS_MAX,
@@ -58,11 +59,12 @@ copying this many bytes a few times.
 
 class BatchCheck(msgspec.Struct, frozen=True):
     """The result of the checks. `fault` refuses the whole batch; `faults` refuses single commands, by
-    position.
+    position. `simple` has the simple transactions, by position, ready to run.
     """
 
     fault: Fault | None
     faults: dict[int, Fault] = {}
+    simple: dict[int, SimpleTxn] = {}
 
 
 def parse_batch(raw: bytes) -> CommandBatch | Fault:
@@ -138,11 +140,14 @@ def check_batch(
         )
     if operations and count_operations is not None:
         count_operations(operations)
+    simple: dict[int, SimpleTxn] = {}
     for position in others:
-        wrong = _check_operation(batch.commands[position])
-        if wrong is not None:
+        command = batch.commands[position]
+        if command.HasField("txn") and (checked := as_simple(command.txn)) is not None:
+            simple[position] = checked
+        elif (wrong := _check_operation(command)) is not None:
             faults.setdefault(position, wrong)
-    return BatchCheck(None, faults)
+    return BatchCheck(None, faults, simple)
 
 
 def check_ttl(ttl_ms: int) -> Fault | None:

@@ -147,7 +147,7 @@ class Items:
         keyspace.begin_batch(self.machine_version)
         at = LogPosition(self.cluster_id, index, position, self.lease_clock_ms)
         if not batch.HasField("session"):
-            result, _ = run_batch(keyspace, at, batch, checked.faults, None)
+            result, _ = run_batch(keyspace, at, batch, checked, None)
             self._erase(keyspace, index)
             return result
         session = self._find(SessionId(batch.session.index, batch.session.nonce))
@@ -158,7 +158,7 @@ class Items:
         if fault is not None:
             return fault
         cancelled = give_up(session, batch.given_up, keyspace.revision)
-        result, ran = run_batch(keyspace, at, batch, checked.faults, session)
+        result, ran = run_batch(keyspace, at, batch, checked, session)
         self._erase(keyspace, index)  # from the answers before this batch
         stored = StoredAnswers(ran.serials, ran.revisions, cancelled + ran.answers)
         if stored.serials or stored.answers:

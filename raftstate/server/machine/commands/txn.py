@@ -3,14 +3,10 @@
 First, the keys that the puts of both branches need must exist. The other checks run in etcd's order: the
 compares, and then, for the branch that they chose, the leases of its puts and the revisions of its ranges.
 Some problems only show while it runs (too many keys, too many bytes, a full lease), and then everything is
-undone.
+undone. `simple_txn` has a short way for most transactions.
 """
 
 from __future__ import annotations
-
-from collections.abc import Callable
-from operator import eq, gt, lt, ne
-from typing import Any
 
 from raftstate.errors import InvariantError, ResourceExhaustedError
 from raftstate.pb.v1.txn_pb2 import (
@@ -24,6 +20,7 @@ from raftstate.pb.v1.txn_pb2 import (
 )
 from raftstate.server.machine.commands.budget import ReadsSpentError
 from raftstate.server.machine.commands.checks import Operation, operations_of
+from raftstate.server.machine.commands.simple_txn import COMPARED, HOLDS
 from raftstate.server.machine.commands.step import Step
 from raftstate.server.machine.history import FoundRow, check_revision, rows_at
 from raftstate.server.machine.keyspace import NEVER, Keyspace
@@ -40,11 +37,6 @@ from raftstate.server.machine.types import (
     covers,
     exhausted,
 )
-
-_HOLDS: tuple[Callable[[Any, Any], bool], ...] = (eq, ne, gt, lt)
-"""Indexed by `Compare.Result`."""
-_COMPARED = {"mod_revision": 0, "create_revision": 2, "version": 3, "lease": 4}
-"""The position of each target in an index row. The value is not there."""
 
 
 def run_txn(keyspace: Keyspace, txn: TxnCommand) -> TxnDone | Fault:
@@ -86,7 +78,7 @@ class _Run:
             return fault
         responses: list[OperationDone] = []
         for operation in operations:
-            self._budget.add_response()
+            self._budget.add_responses(1)
             done = self._operate(operation)
             if isinstance(done, Fault):
                 return done
@@ -123,10 +115,10 @@ class _Run:
         target = compare.WhichOneof("target")
         assert target is not None  # checked before
         want = getattr(compare, target)
-        holds = _HOLDS[compare.result]
+        holds, position = HOLDS[compare.result], COMPARED[target]
         for key, live in found:
-            if target != "value":
-                got: int | bytes = live[_COMPARED[target]]
+            if position is not None:
+                got: int | bytes = live[position]
             elif live is NEVER:
                 return False
             else:
