@@ -12,8 +12,8 @@ from raftstate.server.node.consensus.driver_part import DriverPart
 from raftstate.server.node.environment import Clock
 
 if TYPE_CHECKING:
+    from chaos.sim.world.buffered_tables import BufferedTables
     from chaos.sim.world.cluster import SimNode
-    from chaos.sim.world.memory_tables import MemoryTables
 
 PASS_S = 20.0
 """Time between two passes."""
@@ -29,7 +29,7 @@ class Scrubbing(DriverPart):
         self._node = node
         self._clock = clock
         self._scrub: Scrub | None = None
-        self._tables: MemoryTables | None = None
+        self._tables: BufferedTables | None = None
         self._changes = SumChanges()
         self._passes = 0
         clock.call_later(PASS_S, lambda: self._begin(0))

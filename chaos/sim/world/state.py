@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
+from chaos.sim.world.buffered_tables import BufferedTables
 from chaos.sim.world.clock import MS, EpochClock
 from chaos.sim.world.memory_tables import MemoryTables
 from chaos.sim.world.snapshot_disk import Prepared
@@ -43,7 +44,7 @@ class SimState:
 
     def __init__(self, node: SimNode) -> None:
         self._node = node
-        self.tables = node.checkpoint.copy()
+        self.tables = BufferedTables(node.checkpoint.copy())
         self._clean_writes = 0
         """The rows written before the last finished checkpoint began."""
         cold_s, node.cold_apply_s = node.cold_apply_s, 0.0
@@ -57,7 +58,7 @@ class SimState:
         return self._node.cluster.time.now_ns < self._cold_until_ns
 
     @contextmanager
-    def write(self) -> Iterator[MemoryTables]:
+    def write(self) -> Iterator[BufferedTables]:
         node = self._node
         with self.tables.write() as tables:
             yield tables
@@ -65,9 +66,9 @@ class SimState:
                 raise _full()
 
     @contextmanager
-    def read(self) -> Iterator[MemoryTables]:
+    def read(self) -> Iterator[BufferedTables]:
         """The tables at this moment. A read must not see entries that are applied while it runs."""
-        yield self.tables.copy()
+        yield self.tables.view()
 
     @property
     def durable_applied_index(self) -> int:
@@ -81,7 +82,12 @@ class SimState:
         return (self.tables.writes - self._clean_writes) * ROW_BYTES
 
     def begin_checkpoint(self, applied_index: int) -> _Checkpoint:
-        return _Checkpoint(self._node, self)
+        node = self._node
+        with self.tables.write() as tables:
+            if tables.freeze() and node.disk_is_full and node.cluster.random.random() < 0.5:
+                raise _full()
+            tables.flush()
+        return _Checkpoint(node, self)
 
     def finished(self, writes: int) -> None:
         """A checkpoint is finished that began after so many writes."""
@@ -89,7 +95,7 @@ class SimState:
 
     def adopt(self, tables: MemoryTables) -> None:
         """Continue with another state."""
-        self.tables, self._clean_writes = tables, tables.writes
+        self.tables, self._clean_writes = BufferedTables(tables), 0
         self._node.is_switched = False
 
     def size_bytes(self) -> int:
@@ -125,7 +131,7 @@ class SimMachine(Machine):
 class _Checkpoint:
     def __init__(self, node: SimNode, state: SimState) -> None:
         self._node, self._state = node, state
-        self._tables, self._writes = state.tables.copy(), state.tables.writes
+        self._tables, self._writes = state.tables.stored.copy(), state.tables.writes
         self._before = node.checkpoint
 
     def sync(self) -> None:

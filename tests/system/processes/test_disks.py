@@ -238,13 +238,19 @@ async def test_a_single_node_acknowledges_no_write_that_its_disk_refused(tmp_pat
 async def test_a_single_node_recovers_whichever_page_its_disk_failed_to_write(tmp_path: Path) -> None:
     with LocalCluster(tmp_path / "one", nodes=1, port=0) as cluster:
         name = await asyncio.to_thread(cluster.wait_for_leader)
+
+        def stops_and_starts() -> int:
+            # The log leaves out an error that repeats, and then only the next start shows the stop.
+            text = log_of(cluster, name)
+            return text.count("the disk has stopped this node") + text.count("] serving ")
+
         async with connect_async(cluster.url) as client:
             for failing in (1, 2, 3):  # data pages of the log, or its meta page
-                stops = log_of(cluster, name).count("the disk has stopped this node")
+                before = stops_and_starts()
                 async with traced(cluster.node(name).pid, f"pwrite64:error=EIO:when={failing}"):
                     write = asyncio.create_task(client.put(f"k{failing}", b"1", timeout=60))
                     async with asyncio.timeout(60):
-                        while log_of(cluster, name).count("the disk has stopped this node") == stops:  # noqa: ASYNC110
+                        while stops_and_starts() == before:  # noqa: ASYNC110
                             await asyncio.sleep(0.01)
                 await write
             assert (await client.range(prefix="k")).count == 3

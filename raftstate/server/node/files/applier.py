@@ -127,6 +127,7 @@ class StateApplier:
             self._queue,
             self._threads[1],
             finished=self._checkpointed,
+            damaged=self._stall,
             on_halt=self._fail,
         )
         self._sweep = Sweep(
@@ -189,8 +190,7 @@ class StateApplier:
         self._queue.put(self._work)
 
     def _work(self) -> None:
-        """Apply all waiting entries in one transaction. So a page of the index is written once, even if many
-        batches change it."""
+        """Apply all waiting entries in one transaction, because each commit writes a dozen pages."""
         if self._lazy_timer is not None:
             self._lazy_timer.cancel()
             self._lazy_timer = None

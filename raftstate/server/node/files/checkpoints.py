@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from raftstate._util.histogram import Histogram
 from raftstate._util.logs import get_logger
-from raftstate.errors import ResourceExhaustedError
+from raftstate.errors import DataLossError, ResourceExhaustedError
 from raftstate.server.machine.machine import Machine
 from raftstate.server.node.environment import Clock, Thread
 from raftstate.server.node.files.state_queue import Job, StateQueue
@@ -39,6 +39,7 @@ class Checkpoints:
         machine, state: as of a checkpoint that was just taken.
         thread: waits for the disk.
         finished: called after each checkpoint, in the same job.
+        damaged: called if damage keeps a checkpoint from beginning.
         on_halt: called with an error after which the node can't go on.
     """
 
@@ -51,6 +52,7 @@ class Checkpoints:
         thread: Thread,
         *,
         finished: Callable[[], None],
+        damaged: Callable[[DataLossError], None],
         on_halt: Callable[[BaseException], None],
     ) -> None:
         self._machine = machine
@@ -59,6 +61,7 @@ class Checkpoints:
         self._queue = queue
         self._thread = thread
         self._finished = finished
+        self._damaged = damaged
         self._on_halt = on_halt
         self.is_under_way = False
         self._then: Job | None = None
@@ -119,18 +122,24 @@ class Checkpoints:
             return
         try:
             checkpoint = self._state.begin_checkpoint(self._machine.applied_index)
-        except ResourceExhaustedError as error:
-            # No reader slot is free. One soon will be, and a later checkpoint does no harm.
-            log.warning("checkpoint postponed", reason=str(error))
-            self._check_later()
-            return
-        except Exception as error:  # noqa: BLE001 - not swallowed: it halts the node
-            self._on_halt(error)
+        except Exception as error:  # noqa: BLE001 - not swallowed: it halts the node, or is tried again
+            self._not_begun(error)
             return
         self.is_under_way = True
         self._began_ns = self._clock.monotonic_ns()
         self._commands = 0
         self._sync(checkpoint)
+
+    def _not_begun(self, error: Exception) -> None:
+        if isinstance(error, ResourceExhaustedError) or (is_full(error) and self._state.failure is None):
+            # No reader slot is free, or the disk has no room for the buffered rows. The log keeps everything
+            # until a later checkpoint.
+            log.warning("checkpoint postponed", reason=str(error))
+            self._check_later()
+        elif isinstance(error, DataLossError):
+            self._damaged(error)
+        else:
+            self._on_halt(error)
 
     def _sync(self, checkpoint: Checkpoint) -> None:
         self._thread.run(

@@ -6,9 +6,10 @@ is known, and whose pages have not been overwritten since. LMDB guarantees the l
 read transaction that stays open until the next checkpoint is durable. (The idea comes from libmdbx's
 safe-nosync mode; here it works with plain LMDB.) A checkpoint takes five steps:
 
-    1  on the apply thread, between two of its transactions: begin the read transaction P
+    1  on the apply thread, between two of its transactions: flush the buffered rows, and begin the read
+       transaction P
     2  in the same step: copy P's meta page
-    3  off the loop and off the apply thread: sync the data file
+    3  off the loop and off the apply thread: write the data file back in pieces, and sync it
     4  check that LMDB still has P's reader slot, then publish the file `checkpoint` durably
     5  on the apply thread: end the P of the previous checkpoint
 
@@ -40,6 +41,7 @@ from raftstate.server.storage.files import (
 from raftstate.server.storage.pages.meta_page import META_BYTES, MetaPage, read_meta_page
 from raftstate.server.storage.state.generation import Generation
 from raftstate.server.storage.state.transactions import lmdb_failure
+from raftstate.server.storage.state.write_back import write_back
 
 _MAGIC = b"RSCP"
 _FORMAT = 1
@@ -162,6 +164,7 @@ class Checkpoint:
         pin: Pin,
         applied_index: int,
         *,
+        paced_fd: int | None,
         stop: Callable[[StorageError], None],
         finished: Callable[[Checkpoint], None],
     ) -> None:
@@ -172,6 +175,7 @@ class Checkpoint:
             generation: the environment's generation.
             pin: the result of steps 1 and 2.
             applied_index: the last log entry in the pinned commit.
+            paced_fd: the data file, if so much was written that it should go to the disk in pieces.
             stop: called on the thread of `sync` if nothing more may be written to the environment.
             finished: called by `finish`.
         """
@@ -179,6 +183,7 @@ class Checkpoint:
         self.applied_index = applied_index
         self._environment = environment
         self._generation = generation
+        self._paced_fd = paced_fd
         self._stop = stop
         self._finished = finished
         self._synced = False
@@ -197,8 +202,10 @@ class Checkpoint:
         path = self._generation.path
         if not self._synced:
             try:
+                if self._paced_fd is not None:
+                    write_back(self._paced_fd)
                 sync_data(self._environment)
-            except lmdb.Error as error:
+            except (lmdb.Error, OSError) as error:
                 failure = disk_failure("syncing the state", path, error)
                 self._never_again(failure)
                 raise failure from error

@@ -1,5 +1,8 @@
 """An open generation of the state: its transactions, checkpoints and readers.
 
+A commit may leave rows in memory (`buffer`). Every transaction sees them, and a checkpoint flushes them
+before it begins. Only checkpoints are ever opened again, so the files always hold a whole state.
+
 Threads: `write`, `begin_checkpoint`, the checkpoint's `finish` and `close` belong to the thread that applies.
 Any thread may begin or end a read. Never fork while one is open.
 """
@@ -21,21 +24,48 @@ from raftstate.server.machine.rows.tables import Table
 from raftstate.server.storage.files import disk_errors, disk_failure, is_full, remove
 from raftstate.server.storage.pages.tables import mapped, table_tree
 from raftstate.server.storage.space import Reader, Space, environment_space, file_system, parse_readers
+from raftstate.server.storage.state.buffer import BufferedReads, BufferedWrites, Buffers, BufferVersion
 from raftstate.server.storage.state.checkpoint import Checkpoint, CheckpointRecord, Pin, lost_slot
 from raftstate.server.storage.state.generation import Generation
 from raftstate.server.storage.state.start import create_environment, open_environment, open_tables
-from raftstate.server.storage.state.transactions import Handles, Rows, WritableRows, lmdb_errors, lmdb_failure
+from raftstate.server.storage.state.transactions import Rows, WritableRows, lmdb_errors, lmdb_failure
+from raftstate.server.storage.state.write_back import PIECE_BYTES
+
+FLUSH_BYTES_MAX = 4 << 20
+"""A commit flushes the buffers if that writes more pages than this. In a large index each row has a page of
+its own, so waiting would save nothing, and the flush would hold the event loop for long.
+"""
+BUFFER_ROOM_BYTES = 64 << 20
+"""With less room on the disk or in the map, every commit flushes the buffers. Only a checkpoint frees pages,
+so a checkpoint should not need any.
+"""
 
 
-class ReadTransaction(Rows):
-    """`CommittedTables` at the last commit. A context manager that ends the transaction."""
+class _CommittedRows(Rows):
+    """The stored tables at a commit."""
 
-    __slots__ = ("_source",)
+    __slots__ = ()
+
+    def count_between(self, source: OpenGeneration, table: Table, start: bytes, end: bytes | None) -> int:
+        record = self._record(table)
+        with mapped(source.generation.data_file) as content:
+            return table_tree(content, source.page_bytes, table, record).count_between(start, end)
+
+
+class ReadTransaction(BufferedReads[_CommittedRows]):
+    """`CommittedTables` at the last commit. A context manager that ends the transaction.
+
+    Its methods raise `DataLossError` if a page is damaged, and `StorageError` if the file can't be read or
+    the transaction has ended.
+    """
+
+    __slots__ = ("_source", "_transaction")
 
     def __init__(
-        self, source: OpenGeneration, transaction: lmdb.Transaction[bytes], handles: Handles
+        self, source: OpenGeneration, transaction: lmdb.Transaction[bytes], buffers: Buffers
     ) -> None:
-        super().__init__(transaction, handles, source.path)
+        super().__init__(_CommittedRows(transaction, source.handles, source.path), buffers)
+        self._transaction = transaction
         self._source: OpenGeneration | None = source
 
     def __enter__(self) -> ReadTransaction:
@@ -44,36 +74,41 @@ class ReadTransaction(Rows):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        source, self._source = self._source, None
+        source, self._source, self._buffers = self._source, None, {}
         if source is not None:
             self._transaction.abort()
             source._reader_left()
+
+    @property
+    def transaction_id(self) -> int:
+        """The id of the commit being read."""
+        return self._transaction.id()
 
     def count_between(self, table: Table, start: bytes, end: bytes | None) -> int:
         """Return how many rows have start <= key < end (None: no end), from the headers of the pages. This
         works because all pages of a commit are in the file, and none is overwritten while a transaction reads
         it.
-
-        Raises:
-            DataLossError: a page is damaged.
-            StorageError: the file can't be read, or the transaction has ended.
         """
         if self._source is None:
-            raise StorageError(f"rows are counted in {self._path} after the transaction has ended")
-        record = self._record(table)
-        with mapped(self._source.generation.data_file) as content:
-            return table_tree(content, self._source.page_bytes, table, record).count_between(start, end)
+            raise StorageError("rows of the state are counted after the transaction has ended")
+        stored = self._stored.count_between(self._source, table, start, end)
+        return stored + self._more_between(table, start, end)
+
+    def stored_bytes(self, table: Table) -> int:
+        """Return the size of a table's pages. Buffered rows have none yet."""
+        return self._stored.stored_bytes(table)
 
 
-class WriteTransaction(WritableRows):
+class WriteTransaction(BufferedWrites[WritableRows]):
     """`WriteTables`. A context manager that commits, or aborts if its body raises."""
 
-    __slots__ = ("_target",)
+    __slots__ = ("_target", "_transaction")
 
     def __init__(
-        self, target: OpenGeneration, transaction: lmdb.Transaction[bytes], handles: Handles
+        self, target: OpenGeneration, transaction: lmdb.Transaction[bytes], buffers: Buffers
     ) -> None:
-        super().__init__(transaction, handles, target.path)
+        super().__init__(WritableRows(transaction, target.handles, target.path), buffers)
+        self._transaction = transaction
         self._target = target
 
     def __enter__(self) -> WriteTransaction:
@@ -82,10 +117,28 @@ class WriteTransaction(WritableRows):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        if kind is None:
-            self._target._commit(self._transaction, self.dirtied_bytes)
-        else:
-            self._target._abort(self._transaction)
+        target, transaction = self._target, self._transaction
+        try:
+            if kind is None:
+                version = self._next_version()
+                target._version.link(transaction.id(), version)
+                target._commit(transaction, self._stored.dirtied_bytes)
+                target._version = version
+        finally:
+            self._buffers = {}
+            target._abort(transaction)
+
+    def _next_version(self) -> BufferVersion:
+        """Return what stays in memory after the commit. Flush first if that would be too much."""
+        buffers, flush_bytes = self.freeze(), 0
+        for table, buffer in buffers.items():
+            rows = len(buffer.rows) + len(buffer.removed)  # a deletion may merge two pages
+            pages, page_bytes = self._stored.pages_for(table, rows, buffer.size_bytes)
+            flush_bytes += pages * page_bytes
+        if buffers and (flush_bytes > FLUSH_BYTES_MAX or not self._target._has_room(self._stored)):
+            self.flush()
+            return BufferVersion({}, 0)
+        return BufferVersion(buffers, flush_bytes)
 
 
 class OpenGeneration:
@@ -103,10 +156,12 @@ class OpenGeneration:
         """The directory, stored so that transactions don't have to build it each time."""
         self.durable_applied_index = applied_index
         """The last log entry that a crash can't remove from it."""
-        self.dirtied_bytes = 0
-        """The estimated size of the pages written since the last durable checkpoint began. It tends to be too
-        high.
-        """
+        self._written_bytes = 0
+        """The estimated size of the pages written since the last durable checkpoint began."""
+        self._version = BufferVersion({}, 0)
+        """The buffers of the last commit."""
+        self._room_bytes = 0
+        """How much the file could grow when the last checkpoint began."""
         self.failure: RaftstateError | None = None
         """Why nothing can be written to it any more; None: it is healthy."""
         self.commit_seconds = Histogram()
@@ -120,7 +175,7 @@ class OpenGeneration:
         self._pin: Pin | None = None
         self._checkpoint: Checkpoint | None = None
         self._writing = False
-        self._dirtied_bytes_at_begin = 0
+        self._written_bytes_at_begin = 0
         self._lock = Lock()
         """Held while readers are counted, but never while anything waits."""
         self._readers = 0
@@ -168,6 +223,11 @@ class OpenGeneration:
             raise disk_failure("opening the state", generation.path, error) from error
 
     @property
+    def dirtied_bytes(self) -> int:
+        """See `StateStore.dirtied_bytes`."""
+        return self._written_bytes + self._version.flush_bytes
+
+    @property
     def is_idle(self) -> bool:
         """Whether neither a write transaction nor a checkpoint is in progress."""
         return not self._writing and self._checkpoint is None
@@ -211,12 +271,13 @@ class OpenGeneration:
         with self._lock:
             self._require_open()
             self._readers += 1
+        version = self._version  # before the transaction begins: see `BufferVersion`
         try:
             transaction = self.environment.begin()
         except lmdb.Error as error:
             self._reader_left()
             raise lmdb_failure("beginning to read", self.path, error) from error
-        return ReadTransaction(self, transaction, self.handles)
+        return ReadTransaction(self, transaction, version.at(transaction.id()))
 
     def write(self) -> WriteTransaction:
         """See `StateStore.write`."""
@@ -229,7 +290,7 @@ class OpenGeneration:
         except lmdb.Error as error:
             raise self._write_failure("beginning to write", error, 0) from error
         self._writing = True
-        return WriteTransaction(self, transaction, self.handles)
+        return WriteTransaction(self, transaction, self._version.buffers)
 
     def begin_checkpoint(self, applied_index: int) -> Checkpoint:
         """See `StateStore.begin_checkpoint`."""
@@ -243,10 +304,20 @@ class OpenGeneration:
             raise InvariantError(
                 f"a checkpoint at index {applied_index}, behind the last one's {self.durable_applied_index}"
             )
+        self._measure_room()
+        if self._version.buffers:
+            with self.write() as tables:
+                tables.flush()
         pin = Pin(self.environment, self._data_fd, self.page_bytes, self.path)
-        self._dirtied_bytes_at_begin = self.dirtied_bytes
+        self._written_bytes_at_begin = self._written_bytes
         self._checkpoint = Checkpoint(
-            self.environment, self.generation, pin, applied_index, stop=self._stop, finished=self._finished
+            self.environment,
+            self.generation,
+            pin,
+            applied_index,
+            paced_fd=self._data_fd if self._written_bytes > 2 * PIECE_BYTES else None,
+            stop=self._stop,
+            finished=self._finished,
         )
         return self._checkpoint
 
@@ -327,6 +398,15 @@ class OpenGeneration:
             self._stop(failure)
             raise failure
 
+    def _measure_room(self) -> None:
+        info = self.environment.info()
+        map_left_bytes = info["map_size"] - (info["last_pgno"] + 1) * self.page_bytes
+        self._room_bytes = min(map_left_bytes, file_system(self.path).free_bytes)
+
+    def _has_room(self, rows: WritableRows) -> bool:
+        """Return whether rows may stay in memory after these are committed."""
+        return self._written_bytes + rows.dirtied_bytes() + BUFFER_ROOM_BYTES <= self._room_bytes
+
     def _commit(self, transaction: lmdb.Transaction[bytes], dirtied_bytes: Callable[[], int]) -> None:
         written = 0
         try:
@@ -339,7 +419,7 @@ class OpenGeneration:
             raise self._write_failure("committing", error, written) from error
         finally:
             self._abort(transaction)
-        self.dirtied_bytes += written
+        self._written_bytes += written
 
     def _abort(self, transaction: lmdb.Transaction[bytes]) -> None:
         transaction.abort()
@@ -370,7 +450,7 @@ class OpenGeneration:
         if previous is not None:
             previous.end()
         self.durable_applied_index = checkpoint.applied_index
-        self.dirtied_bytes -= self._dirtied_bytes_at_begin
+        self._written_bytes -= self._written_bytes_at_begin
 
 
 def remove_closed(opened: OpenGeneration) -> None:

@@ -29,7 +29,7 @@ from raftstate.server.storage.directory import raise_format
 from raftstate.server.storage.files import disk_failure, fsync_directory, remove
 from raftstate.server.storage.state.checkpoint import sync_data
 from raftstate.server.storage.state.generation import new_generation
-from raftstate.server.storage.state.open_generation import OpenGeneration, remove_closed
+from raftstate.server.storage.state.open_generation import OpenGeneration, ReadTransaction, remove_closed
 from raftstate.server.storage.state.snapshot_format import (
     BLOCK_BYTES,
     Block,
@@ -38,7 +38,7 @@ from raftstate.server.storage.state.snapshot_format import (
     SnapshotMeta,
     SnapshotParser,
 )
-from raftstate.server.storage.state.transactions import Rows, WritableRows, lmdb_errors
+from raftstate.server.storage.state.transactions import WritableRows, lmdb_errors
 
 PAUSE_WORK = 256 << 10
 """The work between two pauses of `write_snapshot` in bytes, with `ROW_WORK` added for each row. It takes a
@@ -53,7 +53,7 @@ ROWS_AT_ONCE = 1_000
 """Rows passed to LMDB in one call, which blocks other Python threads for less than a millisecond."""
 
 
-def content_of(tables: Rows) -> tuple[int, int]:
+def content_of(tables: ReadTransaction) -> tuple[int, int]:
     """Return the number of rows in the tables, and their approximate size.
 
     Raises:
@@ -62,7 +62,7 @@ def content_of(tables: Rows) -> tuple[int, int]:
     return sum(map(tables.count, Table)), sum(map(tables.stored_bytes, Table))
 
 
-def describe(tables: Rows, meta: Meta) -> SnapshotMeta:
+def describe(tables: ReadTransaction, meta: Meta) -> SnapshotMeta:
     """Return the meta of a snapshot of these tables. `meta`: read in the same transaction. Raises the errors
     of `content_of`.
     """

@@ -142,8 +142,8 @@ class StateStore:
 
     @property
     def dirtied_bytes(self) -> int:
-        """The estimated size of the pages written since the last durable checkpoint began. It tends to be too
-        high.
+        """The estimated size of the pages written since the last durable checkpoint began, and of those that
+        the buffered rows will take. It tends to be too high.
         """
         return self._opened.dirtied_bytes
 
@@ -247,7 +247,9 @@ class StateStore:
         Raises:
             InvariantError: a write transaction or another checkpoint is in progress, or the index is lower
                 than the last checkpoint's.
-            StorageError: the state has stopped, or LMDB or the disk failed.
+            StorageError: the state has stopped, or LMDB or the disk failed. If `failure` is still None, the
+                disk had no room for the buffered rows, nothing was changed, and you can retry.
+            DataLossError: a page that the buffered rows belong on is damaged. Nothing was changed.
             ResourceExhaustedError: no reader slot is free.
             ClosedError: the store is closed.
         """

@@ -104,11 +104,6 @@ class Rows:
         self._handles = handles
         self._path = path
 
-    @property
-    def transaction_id(self) -> int:
-        """The id of the commit being read. In a write transaction, the id that its commit will have."""
-        return self._transaction.id()
-
     def get(self, table: Table, key: bytes) -> bytes | None:
         """Return the value under `key`, or None.
 
@@ -243,11 +238,18 @@ class WritableRows(Rows):
         """
         pages = COMMIT_PAGES
         page_bytes = 0
-        for table, handle in self._handles.items():
+        for table in self._handles:
             rows, put = self._rows_touched[table], self._bytes_put[table]
             if rows:
-                tree = self._transaction.stat(handle)
-                page_bytes = tree["psize"]
-                pages += min(rows, tree["leaf_pages"]) + min(rows * (tree["depth"] - 1), tree["branch_pages"])
-                pages += 2 * put // page_bytes + 1
+                table_pages, page_bytes = self.pages_for(table, rows, put)
+                pages += table_pages
         return (pages + pages // _FREED_PER_PAGE) * page_bytes
+
+    def pages_for(self, table: Table, rows: int, put_bytes: int) -> tuple[int, int]:
+        """Estimate how many pages of a table are written if so many rows change. Also return their size."""
+        try:
+            tree = self._transaction.stat(self._handles[table])
+        except lmdb.Error as error:
+            raise lmdb_failure("measuring a table", self._path, error) from error
+        pages = min(rows, tree["leaf_pages"]) + min(rows * (tree["depth"] - 1), tree["branch_pages"])
+        return max(pages, 0) + 2 * put_bytes // tree["psize"] + 1, tree["psize"]

@@ -13,7 +13,7 @@ from typing import Any
 import lmdb
 import pytest
 
-from raftstate.errors import ResourceExhaustedError, StorageError
+from raftstate.errors import DataLossError, ResourceExhaustedError, StorageError
 from raftstate.pb.v1.pipeline_pb2 import CommandBatch
 from raftstate.server.machine.reader import Reader
 from raftstate.server.machine.rows.tables import ReadTables, Table
@@ -27,6 +27,7 @@ from raftstate.server.raft.types import HardState
 from raftstate.server.storage.files import durable_write
 from raftstate.server.storage.state import checkpoint as checkpoint_module
 from raftstate.server.storage.state.state import ReadTransaction, StateStore
+from raftstate.server.storage.state.transactions import WritableRows
 from tests.server.node.files.rig import MARGIN_BYTES, Rig
 
 
@@ -252,6 +253,8 @@ async def test_a_checkpoint_that_meets_a_full_disk_is_published_later(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await rig.apply(rig.entry(rig.puts(["a"], b"1")))
+    with rig.state.write() as tables:
+        tables.flush()
     disk = FullDisk(rig, monkeypatch)
     rig.applier.checkpoints.take()
     await disk.until_refused(3)
@@ -259,6 +262,42 @@ async def test_a_checkpoint_that_meets_a_full_disk_is_published_later(
     disk.full = False
     await until_durable(rig, 1)
     await rig.apply(rig.entry(rig.puts(["b"], b"1")))
+
+
+@pytest.mark.case(52)
+async def test_a_checkpoint_without_room_for_the_buffered_rows_begins_later(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await rig.apply(rig.entry(rig.puts(["a"], b"1")))
+    monkeypatch.setattr(checkpoints, "CHECKPOINT_NS", 1_000_000)
+    disk = FullDisk(rig, monkeypatch)
+    rig.applier.checkpoints.take()
+    assert (disk.refused, rig.applier.checkpoints.is_under_way, state_of(rig)) == (1, False, (1, 1, 1))
+    disk.full = False
+    await until_durable(rig, 1)
+    assert rig.halts == []
+
+
+async def test_damage_that_a_checkpoint_meets_is_repaired_like_any_other(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rig = Rig(tmp_path)
+    await rig.apply(rig.entry(rig.puts(["a"], b"1")))
+    found: list[DataLossError] = []
+    damage = DataLossError("a page is damaged")
+
+    def put_many(*_: object) -> None:
+        raise damage
+
+    def damaged(error: DataLossError) -> bool:
+        found.append(error)
+        return True
+
+    rig.events.damaged = damaged
+    monkeypatch.setattr(WritableRows, "put_many", put_many)
+    rig.applier.checkpoints.take()
+    assert (found, rig.applier.is_stalled, rig.halts, state_of(rig)) == ([damage], True, [], (1, 1, 1))
+    assert not await rig.close()
 
 
 @pytest.mark.case(52)

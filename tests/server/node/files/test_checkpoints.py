@@ -52,6 +52,7 @@ class CheckpointRig:
             self.queue,
             self.disk,
             finished=lambda: None,
+            damaged=self.halts.append,
             on_halt=self.halts.append,
         )
 

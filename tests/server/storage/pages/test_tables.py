@@ -22,8 +22,9 @@ def test_a_count_between_two_keys_equals_that_of_a_scan(tmp_path: Path, rows: in
     with store.write() as tables:
         for key in random.sample(keys, len(keys)):
             tables.put(Table.INDEX, key, b"v" * random.randrange(80))
+    store.checkpoint(1)
     with store.read() as tables:
-        tree = tables._transaction.stat(tables._handles[Table.INDEX])
+        tree = tables._transaction.stat(store._opened.handles[Table.INDEX])
         assert tree["depth"] == depth
         bounds = [b"", b"\xff" * 500, *map(random.randbytes, range(1, 5))]
         bounds += random.sample(keys, min(10, len(keys)))
@@ -58,7 +59,7 @@ def test_a_damaged_leaf_page_raises_an_error_instead_of_giving_a_wrong_count(tmp
     with store.write() as tables:
         tables.put_many(Table.INDEX, [(b"k%05d" % number, b"v" * 40) for number in range(5_000)])
     with store.read() as tables:
-        record = tables._record(Table.INDEX)
+        record = tables._stored._record(Table.INDEX)
     path = store.path / "data.mdb"
     with mapped(path) as content:
         tree = table_tree(content, 4096, Table.INDEX, record)

@@ -1,0 +1,73 @@
+"""A running node's tables: rows in memory, under the product's buffers."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+
+from chaos.sim.world.memory_tables import MemoryTables
+from raftstate.server.machine.rows.tables import Table
+from raftstate.server.storage.state.buffer import BufferedWrites, Buffers
+
+ROWS_MAX = 12
+"""So few that buffers also overflow between two checkpoints."""
+
+
+class BufferedTables(BufferedWrites[MemoryTables]):
+    """Offers the same as `MemoryTables`. `stored` lacks the buffered rows."""
+
+    def __init__(self, stored: MemoryTables, buffers: Buffers | None = None) -> None:
+        super().__init__(stored, buffers or {}, ROWS_MAX)
+        self.stored = stored
+        self.writes = 0
+        """Rows put or deleted so far."""
+
+    @contextmanager
+    def write(self) -> Iterator[BufferedTables]:
+        """A transaction. An exception restores all rows."""
+        before = self.freeze()
+        try:
+            with self.stored.write():
+                yield self
+        except BaseException:
+            self.freeze()
+            self._buffers = before
+            raise
+
+    def view(self) -> BufferedTables:
+        """Return the tables as they are now. Like a real reader, they share the buffers with the writer."""
+        return BufferedTables(self.stored.copy(), self.freeze())
+
+    def copy(self) -> MemoryTables:
+        """Return a copy with the same rows."""
+        view = self.view()
+        view.flush()
+        return view.stored
+
+    def count_between(self, table: Table, start: bytes, end: bytes | None) -> int:
+        return self.stored.count_between(table, start, end) + self._more_between(table, start, end)
+
+    def put(self, table: Table, key: bytes, value: bytes) -> None:
+        self.writes += 1
+        super().put(table, key, value)
+
+    def put_many(self, table: Table, rows: Sequence[tuple[bytes, bytes]], *, append: bool = False) -> None:
+        self.writes += len(rows)
+        super().put_many(table, rows, append=append)
+
+    def delete_many(self, table: Table, keys: Sequence[bytes]) -> None:
+        self.writes += len(keys)
+        super().delete_many(table, keys)
+
+    def delete(self, table: Table, key: bytes) -> bool:
+        self.writes += 1
+        return super().delete(table, key)
+
+    def lose(self, table: Table, key: bytes) -> None:
+        """Remove a row, as a damaged page of a tree would."""
+        self.flush()
+        self.stored.lose(table, key)
+
+    def dump(self) -> dict[str, dict[bytes, bytes]]:
+        """Return all rows, to compare two states."""
+        return {table.name: dict(self.scan(table)) for table in Table}

@@ -1,0 +1,271 @@
+"""Keeps changed rows of the tables with scattered keys in memory, until a checkpoint needs them.
+
+LMDB writes a new page for each page that a commit changes. A put changes one row of the index, so it would
+cost a page of its own. Rows that are flushed together share their pages, and a row that is deleted soon
+never reaches the disk.
+
+The classes here put the buffers over the stored tables, so that their users see one state. The stored tables
+alone are a state only after a flush. May live here: nothing of LMDB, because the simulator uses this, too.
+
+Threads: a transaction copies a buffer before it changes it. So a buffer that readers can see never changes,
+and an abort only has to drop the copy.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, insort
+from collections.abc import Iterator, Sequence
+from typing import Generic, TypeVar
+
+from raftstate.server.machine.rows.tables import ReadTables, Table, WriteTables
+
+BUFFERED_TABLES = frozenset({Table.INDEX, Table.MILESTONES})
+"""Their rows are small. Changes to the other tables lie close together anyway."""
+ROWS_MAX = 4_096
+"""The most rows in one table's buffer. A flush of so many holds the event loop for some milliseconds."""
+
+Readable = TypeVar("Readable", bound=ReadTables)
+Writable = TypeVar("Writable", bound=WriteTables)
+
+
+class Buffer:
+    """The rows of one table that differ from the stored ones."""
+
+    __slots__ = ("added", "keys", "removed", "rows", "size_bytes")
+
+    def __init__(self) -> None:
+        self.rows: dict[bytes, bytes | None] = {}
+        """None: the stored row is deleted."""
+        self.keys: list[bytes] = []
+        """The keys of `rows` in order."""
+        self.added: list[bytes] = []
+        """The keys that have no stored row, in order."""
+        self.removed: list[bytes] = []
+        """The keys whose stored row is deleted, in order."""
+        self.size_bytes = 0
+        """About the size of the rows."""
+
+    def copy(self) -> Buffer:
+        """Return a buffer with the same rows."""
+        copy = Buffer()
+        copy.rows, copy.size_bytes = self.rows.copy(), self.size_bytes
+        copy.keys, copy.added, copy.removed = self.keys.copy(), self.added.copy(), self.removed.copy()
+        return copy
+
+    def put(self, stored: ReadTables, table: Table, rows: Sequence[tuple[bytes, bytes]]) -> None:
+        """Insert or replace rows."""
+        own = self.rows
+        for key, row in rows:
+            if key not in own:
+                if stored.get(table, key) is None:
+                    insort(self.added, key)
+                insort(self.keys, key)
+                self.size_bytes += len(key) + len(row)
+            elif own[key] is None:
+                _discard(self.removed, key)
+            own[key] = row
+
+    def delete(self, stored: ReadTables, table: Table, keys: Sequence[bytes]) -> None:
+        """Delete rows. Missing ones are ignored."""
+        own = self.rows
+        for key in keys:
+            if key not in own:
+                if stored.get(table, key) is None:
+                    continue
+                insort(self.keys, key)
+            elif own[key] is None:
+                continue
+            elif _discard(self.added, key):
+                _discard(self.keys, key)
+                del own[key]
+                continue
+            insort(self.removed, key)
+            own[key] = None
+
+    def count_between(self, start: bytes, end: bytes | None) -> int:
+        """Return how many more rows than stored ones have start <= key < end (None: no end)."""
+        return len(_between(self.added, start, end)) - len(_between(self.removed, start, end))
+
+    def merge(self, stored: Iterator[tuple[bytes, bytes]], positions: range) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the stored rows of an interval, changed by the rows at these positions of `keys`."""
+        own = self.rows
+        keys = iter(self.keys[positions.start : positions.stop])
+        key = next(keys, None)
+        for stored_row in stored:
+            is_replaced = False
+            while key is not None and key <= stored_row[0]:
+                is_replaced = key == stored_row[0]
+                if (row := own.get(key)) is not None:
+                    yield key, row
+                key = next(keys, None)
+            if not is_replaced:
+                yield stored_row
+        while key is not None:
+            if (row := own.get(key)) is not None:
+                yield key, row
+            key = next(keys, None)
+
+
+Buffers = dict[Table, Buffer]
+
+
+def _discard(keys: list[bytes], key: bytes) -> bool:
+    """Remove a key from a sorted list. Return whether it was there."""
+    at = bisect_left(keys, key)
+    if at == len(keys) or keys[at] != key:
+        return False
+    del keys[at]
+    return True
+
+
+def _between(keys: list[bytes], start: bytes, end: bytes | None) -> range:
+    """Return the positions of start <= key < end (None: no end) in a sorted list."""
+    return range(bisect_left(keys, start), len(keys) if end is None else bisect_left(keys, end))
+
+
+class BufferedReads(Generic[Readable]):
+    """`ReadTables` of stored tables and the buffers that belong to the same commit."""
+
+    __slots__ = ("_buffers", "_stored")
+
+    def __init__(self, stored: Readable, buffers: Buffers) -> None:
+        self._stored = stored
+        self._buffers = buffers
+
+    def get(self, table: Table, key: bytes) -> bytes | None:
+        """See `ReadTables.get`."""
+        buffer = self._buffers.get(table)
+        if buffer is not None and key in buffer.rows:
+            return buffer.rows[key]
+        return self._stored.get(table, key)
+
+    def scan(
+        self, table: Table, start: bytes = b"", end: bytes | None = None
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """See `ReadTables.scan`. Don't write to the table until the scan has ended."""
+        stored = self._stored.scan(table, start, end)
+        buffer = self._buffers.get(table)
+        if buffer is not None and (positions := _between(buffer.keys, start, end)):
+            return buffer.merge(stored, positions)
+        return stored
+
+    def count(self, table: Table) -> int:
+        """See `ReadTables.count`."""
+        return self._stored.count(table) + self._more_between(table, b"", None)
+
+    def _more_between(self, table: Table, start: bytes, end: bytes | None) -> int:
+        buffer = self._buffers.get(table)
+        return 0 if buffer is None else buffer.count_between(start, end)
+
+
+class BufferedWrites(BufferedReads[Writable]):
+    """`WriteTables` that change copies of the buffers. After an error, abort the stored tables' transaction,
+    and drop this.
+    """
+
+    __slots__ = ("_copied", "_rows_max")
+
+    def __init__(self, stored: Writable, buffers: Buffers, rows_max: int = ROWS_MAX) -> None:
+        super().__init__(stored, dict(buffers))
+        self._rows_max = rows_max
+        self._copied: set[Table] = set()
+        """The tables whose buffers nobody else sees."""
+
+    def put(self, table: Table, key: bytes, value: bytes) -> None:
+        """See `WriteTables.put`."""
+        buffer = self._buffer_for(table, 1)
+        if buffer is None:
+            self._stored.put(table, key, value)
+        else:
+            buffer.put(self._stored, table, ((key, value),))
+
+    def put_many(self, table: Table, rows: Sequence[tuple[bytes, bytes]], *, append: bool = False) -> None:
+        """See `WriteTables.put_many`."""
+        buffer = self._buffer_for(table, len(rows))
+        if buffer is None:
+            self._stored.put_many(table, rows, append=append)
+        else:
+            buffer.put(self._stored, table, rows)
+
+    def delete_many(self, table: Table, keys: Sequence[bytes]) -> None:
+        """See `WriteTables.delete_many`."""
+        buffer = self._buffer_for(table, len(keys))
+        if buffer is None:
+            self._stored.delete_many(table, keys)
+        else:
+            buffer.delete(self._stored, table, keys)
+
+    def delete(self, table: Table, key: bytes) -> bool:
+        """See `WriteTables.delete`."""
+        buffer = self._buffer_for(table, 1)
+        if buffer is None:
+            return self._stored.delete(table, key)
+        was_there = self.get(table, key) is not None
+        buffer.delete(self._stored, table, (key,))
+        return was_there
+
+    def _buffer_for(self, table: Table, rows: int) -> Buffer | None:
+        """Return the buffer that takes so many rows. None: write them to the stored table, which is up to
+        date.
+        """
+        if table not in BUFFERED_TABLES:
+            return None
+        buffer = self._buffers.get(table) or Buffer()
+        if len(buffer.rows) + rows > self._rows_max:
+            self._flush(table)
+            return None
+        if table not in self._copied:
+            self._copied.add(table)
+            buffer = buffer.copy()
+        self._buffers[table] = buffer
+        return buffer
+
+    def flush(self) -> None:
+        """Move all buffered rows into the stored tables."""
+        for table in list(self._buffers):
+            self._flush(table)
+
+    def _flush(self, table: Table) -> None:
+        buffer = self._buffers.pop(table, None)
+        if buffer is not None:
+            own = buffer.rows
+            self._stored.delete_many(table, buffer.removed)
+            self._stored.put_many(table, [(key, row) for key in buffer.keys if (row := own[key]) is not None])
+
+    def freeze(self) -> Buffers:
+        """Return the buffers, for readers and later transactions. They will not change any more."""
+        self._copied.clear()
+        return {table: buffer for table, buffer in self._buffers.items() if buffer.rows}
+
+
+class BufferVersion:
+    """The buffers of one commit, and a link to those of the next one.
+
+    A reader on another thread can't begin a transaction and take the buffers in one step, and a lock would
+    make it wait for long commits. So it takes the newest version first, then begins its transaction, and
+    then follows the links up to the commit that it sees. The writer links a version before it commits.
+
+    Args:
+        buffers: frozen ones.
+        flush_bytes: the estimated size of the pages that their flush will write.
+    """
+
+    __slots__ = ("_next", "buffers", "flush_bytes")
+
+    def __init__(self, buffers: Buffers, flush_bytes: int) -> None:
+        self.buffers = buffers
+        self.flush_bytes = flush_bytes
+        self._next: tuple[int, BufferVersion] | None = None
+
+    def link(self, transaction_id: int, following: BufferVersion) -> None:
+        """Name the version of the commit that is about to be made. If that commit fails, no reader gets its
+        id, and the next attempt replaces the link.
+        """
+        self._next = transaction_id, following
+
+    def at(self, transaction_id: int) -> Buffers:
+        """Return the buffers for a reader that began after this version was the newest."""
+        version = self
+        while (link := version._next) is not None and link[0] <= transaction_id:
+            version = link[1]
+        return version.buffers
