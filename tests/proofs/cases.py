@@ -123,6 +123,15 @@ TITLES: dict[int, str] = {
     97: "together runs its function again if something that it has read changes",
     98: "a forget takes a job's data, error, log and steps",
     99: "a job that runs during a forget can't write for its owner afterwards",
+    # Buffers and short ways
+    100: "a checkpoint contains the rows that waited in memory",
+    101: "buffered rows of later or aborted transactions are never seen",
+    102: "a reader on another thread gets the buffered rows of the commit that it reads",
+    103: "a full state can still take the checkpoint that frees its pages",
+    104: "an error while pages are written back counts as a failed sync",
+    105: "a transaction that runs without undo can't be refused halfway",
+    106: "in overload, writers wait, and the log stays close to the state",
+    107: "a sole voter confirms no read before it has applied what is committed",
 }
 """A new case gets the next free number, and stands below its topic. No number is used twice."""
 

@@ -41,6 +41,8 @@ STALL_NS = 600_000_000
 CONNECTED_NS = 100_000_000
 UPGRADED_EVERY = 5
 """Every fifth seed begins with nodes of an older release. Those that restart run the newest one."""
+CROWDED_EVERY, CROWDED_COMMANDS = 7, 8
+"""In every seventh seed, a leader proposes so few commands at once that writes often wait for their turn."""
 
 
 class ObservedLog(SimLog):
@@ -215,6 +217,8 @@ class ObservedCluster(MemberCluster):
         """The machine version that nodes know when they first start."""
         # In different combinations: logs that are cut early, and appends of one or two entries.
         log_margin = (20, 2, 20)[seed % 3]
+        if seed % CROWDED_EVERY == CROWDED_EVERY - 1:
+            self.proposed_commands_max = CROWDED_COMMANDS
         super().__init__(
             size, seed, retention_s=retention_s, machine_version=self.release, log_margin=log_margin
         )

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 
+from chaos.sim.world.buffered_tables import BufferedTables
 from chaos.sim.world.clock import MS, EpochClock, SimTime
 from chaos.sim.world.log_disk import LogDisk, SimLog
 from chaos.sim.world.memory_tables import MemoryTables
@@ -27,6 +28,7 @@ from raftstate.server.machine.rows.hot_rows import META_KEY, meta_row, read_meta
 from raftstate.server.machine.rows.tables import Table
 from raftstate.server.machine.types import MACHINE_VERSION, Batch, Member
 from raftstate.server.node.consensus.driver import Driver
+from raftstate.server.node.consensus.requests import PROPOSED_COMMANDS_MAX
 from raftstate.server.node.environment import Timing, World
 from raftstate.server.node.files.applier import ApplierEvents, StateApplier
 from raftstate.server.node.peers.messages import Executed, Outcome, PeerBody, Rejected
@@ -161,6 +163,7 @@ class SimNode:
             TIMING,
             history_retention_ns=self.cluster.retention_s * 1_000 * MS,
         )
+        self.driver.requests.proposed_commands_max = self.cluster.proposed_commands_max
         Refill(
             self.driver,
             durable_index=lambda: read_meta(self.checkpoint).applied_index,
@@ -200,7 +203,7 @@ class SimNode:
         )
 
     @property
-    def tables(self) -> MemoryTables:
+    def tables(self) -> BufferedTables:
         """The rows of its state."""
         return self.state.tables
 
@@ -284,6 +287,9 @@ class SimCluster:
     how many entries are kept before a checkpoint, and checkpoints are then taken regularly; None: the test
     takes them, and the log is not cut.
     """
+
+    proposed_commands_max = PROPOSED_COMMANDS_MAX
+    """Limit for the commands that a leader has on their way through the log."""
 
     def __init__(
         self,

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from chaos.sim.world.state import ROOM_BYTES
 from raftstate.server.node.local_service import LocalService
+from raftstate.server.node.reader import ShortRanges
 from raftstate.server.rpc.methods import methods_of
 
 if TYPE_CHECKING:
@@ -102,6 +103,8 @@ class Serving:
             version="simulated",
         )
         self.service._reads = cast("Workers", _ReadingThread(clock))
+        if node.id % 2:  # all ranges here are short, and the thread must get some, too
+            self.service._short_ranges = ShortRanges(clock, per_turn=0)
         self.methods = methods_of(self.service)
         watches = self.service.watch_hub
         node.events.changed, node.events.needs_before = watches.applied, watches.groups.needs_before

@@ -94,6 +94,14 @@ def find_at(tables: ReadTables, key: bytes, revision: int) -> tuple[int, KeyChan
     return None if found is None else (found[0], found[2])
 
 
+def index_rows(tables: ReadTables, start: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the unverified index rows for start <= key < end. `start` may be longer than a key can be."""
+    if len(start) > KEY_BYTES_MAX:
+        # No key is that long, and LMDB can't seek to anything longer than its limit.
+        start = start[:KEY_BYTES_MAX] + b"\x00"
+    return tables.scan(_INDEX, start, end)
+
+
 def rows_at(
     tables: ReadTables, start: bytes, end: bytes | None, revision: int, compacted_revision: int = 0
 ) -> Iterator[FoundRow]:
@@ -104,10 +112,7 @@ def rows_at(
     that are not swept yet don't affect which other rows are read, so counting those gives the same number on
     all nodes. Raises `DataLossError` if a row is damaged or missing.
     """
-    if len(start) > KEY_BYTES_MAX:
-        # No key is that long, and LMDB can't seek to anything longer than its limit.
-        start = start[:KEY_BYTES_MAX] + b"\x00"
-    rows = tables.scan(_INDEX, start, end)
+    rows = index_rows(tables, start, end)
     if not revision:
         for key, row in rows:
             yield key, read_index(key, row), None

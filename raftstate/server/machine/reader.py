@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from enum import IntEnum
+from itertools import islice
 from typing import NamedTuple
 
 import msgspec
@@ -17,6 +18,7 @@ from raftstate.server.machine.history import (
     change_rows,
     check_revision,
     find_at,
+    index_rows,
     key_value,
     rows_at,
 )
@@ -165,6 +167,10 @@ class Reader:
             skip_count=skip_count or count is not None,
         )
         return page if count is None else msgspec.structs.replace(page, count=count)
+
+    def count_up_to(self, start: bytes, end: bytes | None, keys_max: int) -> int:
+        """Return the number of keys with start <= key < end, but at most `keys_max`. It walks over them."""
+        return len(list(islice(index_rows(self._tables, start, end), keys_max)))
 
     def _count(self, start: bytes, end: bytes | None, past: int) -> int | None:
         """Return the number of keys in an interval at a revision (0: the latest), without walking over them.

@@ -43,7 +43,7 @@ from raftstate.server.node.peers.messages import (
     Rejected,
     refused,
 )
-from raftstate.server.node.reader import LocalReader
+from raftstate.server.node.reader import LocalReader, ShortRanges
 from raftstate.server.node.service import ReadConsistency, member_message
 from raftstate.server.node.watch.hub import WatchHub
 from raftstate.server.node.watch.stream import Watches
@@ -107,6 +107,7 @@ class LocalService(DriverPart):
         self.open_reads = 0
         """The number of open reads, each with a reader slot of the state."""
         self._reads = Workers("raftstate-read")
+        self._short_ranges = ShortRanges(clock)
         self._watch_reads = Workers("raftstate-watch")
         self.watch_hub = WatchHub(
             state.read,
@@ -317,6 +318,7 @@ class LocalService(DriverPart):
                     lambda: None if confirmed is None else self.freshness.bound_us(confirmed),
                     self._driver.lease_clock_ms,
                     self._reads,
+                    self._short_ranges,
                     self._require_shown,
                     self._on_damage,
                 )

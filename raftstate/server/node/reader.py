@@ -5,14 +5,42 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from concurrent.futures import Executor
+from functools import partial
 from typing import TypeVar
 
 from raftstate.errors import DataLossError
 from raftstate.server.machine.reader import LeaseStatus, RangePage, Reader, Sort
 from raftstate.server.machine.times import TimeFound
 from raftstate.server.machine.types import KeyValue
+from raftstate.server.node.environment import Clock
 
 T = TypeVar("T")
+
+SHORT_RANGE_KEYS = 128
+"""A range of so many keys is read on the event loop, like a full batch of gets. Handing a few keys to the
+thread and back would take longer than reading them.
+"""
+
+
+class ShortRanges:
+    """Limits the short ranges in one turn of the event loop. Further ones go to the thread."""
+
+    def __init__(self, clock: Clock, per_turn: int = 8) -> None:
+        self._clock = clock
+        self._per_turn = per_turn
+        self._taken = 0
+
+    def take(self) -> bool:
+        """Return whether one more may be read in this turn."""
+        if self._taken == self._per_turn:
+            return False
+        if not self._taken:
+            self._clock.call_soon(self._begin_turn)
+        self._taken += 1
+        return True
+
+    def _begin_turn(self) -> None:
+        self._taken = 0
 
 
 class LocalReader:
@@ -23,6 +51,7 @@ class LocalReader:
         bound_us: returns the state's maximum age; None: unknown.
         lease_clock_ms: returns the node's lease clock.
         executor: a single thread, for long reads.
+        short_ranges: shared by all readers of the node.
         require_shown: raises if the node may not serve its data (any more).
         on_damage: called with damage found by a read.
     """
@@ -33,6 +62,7 @@ class LocalReader:
         bound_us: Callable[[], int | None],
         lease_clock_ms: Callable[[], int],
         executor: Executor,
+        short_ranges: ShortRanges,
         require_shown: Callable[[], None],
         on_damage: Callable[[DataLossError], object],
     ) -> None:
@@ -40,6 +70,7 @@ class LocalReader:
         self._bound_us = bound_us
         self._lease_clock_ms = lease_clock_ms
         self._executor = executor
+        self._short_ranges = short_ranges
         self._require_shown = require_shown
         self._on_damage = on_damage
 
@@ -97,19 +128,24 @@ class LocalReader:
 
         Raises the errors of `get`, and `ResourceExhaustedError` if a sorted range has too many keys.
         """
-        return await self._on_thread(
-            lambda: self._reader.range(
-                start,
-                end,
-                limit=limit,
-                keys_only=keys_only,
-                count_only=count_only,
-                bytes_max=bytes_max,
-                revision=revision,
-                sort=sort,
-                skip_count=skip_count,
-            )
+        read = partial(
+            self._reader.range,
+            start,
+            end,
+            limit=limit,
+            keys_only=keys_only,
+            bytes_max=bytes_max,
+            revision=revision,
+            sort=sort,
         )
+        if not revision and sort is None and not count_only and self._short_ranges.take():
+            if skip_count and 0 < limit <= SHORT_RANGE_KEYS:
+                return self._here(lambda: read(skip_count=True))
+            count = self._here(lambda: self._reader.count_up_to(start, end, SHORT_RANGE_KEYS + 1))
+            if count <= SHORT_RANGE_KEYS:
+                page = self._here(lambda: read(skip_count=True))
+                return page if skip_count else RangePage(page.kvs, page.more, count)
+        return await self._on_thread(lambda: read(count_only=count_only, skip_count=skip_count))
 
     async def lease(self, lease_id: int, *, keys_bytes_max: int) -> tuple[LeaseStatus, list[bytes]] | None:
         """Return a lease and its keys in order, up to `keys_bytes_max` bytes of them (0: none). None: no such

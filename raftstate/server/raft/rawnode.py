@@ -13,7 +13,7 @@ concurrent use.
 from __future__ import annotations
 
 from raftstate.errors import InvariantError
-from raftstate.server.raft import invariants, reconfigure, replication
+from raftstate.server.raft import invariants, reads, reconfigure, replication
 from raftstate.server.raft import status as statuses
 from raftstate.server.raft.conf_change import encode_conf_change
 from raftstate.server.raft.config import Config
@@ -193,6 +193,10 @@ class RawNode:
         A request may get lost, and changes of leader or membership drop it, so repeat it after a while.
         """
         self.raft.step(Message(MessageType.READ_INDEX, entries=[Entry(0, 0, EntryType.NORMAL, context)]))
+
+    def read_index_if_alone(self) -> int | None:
+        """Return at once what `read_index` would answer on an idle sole voter. None: use that method."""
+        return reads.index_if_alone(self.raft)
 
     def restart_progress(self, node_id: int) -> None:
         """Forget the progress of a learner whose log is now empty, under a new incarnation.

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from raftstate.server.raft import replication
 from raftstate.server.raft.config import ReadOnlyOption
+from raftstate.server.raft.roles import Role
 from raftstate.server.raft.types import NONE, Message, MessageType, ReadState
 
 if TYPE_CHECKING:
@@ -30,6 +31,14 @@ def handle_read_index(raft: Raft, message: Message) -> None:
         # only voter, because a change of the commit index alone is not made durable at once (Raft thesis,
         # 6.4).
         raft.postponed_reads.append(message)
+
+
+def index_if_alone(raft: Raft) -> int | None:
+    """Return the read index if this node leads alone and has committed its whole log; otherwise None."""
+    is_alone = raft.state is Role.LEADER and raft.tracker.voter_nodes() == [raft.id]
+    # A leader's last entry is of its own term, so it needn't be read.
+    committed = raft.raft_log.committed
+    return committed if is_alone and committed == raft.raft_log.last_index() else None
 
 
 def release_postponed(raft: Raft) -> None:

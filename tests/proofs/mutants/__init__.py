@@ -15,6 +15,7 @@ from tests.proofs.mutants import (
     log_and_vote,
     membership,
     models,
+    short_ways,
 )
 from tests.proofs.mutants.mutant import Mutant
 
@@ -29,6 +30,7 @@ MUTANTS: tuple[Mutant, ...] = tuple(
             *design.MUTANTS,
             *first_start.MUTANTS,
             *models.MUTANTS,
+            *short_ways.MUTANTS,
         ),
         key=lambda mutant: mutant.case,
     )

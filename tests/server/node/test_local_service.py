@@ -8,6 +8,7 @@ import threading
 import time
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AbstractAsyncContextManager
+from itertools import product
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -38,7 +39,7 @@ from raftstate.server.node.local_service import LocalService
 from raftstate.server.node.members.membership import Membership
 from raftstate.server.node.members.peer_access import OwnMember
 from raftstate.server.node.peers.messages import PeerBody
-from raftstate.server.node.reader import LocalReader
+from raftstate.server.node.reader import SHORT_RANGE_KEYS, LocalReader
 from raftstate.server.node.service import ReadConsistency, WatchSpec
 from raftstate.server.node.snapshots.disk import StateSnapshots
 from raftstate.server.node.startup import StartStorage
@@ -295,6 +296,38 @@ async def test_reads_of_the_past_reach_from_the_compacted_revision_to_the_latest
             with pytest.raises(OutOfRangeError, match="valid are 3 to 4"):
                 state.get(b"a", revision=revision)
     assert rig.node.status().compacted_revision == 3
+
+
+async def test_short_ranges_need_no_thread_and_give_the_same_pages(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    batch = CommandBatch()
+    for number in range(SHORT_RANGE_KEYS + 1):
+        put = batch.commands.add(serial=number).put
+        put.key, put.value = b"%03d" % number, b"v"
+    await rig.write(batch)
+    submit = Mock(wraps=rig.node._reads.submit)
+    monkeypatch.setattr(rig.node._reads, "submit", submit)
+    starts = (b"000", b"001", b"120", b"z" * 600)
+    for start, limit, bytes_max, skip_count in product(starts, (0, 3), (200, 1 << 20), (False, True)):
+        asked: Any = {"limit": limit, "bytes_max": bytes_max, "skip_count": skip_count}
+        submit.reset_mock()
+        await asyncio.sleep(0)
+        async with reader(rig, ReadConsistency.LOCAL) as state:
+            page = await state.range(start, None, keys_only=False, count_only=False, **asked)
+            assert page == state._reader.range(start, None, **asked)
+        assert submit.called == (start == b"000" and not (limit and skip_count))
+
+
+async def test_many_short_ranges_do_not_hold_the_event_loop(rig: Rig) -> None:
+    await rig.put(b"a")
+    turned: list[int] = []
+    async with reader(rig, ReadConsistency.LOCAL) as state:
+        done = 0
+        asyncio.get_running_loop().call_soon(lambda: turned.append(done))
+        for done in range(20):  # noqa: B007 - the callback reads it
+            await state.range(b"a", None, limit=0, keys_only=False, count_only=False, bytes_max=1 << 20)
+    assert turned == [8]
 
 
 async def test_a_lease_is_returned_with_its_remaining_time_and_its_keys(rig: Rig) -> None:

@@ -238,3 +238,18 @@ def test_a_request_or_answer_that_does_not_hold_one_context_is_ignored(entries: 
     work(follower)
     follower.step(Message(MessageType.READ_INDEX_RESP, to=1, from_=2, term=1, index=1, entries=entries))
     assert not follower.has_ready()
+
+
+def test_only_a_sole_voter_that_has_committed_its_whole_log_gives_a_read_index_at_once() -> None:
+    assert leading().read_index_if_alone() is None
+    node = build(stored(voters=(1,)))
+    found = [node.read_index_if_alone()]
+    node.campaign()
+    while node.raft.state is not Role.LEADER:
+        node.ready()
+        node.advance()
+    found.append(node.read_index_if_alone())
+    work(node)
+    found.append(node.read_index_if_alone())
+    node.propose(b"x")
+    assert [*found, node.read_index_if_alone()] == [None, None, 1, None]

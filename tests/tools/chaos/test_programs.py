@@ -97,12 +97,12 @@ def test_without_faults_the_library_s_writes_succeed_and_its_watch_is_complete()
 # -- faults that the simulator must find
 
 
-def found(kind: str, seeds: int = 8) -> str:
-    """Run seeds with faults of one kind; return the first violation, or ""."""
+def found(kind: str, seeds: int = 8, by: str = "") -> str:
+    """Run seeds with faults of one kind; return the first violation that begins with `by`, or ""."""
     for seed in range(1, seeds + 1):
         faults = [Fault(at / 2, kind, 0.6, at * 0.29 % 1, at * 0.37 % 1) for at in range(4, 50, 3)]
         run = Simulation(seed, 27.0, faults).go()
-        if run.violation:
+        if run.violation and run.violation.startswith(by):
             return run.violation
     return ""
 
@@ -191,7 +191,7 @@ def test_a_definite_failure_of_a_write_that_may_still_arrive_is_found(
             end(self, definite)
 
     monkeypatch.setattr(Write, "end", refuse)
-    assert found("partition").startswith("exactly_once: ")
+    assert found("partition", by="exactly_once: ")  # in some seeds, a read shows the write first
 
 
 @pytest.mark.slow

@@ -238,9 +238,13 @@ class Driver:
         return request
 
     def read(self, timeout_ns: int, done: ReadDone) -> None:
-        """Confirm a linearizable read, and call `done` once."""
+        """Confirm a linearizable read, and call `done` once. A sole voter may do so before this returns."""
         if not self.running or self._retired:
             done(self._not_running())
+            return
+        index = self.raw.read_index_if_alone()
+        if index is not None and index <= self.applied_index:
+            done(self._clock.boot_ns())
             return
         self.reads.submit(timeout_ns, done)
         self.schedule_turn()

@@ -57,6 +57,10 @@ PROPOSED_BYTES_MAX = 16 << 20
 is as much as a leader sends ahead of its followers' answers. More would fill memory, disks and network, but
 finish no write sooner.
 """
+PROPOSED_COMMANDS_MAX = 2_048
+"""The same limit in commands. Applying so many takes some tens of milliseconds, and a read may have to wait
+for all that are committed. So in overload the writers wait, and readers and followers don't fall behind.
+"""
 WAIT_NS_MAX = 60_000_000_000
 """No request is kept in memory for longer, whatever its timeout. If it was proposed and is not committed by
 then, its outcome is unknown.
@@ -151,6 +155,7 @@ class Requests:
         """Requests that wait for a leader or for their turn."""
         self.held_bytes = 0
         """The total size of the held requests."""
+        self.proposed_commands_max = PROPOSED_COMMANDS_MAX
         self._proposed: dict[int, tuple[int, list[Request]]] = {}
         """Log index -> (term, requests) of the entries that were proposed here."""
         self._forwarded: dict[int, Request] = {}
@@ -259,14 +264,24 @@ class Requests:
         """Remove held requests in order, as many as may be proposed now, and return them. If nothing is on
         its way through the log, return at least one.
         """
-        under_way_bytes = self._raw.raft.uncommitted_bytes
+        raft = self._raw.raft
+        under_way_bytes = raft.uncommitted_bytes
+        # Entries of earlier terms may be gone from the log, and then nothing would end the wait for them.
+        applied_index = self._driver.applied_index
+        groups = [
+            group for at, (term, group) in self._proposed.items() if term == raft.term and at > applied_index
+        ]
+        commands = sum([request.commands for group in groups for request in group])
         taken: list[Request] = []
         passed = 0
         for request in self.held:
             if request.reply is not None:
                 if under_way_bytes and under_way_bytes + request.size_bytes > PROPOSED_BYTES_MAX:
                     break
+                if commands and commands + request.commands > self.proposed_commands_max:
+                    break
                 taken.append(request)
+                commands += request.commands
                 under_way_bytes += request.size_bytes
             passed += 1
             self.held_bytes -= request.size_bytes

@@ -80,6 +80,27 @@ def test_a_read_at_a_learner_of_a_sole_voter_does_not_wait_for_a_heartbeat() -> 
         assert cluster.time.now_ns - asked_ns < 10 * MS
 
 
+@pytest.mark.case(107)
+def test_a_sole_voter_confirms_a_read_at_once_unless_committed_entries_wait() -> None:
+    cluster = SimCluster(1, 3)
+    node = cluster.elect()
+    written = cluster.put(node.id, "a")
+    cluster.run_until(lambda: written)
+    assert cluster.read(node.id) == [node.driver.world.clock.boot_ns()]
+    cluster.crash(node.id)
+    node.state_is_full = True
+    node.start()
+    reads = [cluster.read(node.id)]
+    cluster.run_for(0.5)
+    assert node.driver.raw.read_index_if_alone() == node.storage.last_index()
+    reads.append(cluster.read(node.id))
+    assert reads == [[], []]
+    node.state_is_full = False
+    cluster.run_until(lambda: all(reads))
+    assert [isinstance(outcome, int) for [outcome] in reads] == [True, True]
+    assert Reader(node.tables).get(b"a") is not None
+
+
 @pytest.mark.case(70)
 def test_an_answer_to_a_request_from_before_a_restart_confirms_no_read() -> None:
     cluster = SimCluster(3, 1)

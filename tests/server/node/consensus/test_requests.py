@@ -10,7 +10,12 @@ from chaos.sim.world.cluster import SimCluster, was_applied
 from raftstate.pb.v1 import pipeline_pb2
 from raftstate.server.machine.reader import Reader
 from raftstate.server.machine.types import Batch, Code, Register
-from raftstate.server.node.consensus.requests import PROPOSED_BYTES_MAX, Request, fill_entries
+from raftstate.server.node.consensus.requests import (
+    PROPOSED_BYTES_MAX,
+    PROPOSED_COMMANDS_MAX,
+    Request,
+    fill_entries,
+)
 from raftstate.server.node.environment import Timing
 from raftstate.server.node.peers.messages import Executed, ForwardReply, Outcome, Rejected
 from raftstate.server.raft.roles import Role
@@ -126,6 +131,47 @@ def test_large_writes_take_turns_at_the_leader_and_all_succeed() -> None:
     indexes = [item[0].index for item in outcomes if isinstance(item[0], Executed)]
     assert indexes == sorted(indexes)
     assert PROPOSED_BYTES_MAX // 2 < most < PROPOSED_BYTES_MAX
+
+
+def full_batch() -> pipeline_pb2.CommandBatch:
+    batch = pipeline_pb2.CommandBatch()
+    for serial in range(1, 513):
+        batch.commands.add(serial=serial).put.key = b"k"
+    return batch
+
+
+@pytest.mark.case(106)
+def test_in_overload_writes_wait_in_order_and_the_log_stays_close_to_the_state() -> None:
+    cluster = SimCluster(3, 19)
+    leader = cluster.elect()
+    cluster.run_for(0.2)
+    outcomes = [cluster.submit(leader.id, full_batch()) for _ in range(10)]
+    most = 0
+    while not all(outcomes):
+        cluster.time.step()
+        most = max(most, leader.driver.raw.raft.raft_log.last_index() - leader.driver.applied_index)
+    assert most * 512 == PROPOSED_COMMANDS_MAX
+    indexes = [each[0].index for each in outcomes if isinstance(each[0], Executed)]
+    assert indexes == list(range(indexes[0], indexes[0] + 10))
+
+
+def test_entries_that_another_leader_has_replaced_hold_no_write_back() -> None:
+    cluster = SimCluster(3, 19)
+    first = cluster.elect()
+    cluster.run_for(0.2)
+    first.driver.requests.proposed_commands_max = 10
+    cluster.isolate(first.id)
+    for number in range(10):
+        cluster.put(first.id, f"lost{number}")
+        cluster.run_for(0.001)
+    cluster.run_until(lambda: cluster.leader() not in (None, first))
+    cluster.cut.clear()
+    cluster.run_for(0.5)
+    cluster.elect().driver.transfer_leader(first.id)
+    cluster.run_until(lambda: cluster.leader() is first)
+    outcomes = cluster.submit(first.id, full_batch())
+    cluster.run_until(lambda: outcomes)
+    assert isinstance(outcomes[0], Executed)
 
 
 def test_a_write_whose_turn_does_not_come_is_refused_at_its_deadline_and_says_why() -> None:

@@ -1,0 +1,71 @@
+"""Mutants of the buffered rows, and of the ways that save time."""
+
+from __future__ import annotations
+
+from tests.proofs.mutants.mutant import Edit, Mutant
+
+_GENERATION = "raftstate/server/storage/state/open_generation.py"
+
+MUTANTS = (
+    Mutant(
+        100,
+        "a checkpoint begins without a flush",
+        Edit(_GENERATION, "        if self._version.buffers:\n", "        if False:\n"),
+        Edit(_GENERATION, "self._written_bytes + self._version.flush_bytes", "self._written_bytes"),
+        caught_by="test_a_checkpoint_has_the_buffered_rows_and_none_that_came_later",
+    ),
+    Mutant(
+        101,
+        "a transaction changes the buffer that readers see",
+        Edit("raftstate/server/storage/state/buffer.py", "            buffer = buffer.copy()\n", ""),
+        caught_by="test_old_and_new_readers_see_their_commit_through_aborts_and_flushes",
+    ),
+    Mutant(
+        102,
+        "a reader takes the newest buffers, whichever commit it reads",
+        Edit(_GENERATION, "version.at(transaction.id())", "self._version.buffers"),
+        caught_by="test_a_reader_that_begins_in_the_middle_of_a_commit_sees_one_state",
+    ),
+    Mutant(
+        103,
+        "rows are buffered although there may be no room to flush them",
+        Edit(_GENERATION, " or not self._target._has_room(self._stored)", ""),
+        caught_by="test_a_full_map_still_allows_the_checkpoint_that_frees_its_pages",
+    ),
+    Mutant(
+        104,
+        "an error of the write-back is left for the sync to find",
+        Edit("raftstate/server/storage/state/write_back.py", "if number in _NOT_OFFERED:", "if number:"),
+        caught_by="test_a_failed_piece_counts_as_a_failed_sync",
+    ),
+    Mutant(
+        105,
+        "a simple transaction begins if its lease has room for one key",
+        Edit(
+            "raftstate/server/machine/commands/simple_txn.py",
+            "has_room(lease, len(writes))",
+            "has_room(lease, 1)",
+        ),
+        caught_by="test_both_ways_give_the_same_rows_answers_and_digests",
+    ),
+    Mutant(
+        106,
+        "a leader counts only the commands that it proposes in one turn",
+        Edit(
+            "raftstate/server/node/consensus/requests.py",
+            "sum([request.commands for group in groups for request in group])",
+            "0",
+        ),
+        caught_by="test_in_overload_writes_wait_in_order_and_the_log_stays_close_to_the_state",
+    ),
+    Mutant(
+        107,
+        "a sole voter confirms reads while it still replays its log",
+        Edit(
+            "raftstate/server/node/consensus/driver.py",
+            "if index is not None and index <= self.applied_index:",
+            "if index is not None:",
+        ),
+        caught_by="test_a_sole_voter_confirms_a_read_at_once_unless_committed_entries_wait",
+    ),
+)
