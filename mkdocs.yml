@@ -74,6 +74,7 @@ nav:
       - operations/tracing.md
       - operations/backup.md
       - operations/postgres.md
+      - operations/export.md
       - operations/security.md
       - operations/encryption.md
       - operations/ui.md

@@ -44,6 +44,8 @@ _COMMANDS = {
     "memory": _Source("models.memory", "app"),
     "mcp": _Source("run.mcp", "mcp"),
     "upkeep": _Source("models.upkeep", "upkeep"),
+    "export": _Source("models.export", "export"),
+    "import": _Source("models.export", "import_"),
     "compact": _Source("data.txn", "compact"),
     "erase": _Source("cluster.erase", "erase"),
     "keys": _Source("cluster.keys", "app"),

@@ -127,6 +127,9 @@ class Reader:
         is_whole = not page.more and page.revision >= max(head.revision, head.turn)
         if is_whole and (head.id, head.revision) == (loaded.id, recent.revision):
             return Look(head, (loaded, _written(page.kvs)))
+        if head.id == loaded.id and head.revision != recent.revision:  # an import may have replaced it
+            self._recent.pop(place, None)
+            self._chunks.pop(place, None)
         return Look(head)
 
     async def get(

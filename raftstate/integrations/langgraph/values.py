@@ -112,13 +112,19 @@ class Splitter:
     def _named(self, item: Tree) -> Tree:
         if not isinstance(item, bytes) or not _CHUNK_BYTES_MIN <= len(item) <= _CHUNK_BYTES_MAX:
             return item
-        name = hashlib.blake2b(item, digest_size=_NAME_BYTES, key=self._secret).digest()
+        reference = chunk_reference(item, self._secret)
+        name = bytes(reference.data)
         if name not in self._known and name not in self.made:
             if len(self.made) == _CHUNKS_MAX or len(item) > self._left_bytes:
                 return item
             self.made[name] = item
             self._left_bytes -= len(item)
-        return msgspec.msgpack.Ext(_NAME, name)
+        return reference
+
+
+def chunk_reference(chunk: bytes, secret: bytes) -> msgspec.msgpack.Ext:
+    """Return what stands for a chunk in a tree. Its `data` is the chunk's name."""
+    return msgspec.msgpack.Ext(_NAME, hashlib.blake2b(chunk, digest_size=_NAME_BYTES, key=secret).digest())
 
 
 def shrink(content: bytes) -> bytes:

@@ -131,11 +131,12 @@ class ConversationIndex:
         index_row, owner = self.row_of(head), decode_row(head.label, Label, self._what).owner
         keep_ms = (index_row.keep_ms if index_row else FOR_EVER) if self._keep_ms is None else self._keep_ms
         if owner is None and keep_ms == FOR_EVER:
-            return self._replace(None)
+            return self.replace(None)
         at_us = index_row.at_us if index_row and not moves else microseconds(at)
-        return self._replace(IndexRow(self._name, keep_ms, records.now_ms(), owner, head.branch, at_us))
+        return self.replace(IndexRow(self._name, keep_ms, records.now_ms(), owner, head.branch, at_us))
 
-    def _replace(self, new: IndexRow | None) -> Change:
+    def replace(self, new: IndexRow | None) -> Change:
+        """Return the change that makes `seen` into another index row; None: into none."""
         old, self.seen = self.seen, new
         if old is None and new is None:
             return Change()
@@ -176,7 +177,7 @@ class ConversationIndex:
             change = await self._prepare_end(of, timeout)
             await self.refresh(timeout)
             return (
-                change + self._replace(None)
+                change + self.replace(None)
                 if change.operations and attempts <= _ENDS_WITH_ROW_MAX
                 else change
             )
@@ -258,7 +259,7 @@ class ConversationIndex:
         if row is not None and index_row is None:
             await log.clean(timeout=timeout)
         if seen.head is None:
-            change = own._replace(None)
+            change = own.replace(None)
         else:
             try:
                 last = await last_entry(log, seen.head, timeout)

@@ -27,7 +27,9 @@ from raftstate.models.conversation.notes import Part, Unfinished
 from raftstate.protocol.operations import Delete, Put
 
 
-class _Pending(Label, array_like=True, frozen=True):
+class Pending(Label, array_like=True, frozen=True):
+    """The value of the row of a message that waits."""
+
     id: str
 
 
@@ -52,9 +54,7 @@ class ConversationQuestions(ConversationDetails):
     async def _waiting(self, revision: int | None, timeout: float | None) -> set[str]:
         """Return the ids of the unanswered messages at a revision of the store; None: now."""
         rows = scan(self._store, *self._all_pending(), revision=revision, timeout=timeout)
-        return {
-            decode_row(row.value, _Pending, f"a pending message of {self._what}").id async for row in rows
-        }
+        return {decode_row(row.value, Pending, f"a pending message of {self._what}").id async for row in rows}
 
     async def acknowledge(self, id: str, *, timeout: float | None = None) -> None:
         """Mark a message as no longer pending. An unfinished answer to it is dropped, and its writer gets
@@ -106,7 +106,7 @@ class ConversationQuestions(ConversationDetails):
 
     def _asked(self, head: LogHead, id: str) -> Change:
         """Return the change that lets a message wait."""
-        note = _Pending(self.name, decode_row(head.label, Label, self._what).owner, id)
+        note = Pending(self.name, decode_row(head.label, Label, self._what).owner, id)
         return Change((), (Put(self._key_of_pending(id), msgspec.msgpack.encode(note)),))
 
     async def _answered(

@@ -179,9 +179,19 @@ class Files:
         return change if old is None else change + self.chunks.release(old.content, old.size, old.count)
 
     async def put(
-        self, name: str, draft: ChunkWriter, rest: bytes, keep_ms: int, *, must_be_new: bool
+        self,
+        name: str,
+        draft: ChunkWriter,
+        rest: bytes,
+        keep_ms: int,
+        *,
+        must_be_new: bool,
+        times: tuple[int, int] | None = None,
     ) -> None:
-        """Make a draft, with one more chunk, the content of a file. Raises FileExistsError."""
+        """Make a draft, with one more chunk, the content of a file. Raises FileExistsError.
+
+        `times`: when it was changed, and its deadline; None: its `keep` begins now.
+        """
         size, count = draft.size + len(rest), draft.count + bool(rest)
         head = FileRecord(name, content=draft.id, size=size, count=count, keep_ms=keep_ms)
 
@@ -189,7 +199,10 @@ class Files:
             old = await self.heads.stored(name, timeout=self.timeout)
             if must_be_new and old is not None and not old.has_expired:
                 raise exists_already(name)
-            change = self._replacing(old, _stamped(replace(head, owner=self.owner_of(old))))
+            new = _stamped(replace(head, owner=self.owner_of(old)))
+            if times is not None:
+                new = replace(new, changed_ms=times[0], until_ms=times[1])
+            change = self._replacing(old, new)
             change += self.chunks.put(draft.id, draft.size, rest)
             # Without its note, the content is not looked at by each `clear`.
             return change + await draft.intact() + Change((), (Delete(draft.note),) if draft.count else ())

@@ -132,6 +132,13 @@ class Draft:
             self.write(self.rows.key("vector", new.id), fact.vector)
         return new
 
+    def insert(self, record: MemoryRecord, vector: bytes | None) -> None:
+        """Add a memory with the id and the times that it has. Neither its id nor its fact may exist."""
+        self._time_us = max(self._time_us, record.updated_us)
+        self._put(None, record)
+        if vector is not None:
+            self.write(self.rows.key("vector", record.id), vector)
+
     async def revise(
         self, id: str, revised: Callable[[MemoryRecord], MemoryRecord], vector: bytes | None = None
     ) -> MemoryRecord:

@@ -109,6 +109,8 @@ ROWS = (
     Row("memory update ann MEMORY milk", (READ_ANN, WRITE_ANN)),
     Row("memory forget ann MEMORY", (READ_ANN, WRITE_ANN)),
     Row("upkeep", (r"r \x07",)),  # nothing has expired, so nothing is written
+    Row("export chats.jsonl --model conversations", (READ_CHATS, READ_LOGS)),
+    Row("import chats.jsonl --replace", (READ_CHATS, WRITE_CHATS, READ_LOGS, WRITE_LOGS)),
     Row("compact 2", ("compact",)),
     Row("conversation erase c", (READ_CHATS, WRITE_CHATS, READ_LOGS, WRITE_LOGS, "erase")),
     Row("memory erase ann", (READ_ANN, WRITE_ANN, "erase")),

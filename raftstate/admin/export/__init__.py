@@ -1,0 +1,5 @@
+"""Exports the things of all models as JSON Lines, and imports them again.
+
+`lines` has the format, and `file` reads and checks a file. Each model has a module with the types of its
+lines. `transfer` runs an export or an import, and `staging` makes an interrupted import safe to repeat.
+"""

@@ -1,0 +1,240 @@
+"""Conversations in an export. A fork has all its messages, and comes back as a conversation of its own."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterable
+from itertools import pairwise
+from secrets import token_hex
+from typing import Any
+
+import msgspec
+
+from raftstate.admin.export.lines import (
+    Count,
+    Fields,
+    Found,
+    Line,
+    Moment,
+    Name,
+    Part,
+    Seconds,
+    Thing,
+    Wanted,
+    at_ms,
+    deadline_of,
+    named,
+    require_new,
+    require_size,
+)
+from raftstate.admin.export.staging import LONG_AGO_MS, apply, batches, stamp_fields
+from raftstate.admin.export.values import Data, data_of, optional, raw_of
+from raftstate.errors import InvalidArgumentError
+from raftstate.models.base import records
+from raftstate.models.base.change import Change
+from raftstate.models.base.filters import microseconds, moment_of
+from raftstate.models.base.log.log import ENTRY_BYTES_MAX, Log, LogEntry, Seen
+from raftstate.models.base.log.rows import LogHead
+from raftstate.models.base.scan import scan
+from raftstate.models.base.store import Store
+from raftstate.models.base.tuples import pack, prefix_range
+from raftstate.models.codec import codec
+from raftstate.models.codec.codec import decode_row
+from raftstate.models.conversation.conversation import AsyncConversation
+from raftstate.models.conversation.index import (
+    PENDING,
+    ConversationIndex,
+    IndexRow,
+    Label,
+    Titled,
+    component,
+    owned_conversation,
+)
+from raftstate.models.conversation.lists import conversations
+from raftstate.models.conversation.messages import Version, versions_of
+from raftstate.models.conversation.notes import Begun, Notes, Summary
+from raftstate.models.conversation.questions import Pending
+from raftstate.protocol.operations import Put
+
+_PAGE = 100
+_MESSAGES_AT_ONCE = 18
+"""Each takes up to six operations, and an etcd allows 120."""
+
+_encode = msgspec.msgpack.encode
+
+
+class EditFields(Fields, frozen=True, kw_only=True):
+    """What a message said before an edit."""
+
+    content: Data
+    edited_at: Moment
+    by: Name | None = None
+    schema: Count = 0
+
+
+class SummaryFields(Fields, frozen=True, kw_only=True):
+    """A summary of the messages up to the one that has it."""
+
+    text: str
+    at: Moment
+
+
+class MessageLine(Part, frozen=True, kw_only=True, tag="message"):
+    """A message. `unfinished`: the text of an answer to it that was not finished."""
+
+    id: Name | None = None
+    at: Moment | None = None
+    by: Name | None = None
+    content: Data
+    schema: Count = 0
+    pending: bool = False
+    answers: tuple[Name, ...] = ()
+    edits: tuple[EditFields, ...] = ()
+    unfinished: str | None = None
+    summary: SummaryFields | None = None
+
+    def encoded(self) -> bytes:
+        """Return the message as its log stores it."""
+        contents = [*((each.content, each.schema) for each in self.edits), (self.content, self.schema)]
+        written = [(self.at or at_ms(records.now_ms()), self.by)]
+        written += [(each.edited_at, each.by) for each in self.edits]
+        versions = [
+            Version(at, content.raw, schema, by, () if number else self.answers)
+            for number, ((content, schema), (at, by)) in enumerate(zip(contents, written, strict=True))
+        ]
+        return _encode(versions)
+
+    def size_bytes(self) -> int:
+        """Return roughly how much it takes in a transaction."""
+        texts = (self.unfinished or "") + (self.summary.text if self.summary else "")
+        return len(self.encoded()) + len(texts.encode())
+
+
+class ConversationLine(Thing, frozen=True, kw_only=True, tag="conversation"):
+    """A conversation. `updated_at` orders an owner's conversations."""
+
+    PARTS = (MessageLine,)
+
+    name: Name
+    owner: Name | None = None
+    title: Name | None = None
+    metadata: Data | None = None
+    assigned: Name | None = None
+    updated_at: Moment | None = None
+    keep: Seconds | None = None
+    expires_at: Moment | None = None
+
+    @classmethod
+    async def export(cls, store: Store, wanted: Wanted) -> AsyncIterator[Line]:
+        """See `Thing.export`."""
+        async for name in named(wanted, conversations(store, wanted.owner, False)):
+            index = ConversationIndex(store, name)
+            head = None if await index.has_expired(None) else await index.log().head()
+            if head is None:
+                continue
+            label, row = decode_row(head.label, Titled, f"conversation {name!r}"), index.row_of(head)
+            if wanted.owner not in (None, label.owner):
+                continue
+            line: Line | None = cls(
+                name=name,
+                owner=label.owner,
+                title=label.title,
+                metadata=optional(label.metadata),
+                assigned=label.assigned,
+                updated_at=None if row is None else moment_of(row.at_us),
+                **stamp_fields(row),
+            )
+            async for message in _messages(store, index, head, name):
+                if line is not None:  # a fork has no messages if all were a forgotten owner's
+                    yield line
+                    line = None
+                yield message
+
+    def check(self, parts: Iterable[MessageLine], store: Store) -> None:
+        """See `Thing.check`."""
+        metadata = None if self.metadata is None else codec.decode(self.metadata.raw)
+        AsyncConversation(store, self.name, self.owner, title=self.title, metadata=metadata)
+        ids: set[object] = set()
+        for message in parts:
+            require_new(ids, message.id or object(), f"the message id {message.id!r:.80}")
+            require_size(message.size_bytes(), ENTRY_BYTES_MAX, "this message")
+        if not ids:
+            raise InvalidArgumentError("it has no message; add one, or remove this line")
+
+    async def find(self, store: Store) -> Found | None:
+        """See `Thing.find`."""
+        index = ConversationIndex(store, self.name)
+        head = None if await index.has_expired(None) else await index.log().head()
+        return None if head is None else Found(decode_row(head.label, Label, self.label).owner)
+
+    async def write(self, parts: Iterable[MessageLine], store: Store, *, replaces: bool) -> bool:
+        """See `Thing.write`."""
+        if replaces:
+            await AsyncConversation(store, self.name).delete()
+        index, own = ConversationIndex(store, self.name), owned_conversation(store, self.name, self.owner)
+        await index.clear(None)
+        label = Titled(self.name, self.owner, self.title, raw_of(self.metadata), self.assigned)
+        log = Log(own, ("conversation", index.component), label=_encode(label))
+        for batch, is_last in batches(parts, _MESSAGES_AT_ONCE, MessageLine.size_bytes):
+            items = [(each.id or token_hex(8), each.encoded()) for each in batch]
+            append = await log.prepare_append(items, fresh=Seen(None, 0))
+            notes = Notes(own, index.component, append.head)
+            puts = [
+                put for pair in zip(batch, append.entries, strict=True) for put in self._notes(notes, *pair)
+            ]
+            if append.begins and self.owner is not None:
+                puts.append(Put(index.owned_key(self.owner), _encode(Label(self.name, self.owner))))
+            row = self._index_row(append.head, append.entries[-1], is_last)
+            change = append.change + Change((), tuple(puts)) + index.replace(row)
+            log.appended(append, await apply(own, change))
+        return True
+
+    def _index_row(self, head: LogHead, last: LogEntry, is_complete: bool) -> IndexRow | None:
+        keep_ms, until_ms = deadline_of(self) if is_complete else (LONG_AGO_MS, LONG_AGO_MS)
+        if self.owner is None and not keep_ms:
+            return None
+        at_us = microseconds(self.updated_at or versions_of(last)[0].at)
+        return IndexRow(self.name, keep_ms, until_ms - keep_ms, self.owner, head.branch, at_us)
+
+    def _notes(self, notes: Notes, message: MessageLine, entry: LogEntry) -> Iterable[Put]:
+        if message.pending:
+            key = pack((PENDING, component(self.name, "conversation"), component(entry.id, "message", "id")))
+            yield Put(key, _encode(Pending(self.name, self.owner, entry.id)))
+        if message.pending and message.unfinished is not None:
+            yield Put(notes.key("answer", entry.id), _encode(Begun(entry.id, 1)))
+            yield notes.put_text(entry.id, 0, message.unfinished)
+        if message.summary is not None:
+            yield notes.put_summary(Summary(message.summary.text, entry.position, message.summary.at))
+
+
+async def _messages(
+    store: Store, index: ConversationIndex, head: LogHead, name: str
+) -> AsyncIterator[MessageLine]:
+    # Further fields of messages, by their ids or their positions.
+    notes, more = Notes(store, index.component, head), dict[Any, dict[str, Any]]()
+    async for row in scan(store, *prefix_range((PENDING, index.component))):
+        more[decode_row(row.value, Pending, "a pending message").id] = {"pending": True}
+    for question in more.keys() & (await notes.unfinished(None, None) if more else {}).keys():
+        more[question]["unfinished"] = await notes.text(question, 0, 0, None)
+    position = head.length
+    while position and (summary := await notes.summary(position, None)) is not None:
+        more[summary.upto] = {"summary": SummaryFields(text=summary.text, at=summary.created_at)}
+        position = summary.upto - 1
+    for first in range(head.first, head.length + 1, _PAGE):
+        for entry in await index.log().read(head, first, min(first + _PAGE - 1, head.length), None):
+            versions = versions_of(entry)
+            edits = (
+                EditFields(content=data_of(old.content), edited_at=new.at, by=new.by, schema=old.schema)
+                for old, new in pairwise(versions)
+            )
+            yield MessageLine(
+                of=name,
+                id=entry.id,
+                at=versions[0].at,
+                by=versions[0].by,
+                content=data_of(versions[-1].content),
+                schema=versions[-1].schema,
+                answers=versions[0].answers,
+                edits=tuple(edits),
+                **more.get(entry.id, {}),
+                **more.get(entry.position, {}),
+            )

@@ -1,0 +1,196 @@
+"""Reads the things in a file. Every mistake raises `InvalidArgumentError` with the number of its line."""
+
+from __future__ import annotations
+
+import difflib
+import json
+import pickle
+import re
+from collections.abc import Generator, Iterator, Sequence
+from contextlib import contextmanager
+from datetime import datetime
+from pathlib import Path
+from tempfile import SpooledTemporaryFile
+from typing import Any
+
+import msgspec
+
+from raftstate._util.textfile import lines_of
+from raftstate.admin.export.lines import FORMAT, End, Line, Part, Start, Thing
+from raftstate.admin.export.values import Data, data_of, from_json
+from raftstate.errors import InvalidArgumentError
+from raftstate.models.codec import codec
+
+_HELD_BYTES = 1 << 20
+"""Further parts of a thing wait in a temporary file."""
+_BLANK = " \t\r\n\ufeff\x1a\xa0"
+"""Files that were joined have byte order marks within them. Windows' `copy` ends a file with Ctrl-Z."""
+
+
+class Entry:
+    """A thing with its parts. Iterating yields the parts, any number of times. Close it after use."""
+
+    def __init__(self, thing: Thing, number: int) -> None:
+        self.thing = thing
+        self.number = number
+        """The thing's line."""
+        self.current = number
+        """The line of the part that is in use, or else the thing's."""
+        self._held = SpooledTemporaryFile(_HELD_BYTES)  # noqa: SIM115 (see `close`)
+        self._count = 0
+
+    def add(self, part: Part, number: int) -> None:
+        """Add a part."""
+        pickle.dump((number, part), self._held)
+        self._count += 1
+
+    def __iter__(self) -> Iterator[Part]:
+        self._held.seek(0)
+        for _ in range(self._count):
+            self.current, part = pickle.load(self._held)
+            yield part
+        self.current = self.number
+
+    def close(self) -> None:
+        """Drop the parts."""
+        self._held.close()
+
+
+def bad_line(number: int, why: str) -> InvalidArgumentError:
+    """Return the error for a line."""
+    return InvalidArgumentError(f"line {number}: {why}", field="file", detail={"line": number})
+
+
+def entries_of(path: Path, kinds: Sequence[type[Thing]], *, renews: bool) -> Generator[Entry]:
+    """Yield the things of a file. `renews`: let a `keep` that has ended begin again. Raises OSError, too."""
+    parents = {part: kind for kind in kinds for part in kind.PARTS}
+    known: list[type[Line]] = [Start, End, *kinds, *parents]
+    types = {each.kind(): each for each in known}
+    entry: Entry | None = None
+    started = 0
+    try:
+        for number, text in _texts(path):
+            with _blaming(number):
+                line = _parsed(text, types)
+                line = line.renewed() if renews and line.has_expired else line
+            if isinstance(line, Part):
+                _check_place(line, number, parents[type(line)], entry).add(line, number)
+                continue
+            if entry is not None:
+                done, entry = entry, None
+                yield done
+            if isinstance(line, Thing):
+                entry = Entry(line, number)
+            elif isinstance(line, Start):
+                _check_start(line, number, started)
+                started = number
+            else:
+                started = 0
+        if started:
+            raise _cut_off(started)
+        if entry is not None:
+            done, entry = entry, None
+            yield done
+    finally:
+        if entry is not None:
+            entry.close()
+
+
+def _check_place(part: Part, number: int, kind: type[Thing], entry: Entry | None) -> Entry:
+    if entry is None or type(entry.thing) is not kind or entry.thing.identity[-1] != part.of:
+        above = "no such line" if entry is None else f"{entry.thing.label} in line {entry.number}"
+        raise bad_line(
+            number,
+            f"this {part.kind()} must follow the line of {kind.kind()} {part.of!r:.80}, but it follows"
+            f' {above}. Move it, or correct its "of"',
+        )
+    return entry
+
+
+def _check_start(line: Start, number: int, started: int) -> None:
+    if started:
+        raise _cut_off(started)
+    if line.format != FORMAT:
+        raise bad_line(
+            number, f"this export has format {line.format}; this raftstate reads {FORMAT}. Upgrade it"
+        )
+
+
+def _cut_off(started: int) -> InvalidArgumentError:
+    return bad_line(
+        started,
+        'the export that begins here has no line {"type": "end"}, so it was cut off. Export again, or add'
+        " that line to import what is there",
+    )
+
+
+def _texts(path: Path) -> Iterator[tuple[int, str]]:
+    number = 0
+    try:
+        for number, raw in enumerate(lines_of(path), 1):
+            try:
+                text = raw.decode().strip(_BLANK)
+            except UnicodeDecodeError as error:
+                why = f"the byte 0x{raw[error.start]:02x} is not UTF-8. Save the file as UTF-8"
+                raise bad_line(number, why) from None
+            if text:
+                yield number, text
+    except UnicodeDecodeError:
+        raise bad_line(number + 1, "from here on, the file is not valid UTF-16; it may be cut off") from None
+
+
+@contextmanager
+def _blaming(number: int) -> Iterator[None]:
+    try:
+        yield
+    except json.JSONDecodeError as error:
+        advice = "Each line must hold one whole JSON object"
+        if error.doc[error.pos : error.pos + 1] in set("\u201c\u201d\u201e'"):
+            advice = 'JSON needs straight double quotes: "'
+        raise bad_line(number, f"this is not JSON: {error.msg}, column {error.colno}. {advice}") from None
+    except UnicodeEncodeError as error:
+        raise bad_line(number, f"{error.object[:80]!r} is not valid Unicode") from None
+    except RecursionError:
+        raise bad_line(number, "this is nested too deeply") from None
+    except (ValueError, OverflowError, msgspec.ValidationError) as error:
+        raise bad_line(number, str(error).replace("`$.", "`")) from None
+
+
+def _parsed(text: str, types: dict[str, type[Line]]) -> Line:
+    fields = json.loads(text, object_pairs_hook=_without_repeats)
+    if not isinstance(fields, dict):
+        raise ValueError(f"each line must hold a JSON object, got {text:.40}")
+    kind = fields.get("type")
+    if not isinstance(kind, str) or kind not in types:
+        raise ValueError(f'"type" must be one of {", ".join(types)}; got {kind!r:.80}')
+    msgspec.msgpack.encode(fields)  # this refuses lone surrogates and huge numbers
+    try:
+        line = msgspec.convert(fields, types[kind], dec_hook=_data)
+    except msgspec.ValidationError as error:
+        unknown = re.search(r"unknown field `(.*)`$", str(error))
+        names = types[kind].__struct_encode_fields__
+        meant = difflib.get_close_matches(unknown[1], names, 1) if unknown else []
+        raise ValueError(f"{error}{f'; did you mean `{meant[0]}`?' if meant else ''}") from None
+    _check_moments(line)
+    return line
+
+
+def _without_repeats(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    fields = dict(pairs)
+    if len(fields) < len(pairs):
+        names = [name for name, _ in pairs]
+        raise ValueError(f"an object has {max(names, key=names.count)!r:.80} twice; remove one")
+    return fields
+
+
+def _data(_kind: type, value: Any) -> Data:
+    return data_of(codec.encode(from_json(value), "this value"))
+
+
+def _check_moments(value: object) -> None:
+    """Refuse times that a store can't hold as ms since 1970."""
+    if isinstance(value, datetime) and not 1970 <= value.year < 9999:
+        raise ValueError(f"{value.isoformat()} is not within the years 1970 to 9998")
+    if isinstance(value, msgspec.Struct | tuple):
+        for each in value if isinstance(value, tuple) else msgspec.structs.astuple(value):
+            _check_moments(each)

@@ -1,0 +1,119 @@
+"""The rows of a job in an export: its log, and its steps, waits, messages and children.
+
+`models.queue.waits.keys` has their layout. A line shows a row's key and value as they are stored, so every
+kind of row comes back, and a job that waits goes on.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+import msgspec
+
+from raftstate.admin.export.lines import Count, Moment, Part, ms_of
+from raftstate.admin.export.values import Data
+from raftstate.errors import InvalidArgumentError
+from raftstate.models.base.tuples import Element
+from raftstate.models.codec import codec
+from raftstate.models.queue.log import line_of
+from raftstate.models.queue.waits.caught import Caught
+from raftstate.models.queue.waits.record import ChildOutcome, JobLink, WaitRecord
+from raftstate.models.queue.waits.timeline import Entry
+
+EMPTY = Data(b"")
+WAIT = "step wait"
+
+_TYPES: dict[Element, Any] = {
+    WAIT: WaitRecord,
+    "step child": JobLink,
+    "step outcome": ChildOutcome,
+    "step caught": Caught,
+    "step failed": tuple[str, str],
+    "message count": int,
+    "timeline": Entry,
+}
+_ENCODED: dict[Element, tuple[str, ...]] = {WAIT: ("question", "value"), "step outcome": ("result",)}
+"""The fields of rows that hold encoded data. Lines show them decoded."""
+
+
+class LogLine(Part, frozen=True, kw_only=True, tag="log"):
+    """A line of a job's log. `log_type` is its `type`."""
+
+    at: Moment
+    message: str
+    level: str = "info"
+    log_type: str = ""
+    attempt: Count = 1
+
+
+class RowLine(Part, frozen=True, kw_only=True, tag="job row"):
+    """Another row, such as the result of a step, which has the key ["step", NAME]."""
+
+    key: Data
+    value: Data = EMPTY
+
+    def elements(self) -> tuple[Element, ...]:
+        """Return the key. Raises InvalidArgumentError."""
+        key = codec.decode(self.key.raw)
+        if not isinstance(key, list) or not key or key[0] in ("log", "data") or list in map(type, key):
+            raise InvalidArgumentError(f'"key" must be a list such as ["step", NAME], got {key!r:.80}')
+        return tuple(key)
+
+
+def line_of_row(id: str, key: tuple[Element, ...], value: bytes) -> Part:
+    """Return the line of a row. `key`: without the job's prefix."""
+    if key[0] == "log":
+        line = line_of(value)
+        return LogLine(
+            of=id,
+            at=line.at,
+            message=line.message,
+            level=line.level,
+            log_type=line.type,
+            attempt=line.attempt,
+        )
+    return RowLine(of=id, key=Data(codec.encode(key)), value=shown(kind_of(key), value) if value else EMPTY)
+
+
+def rows_of(parts: Iterable[LogLine | RowLine]) -> Iterator[tuple[tuple[Element, ...], bytes]]:
+    """Yield the key and the value of each part. Raises InvalidArgumentError."""
+    for number, part in enumerate(parts, 1):
+        if isinstance(part, LogLine):
+            # A log is ordered by the revision of each try. Those of another store could sort behind new ones.
+            fields = [part.message, part.level, part.log_type, part.attempt, ms_of(part.at)]
+            yield ("log", 0, number), codec.encode(fields)
+        else:
+            key = part.elements()
+            yield key, stored(kind_of(key), part.value)
+
+
+def kind_of(key: tuple[Element, ...]) -> Element:
+    """Return the kind of a row, which stands behind its generation."""
+    return key[2] if key[0] == "run" and len(key) > 2 else key[0]
+
+
+def shown(kind: Element, value: bytes) -> Data:
+    """Return the value of a row as a line has it."""
+    if kind not in _ENCODED:
+        return Data(value)
+    fields = codec.decode(value)
+    decoded = {name: codec.decode(fields[name]) for name in _ENCODED[kind] if fields.get(name)}
+    return Data(codec.encode(fields | decoded))
+
+
+def stored(kind: Element, value: Data) -> bytes:
+    """Return what was given to `shown`. Raises InvalidArgumentError if a worker could not read it."""
+    raw = value.raw
+    if raw and kind in _ENCODED and isinstance(fields := codec.decode(raw), dict):
+        raw = codec.encode(
+            fields | {name: codec.encode(fields[name]) for name in _ENCODED[kind] if name in fields}
+        )
+    if not raw and kind in ("step", "message", "progress"):
+        raise InvalidArgumentError(f'a row of the kind {kind!r} needs a "value"')
+    try:
+        if kind in _TYPES:
+            msgspec.msgpack.decode(raw, type=_TYPES[kind])
+    except (msgspec.DecodeError, ValueError) as error:
+        raise InvalidArgumentError(f"this is not a valid {kind!r}: {error}") from None
+    return raw

@@ -1,0 +1,373 @@
+"""Jobs and the limits of queues in an export."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Iterable
+from functools import partial
+from typing import Annotated, Any
+
+import msgspec
+from msgspec.structs import replace
+
+from raftstate.admin.export import job_rows
+from raftstate.admin.export.job_rows import WAIT, LogLine, RowLine
+from raftstate.admin.export.lines import (
+    Count,
+    Fields,
+    Found,
+    Line,
+    Moment,
+    Name,
+    Part,
+    Seconds,
+    Thing,
+    Wanted,
+    at_ms,
+    deadline_of,
+    keep_fields,
+    ms_of,
+    named,
+    require_new,
+    require_size,
+    same_fields,
+)
+from raftstate.admin.export.staging import LONG_AGO_MS, apply, operation_batches
+from raftstate.admin.export.values import NULL, Data, data_of, optional, raw_of
+from raftstate.errors import DataLossError, InvalidArgumentError
+from raftstate.models.base import records
+from raftstate.models.base.change import Change
+from raftstate.models.base.failures import Failure
+from raftstate.models.base.filters import microseconds, moment_of
+from raftstate.models.base.log.log import ENTRY_BYTES_MAX
+from raftstate.models.base.names import asked
+from raftstate.models.base.scan import scan
+from raftstate.models.base.store import Store
+from raftstate.models.base.tuples import pack, unpack
+from raftstate.models.queue import adding, cron
+from raftstate.models.queue.limits import NO_LIMITS, QueueLimits
+from raftstate.models.queue.queue import queues
+from raftstate.models.queue.record import (
+    ENDED,
+    Attempt,
+    JobRecord,
+    Status,
+    owner_hashes,
+    queued_us,
+    with_owner,
+)
+from raftstate.models.queue.rows import INLINE_BYTES_MAX, JobRows
+from raftstate.models.queue.waits.keys import below
+from raftstate.models.queue.waits.parents import link_in, tell_parent
+from raftstate.models.queue.waits.record import NEVER_MS, Parent, WaitRecord
+from raftstate.protocol.compare import where
+from raftstate.protocol.limits import KEY_BYTES_MAX
+from raftstate.protocol.operations import Delete, Put
+
+Positive = Annotated[int, msgspec.Meta(ge=1, le=1 << 62)]
+
+_SAME = (
+    *("status", "owner", "priority", "group", "key", "cron", "zone", "tries", "excused"),
+    *("worker_name", "attempts", "generation", "trace"),
+)
+_TIMES = "started", "ended", "was_due"
+_OF_FAILURES = "text", "traceback", "module", "name", "is_final"
+_OF_PARENTS = "queue", "id", "generation", "name"
+
+
+class QueueLine(Thing, frozen=True, kw_only=True, tag="queue"):
+    """The limits of a queue. A rate is a count and seconds."""
+
+    name: Name
+    limit: Positive | None = None
+    rate: tuple[Positive, Seconds] | None = None
+    limit_per_key: Positive | None = None
+    rate_per_key: tuple[Positive, Seconds] | None = None
+    fair: bool = False
+    paused: bool = False
+
+    @classmethod
+    async def export(cls, store: Store, wanted: Wanted) -> AsyncIterator[Line]:
+        """See `Thing.export`."""
+        if wanted == Wanted(name=wanted.name):
+            async for name in named(wanted, queues(store)):
+                if (limits := await JobRows(store, name).read_limits()) != NO_LIMITS:
+                    yield cls(name=name, **same_fields(limits, *QueueLimits.__struct_fields__))
+
+    def check(self, parts: Iterable[Part], store: Store) -> None:
+        """See `Thing.check`."""
+        adding.queue_name(self.name)
+
+    async def find(self, store: Store) -> Found | None:
+        """See `Thing.find`."""
+        return None if await JobRows(store, self.name).read_limits() == NO_LIMITS else Found(None)
+
+    async def write(self, parts: Iterable[Part], store: Store, *, replaces: bool) -> bool:
+        """See `Thing.write`."""
+        limits = QueueLimits(**same_fields(self, *QueueLimits.__struct_fields__))
+        await JobRows(store, self.name).change_limits(lambda _: limits, None)
+        return True
+
+
+class FailureFields(Fields, frozen=True, kw_only=True):
+    """Why the last failed try has failed; see `Failure`."""
+
+    text: str
+    traceback: str = ""
+    module: str = ""
+    name: str = ""
+    arguments: Data | None = None
+    is_final: bool = False
+
+
+class ParentFields(Fields, frozen=True, kw_only=True):
+    """The job that has started this one. `name`: that of its call."""
+
+    queue: Name
+    id: Name
+    generation: Count = 0
+    name: Name
+
+
+class JobLine(Thing, frozen=True, kw_only=True, tag="job"):
+    """A job or a schedule. One that was running comes back as waiting, and that try uses up no retry."""
+
+    PARTS = LogLine, RowLine
+    MERGES = True
+
+    queue: Name
+    id: Name
+    owner: Name | None = None
+    status: Status
+    data: Data = NULL
+    result: Data = job_rows.EMPTY
+    failure: FailureFields | None = None
+    priority: Annotated[int, msgspec.Meta(ge=-(1 << 31), le=1 << 31)] = 0
+    group: Name | None = None
+    key: Name | None = None
+    cron: str | None = None
+    zone: str = "UTC"
+    created_at: Moment | None = None
+    queued_at: Moment | None = None
+    due_at: Moment | None = None
+    was_due_at: Moment | None = None
+    started_at: Moment | None = None
+    ended_at: Moment | None = None
+    keep: Seconds | None = None
+    expires_at: Moment | None = None
+    tries: Count = 0
+    excused: Count = 0
+    worker_name: str = ""
+    attempts: tuple[Attempt, ...] = ()
+    waits: tuple[Data, ...] = ()
+    parent: ParentFields | None = None
+    generation: Count = 0
+    restricted: bool = False
+    trace: str = ""
+
+    @property
+    def identity(self) -> tuple[str, ...]:
+        """See `Thing.identity`."""
+        return self.queue, self.id
+
+    @property
+    def lane(self) -> object:
+        """See `Thing.lane`. The order of the lines is the order within a group."""
+        return self.queue, self.group, self.id if self.group is None or self.status in ENDED else None
+
+    @property
+    def has_expired(self) -> bool:
+        """See `Line.has_expired`. A job whose status was edited to "waiting" has no deadline any more."""
+        return self.status in ENDED and super().has_expired
+
+    @classmethod
+    async def export(cls, store: Store, wanted: Wanted) -> AsyncIterator[Line]:
+        """See `Thing.export`."""
+        async for name in named(wanted, queues(store)):
+            rows = JobRows(store, adding.queue_name(name))
+            async for _, lines in asked(_in_turn(_wanted_jobs(rows, wanted)), partial(_lines, rows)):
+                for line in lines:
+                    yield line
+
+    def check(self, parts: Iterable[LogLine | RowLine], store: Store) -> None:
+        """See `Thing.check`."""
+        prefix = JobRows(store, adding.queue_name(self.queue)).key_in(self.id)
+        for field in ("id", "owner", "group", "key"):
+            adding.check_long_name(getattr(self, field) or "none", field)
+        for field in ("data", "result"):
+            require_size(len(getattr(self, field).raw), adding.DATA_BYTES_MAX, f'its "{field}"')
+        if self.status in ENDED and self.keep is None and self.expires_at is None:
+            raise InvalidArgumentError('a job that has ended needs "keep" or "expires_at"')
+        if self.status not in ENDED and (self.status == "scheduled") != (self.cron is not None):
+            raise InvalidArgumentError('"cron" and the status "scheduled" go together')
+        if self.cron is not None:
+            cron.next_ms(self.cron, self.zone, records.now_ms())
+        self._record()
+        seen: set[object] = set()
+        for key, value in job_rows.rows_of(parts):
+            require_new(seen, key, f"the key {[*key]!r:.80}")
+            require_size(len(prefix + pack(key)), KEY_BYTES_MAX, "the key")
+            require_size(len(value), ENTRY_BYTES_MAX, "the value")
+
+    async def find(self, store: Store) -> Found | None:
+        """See `Thing.find`."""
+        job = await JobRows(store, self.queue).get(self.id)
+        return None if job is None else Found(job.owner)
+
+    async def write(self, parts: Iterable[LogLine | RowLine], store: Store, *, replaces: bool) -> bool:
+        """See `Thing.write`."""
+        rows = JobRows(store, self.queue)
+        old, _ = await asyncio.gather(rows.stored(self.id), rows.read_limits())
+        is_new = replaces or old is None or old.has_expired
+        if is_new:
+            await self._store(rows, old, parts)
+        if self.status not in ENDED:  # also if an interrupted import has stored the job already
+            await _hear_of_children(rows, self.id)
+        return is_new
+
+    async def _store(self, rows: JobRows, old: JobRecord | None, parts: Iterable[LogLine | RowLine]) -> None:
+        job, prefix = self._record(), rows.key_in(self.id)
+        if self.owner is not None:
+            job = await with_owner(rows.store, job, self.owner, None)
+        if self.restricted or job.key_hash or job.parent or job.waits or rows.limits != NO_LIMITS:
+            job = await adding.restricted(rows, job, None)
+        values = {prefix + pack(key): value for key, value in job_rows.rows_of(parts)}
+        values |= {} if job.data is not None else {rows.key_in(self.id, "data"): self.data.raw}
+        present = (
+            [] if old is None else [row.key async for row in scan(rows.store, *below(prefix), keys_only=True)]
+        )
+        gone = (Delete(key) for key in present if key not in values)
+        *early, last = operation_batches([*gone, *(Put(*pair) for pair in sorted(values.items()))])
+        stays = old is None or (old.owner_hash, old.group) == (job.owner_hash, job.group)
+        intact = Change()
+        for change in early or ([] if stays else [Change()]):
+            staged = replace(job, status="cancelled", until_ms=LONG_AGO_MS, parent=None, waits=())
+            # Without its parent, the old job ends in silence: the parent is to wait for the new one.
+            moved = await rows.prepare(old and replace(old, parent=None), staged)
+            old = replace(staged, revision=await _commit(rows, change + moved + intact, old, staged))
+            if not intact.compares:
+                intact = _not_thinned_out(change, rows.key_in(self.id, "log"))
+        if old is not None and old.is_under_way and job.is_under_way:
+            job = replace(job, turn=old.turn)
+        await _commit(rows, last + await rows.prepare(old, job) + rows.same_limits + intact, old, job)
+
+    def _record(self) -> JobRecord:
+        times: dict[str, Any] = {
+            f"{name}_ms": ms_of(at) for name in _TIMES if (at := getattr(self, f"{name}_at"))
+        }
+        job = JobRecord(
+            self.id,
+            deadline_of(self)[1] if self.status in ENDED else 0,
+            data=self.data.raw if len(self.data.raw) <= INLINE_BYTES_MAX else None,
+            result=self.result.raw or (NULL.raw if self.status == "done" else b""),
+            created_ms=ms_of(self.created_at),
+            queued_us=queued_us() if self.queued_at is None else microseconds(self.queued_at),
+            due_ms=0 if self.due_at is None else ms_of(self.due_at),
+            parent=None if self.parent is None else Parent(**same_fields(self.parent, *_OF_PARENTS)),
+            **same_fields(self, *_SAME),
+            **times,
+        )
+        if self.failure is not None:
+            fields = same_fields(self.failure, *_OF_FAILURES)
+            job = replace(job, failure=Failure(arguments=raw_of(self.failure.arguments), **fields))
+        if job.status == "scheduled" and job.cron is not None and not job.due_ms:
+            return replace(job, due_ms=cron.next_ms(job.cron, job.zone, records.now_ms()))
+        if job.status == "running":
+            return replace(job.noted("lost"), status="waiting", excused=job.excused + 1)
+        if job.status == "waiting" and self.waits:
+            waits = [
+                msgspec.msgpack.decode(job_rows.stored(WAIT, each), type=WaitRecord) for each in self.waits
+            ]
+            return replace(job, waits=tuple(waits), due_ms=job.due_ms or min(each.until_ms for each in waits))
+        return job
+
+
+def _not_thinned_out(change: Change, start: bytes) -> Change:
+    """Return a compare on the first row that `JobRows.thin_out` deletes, which leaves the record alone."""
+    keys = [each.key for each in change.operations if isinstance(each, Put) and each.key >= start]
+    return Change(tuple(where(key).exists() for key in keys[:1]))
+
+
+async def _commit(rows: JobRows, change: Change, old: JobRecord | None, new: JobRecord) -> int:
+    stop = Change() if old is None else rows.taken_from_worker(old)
+    return await apply(rows.store, change.owned_by(new.sealed_for) + stop)
+
+
+async def _hear_of_children(rows: JobRows, id: str) -> None:
+    """Tell a job of the children that have ended since its export. Later ones tell it themselves."""
+    job, has_news = await rows.get(id), False
+    if job is None or not job.is_under_way:
+        return
+    async for row in scan(rows.store, *below(rows.keys_of(job).of_run("step child"))):
+        link = link_in(row)
+        its = rows.of_queue(link.queue)
+        while (child := await its.get(link.id)) is not None and child.parent and child.status in ENDED:
+            has_news = True
+            change = await tell_parent(its, child, child, None)
+            if not change.operations or await rows.commit(change + Change((its.unmoved(child),))):
+                break
+    # A child that ended while this job was staged has stored its outcome, but could not wake the job.
+    while has_news and (job := await rows.get(id)) and any(each.kind == "children" for each in job.waits):
+        if await rows.move(job, job.made_ready()):
+            break
+
+
+async def _wanted_jobs(rows: JobRows, wanted: Wanted) -> AsyncIterator[JobRecord]:
+    spans = [rows.span("record")]
+    if wanted.job is not None:
+        spans = [(rows.key_of(wanted.job), rows.key_of(wanted.job) + b"\x00")]
+    elif wanted.owner is not None:
+        spans = [rows.span("owner", each) for each in await owner_hashes(rows.store, wanted.owner, None)]
+    elif wanted.ended:
+        spans = [rows.kept(status) for status in ENDED]
+    since_ms = 0 if wanted.since is None else ms_of(wanted.since)
+    for span in spans:
+        found = (row async for row in scan(rows.store, *span))
+        async for _, jobs in asked(found, lambda row: rows.of([row], strict=True)):
+            for job in jobs:
+                is_wanted = not wanted.ended or (job.status in ENDED and job.ended_ms >= since_ms)
+                if is_wanted and not job.has_expired and wanted.owner in (None, job.owner):
+                    yield job
+
+
+async def _in_turn(jobs: AsyncIterator[JobRecord]) -> AsyncIterator[JobRecord]:
+    """Yield jobs. Those that wait for others of their group come last, in their order."""
+    behind = []
+    async for job in jobs:
+        if job.turn:
+            behind.append(job)
+        else:
+            yield job
+    for job in sorted(behind, key=lambda each: each.turn):
+        yield job
+
+
+async def _lines(rows: JobRows, job: JobRecord) -> list[Line]:
+    prefix = rows.key_in(job.id)
+    values = {unpack(row.key[len(prefix) :]): row.value async for row in scan(rows.store, *below(prefix))}
+    large = values.pop(("data",), None)
+    if (data := job.data or large) is None:
+        raise DataLossError(f"job {job.id!r:.80} of queue {rows.name!r} has lost its data; delete it")
+    fields: dict[str, Any] = {
+        f"{name}_at": at_ms(ms) for name in _TIMES if (ms := getattr(job, f"{name}_ms"))
+    }
+    if job.until_ms:
+        fields |= keep_fields(max(job.until_ms - job.ended_ms, 1), job.until_ms)
+    if job.failure is not None:
+        told = same_fields(job.failure, *_OF_FAILURES)
+        fields["failure"] = FailureFields(arguments=optional(job.failure.arguments), **told)
+    line = JobLine(
+        queue=str(rows.name),
+        id=job.id,
+        data=data_of(data),
+        result=Data(job.result) if job.result else job_rows.EMPTY,
+        created_at=at_ms(job.created_ms),
+        queued_at=moment_of(job.queued_us),
+        due_at=at_ms(job.due_ms) if 0 < job.due_ms < NEVER_MS else None,
+        waits=tuple(job_rows.shown(WAIT, msgspec.msgpack.encode(each)) for each in job.waits),
+        parent=None if job.parent is None else ParentFields(**same_fields(job.parent, *_OF_PARENTS)),
+        restricted=job.is_restricted,
+        **same_fields(job, *_SAME),
+        **fields,
+    )
+    return [line, *(job_rows.line_of_row(job.id, key, value) for key, value in values.items())]

@@ -1,0 +1,87 @@
+"""A program's own keys in an export. Keys with a lease are left out, because they end with their process."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterable
+from typing import Any
+
+from raftstate.admin.export.lines import Found, Line, Name, Part, Thing, Wanted, require_size
+from raftstate.admin.export.staging import apply, sealed_for
+from raftstate.errors import InvalidArgumentError
+from raftstate.models.base.change import Change
+from raftstate.models.base.scan import scan
+from raftstate.models.base.store import Store
+from raftstate.protocol.backup_note import PREFIX as BACKUP_NOTES
+from raftstate.protocol.compare import where
+from raftstate.protocol.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
+from raftstate.protocol.operations import Put
+
+_MODELS = b"\x07"
+"""All keys of models and frameworks begin with this."""
+_SPANS = (b"\x00", _MODELS), (b"\x08", b"\xff" * KEY_BYTES_MAX)
+
+
+class KeyLine(Thing, frozen=True, kw_only=True, tag="key"):
+    """A key and its value. Each is text if it is UTF-8, and else base64. Only encrypted keys have owners."""
+
+    name: Name | None = None
+    name_base64: bytes | None = None
+    owner: Name | None = None
+    value: str | None = None
+    value_base64: bytes | None = None
+
+    @property
+    def key(self) -> bytes:
+        """The key."""
+        return self.name_base64 or (self.name or "").encode()
+
+    @property
+    def identity(self) -> tuple[str, ...]:
+        """See `Thing.identity`."""
+        return (self.key.decode(errors="surrogateescape"),)
+
+    @classmethod
+    async def export(cls, store: Store, wanted: Wanted) -> AsyncIterator[Line]:
+        """See `Thing.export`."""
+        if wanted.owner is not None and store.encryption is None:
+            return
+        key = None if wanted.name is None else wanted.name.encode(errors="surrogateescape")
+        for span in _SPANS if key is None else [(key, key + b"\x00")]:
+            async for row in scan(store, *span):
+                if not row.lease and not _is_reserved(row.key) and wanted.owner in (None, row.owner):
+                    owner = str(row.owner) if row.owner else None
+                    yield cls(owner=owner, **_field("name", row.key), **_field("value", row.value))
+
+    def check(self, parts: Iterable[Part], store: Store) -> None:
+        """See `Thing.check`."""
+        if bool(self.name) == bool(self.name_base64) or (self.value is None) == (self.value_base64 is None):
+            raise InvalidArgumentError('a key needs "name" or "name_base64", and "value" or "value_base64"')
+        if _is_reserved(self.key):
+            raise InvalidArgumentError("this key is raftstate's own; remove the line")
+        require_size(len(self.key), KEY_BYTES_MAX, "the key")
+        require_size(len(self._value()), VALUE_BYTES_MAX, "the value")
+
+    async def find(self, store: Store) -> Found | None:
+        """See `Thing.find`."""
+        row = await store.get(self.key)
+        return None if row is None else Found(row.owner or None)
+
+    async def write(self, parts: Iterable[Part], store: Store, *, replaces: bool) -> bool:
+        """See `Thing.write`."""
+        put = Put(self.key, self._value(), owner=await sealed_for(store, self.owner))
+        await apply(store, Change(() if replaces else (where(self.key).missing(),), (put,)))
+        return True
+
+    def _value(self) -> bytes:
+        return self.value_base64 or (self.value or "").encode()
+
+
+def _is_reserved(key: bytes) -> bool:
+    return key.startswith((_MODELS, BACKUP_NOTES))
+
+
+def _field(name: str, raw: bytes) -> dict[str, Any]:
+    try:
+        return {name: raw.decode()}
+    except UnicodeDecodeError:
+        return {f"{name}_base64": raw}

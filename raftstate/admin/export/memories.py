@@ -1,0 +1,247 @@
+"""Memories in an export. An owner's memories are one thing, because they are written together."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import AsyncIterator, Iterable, Iterator
+from functools import partial
+from secrets import token_hex
+from typing import Annotated, Any, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from raftstate.admin.export.lines import (
+    Count,
+    Fields,
+    Found,
+    Line,
+    Moment,
+    Name,
+    Part,
+    Seconds,
+    Thing,
+    Wanted,
+    at_ms,
+    deadline_of,
+    keep_fields,
+    named,
+    require_new,
+    same_fields,
+)
+from raftstate.admin.export.staging import batches
+from raftstate.admin.export.values import Data, optional, raw_of
+from raftstate.errors import InvalidArgumentError
+from raftstate.models.base import records
+from raftstate.models.base.filters import microseconds, moment_of
+from raftstate.models.base.names import asked, names
+from raftstate.models.base.records import ID_BYTES_MAX
+from raftstate.models.base.scan import scan
+from raftstate.models.base.store import Store
+from raftstate.models.codec import codec
+from raftstate.models.memory.item import FACT, record_of
+from raftstate.models.memory.rows import KIND, MemoryHead, MemoryRecord, MemoryRows
+from raftstate.models.memory.writes import Draft, check_size, delete_all, write_each
+
+_SAID = "text", "because", "result", "score"
+_EDITS_AT_ONCE = 1_000
+
+
+class VersionFields(Fields, frozen=True, kw_only=True):
+    """What a memory said before."""
+
+    at: Moment
+    text: str
+    because: str | None = None
+    result: str | None = None
+    score: float | None = None
+    metadata: Data | None = None
+
+
+class EmbeddingFields(Fields, frozen=True, kw_only=True):
+    """An embedding, as floats of 32 bits. It is dropped if the text was edited, which `text_hash` tells."""
+
+    text_hash: str
+    base64: bytes
+
+
+class MemoryLine(Part, frozen=True, kw_only=True, tag="memory"):
+    """A memory. `at`: when its present version was written."""
+
+    id: Annotated[str, msgspec.Meta(pattern=rf"\A[!-~]{{1,{ID_BYTES_MAX}}}\Z")] | None = None
+    text: str
+    memory_kind: str = msgspec.field(default=FACT, name="kind")
+    because: str | None = None
+    result: str | None = None
+    score: float | None = None
+    metadata: Data | None = None
+    times: Count = 1
+    created_at: Moment | None = None
+    at: Moment | None = None
+    updated_at: Moment | None = None
+    keep: Seconds | None = None
+    expires_at: Moment | None = None
+    earlier: tuple[VersionFields, ...] = ()
+    embedding: EmbeddingFields | None = None
+
+    def record(self) -> MemoryRecord:
+        """Return the memory as it is stored."""
+        now = at_ms(records.now_ms())
+        keep_ms, until_ms = deadline_of(self)
+        return MemoryRecord(
+            self.id or token_hex(8),
+            until_ms,
+            kind=self.memory_kind,
+            metadata=raw_of(self.metadata),
+            times=self.times,
+            version=len(self.earlier) + 1,
+            created_us=microseconds(self.created_at or now),
+            version_us=microseconds(self.at or now),
+            updated_us=microseconds(self.updated_at or now),
+            keep_ms=keep_ms,
+            **same_fields(self, *_SAID),
+        )
+
+
+class LearnedLine(Part, frozen=True, kw_only=True, tag="learned"):
+    """How far `learn_from` has read a conversation. A long name of a conversation is stored as a hash."""
+
+    conversation: Data
+    note: Data
+
+
+class _Edit(NamedTuple):
+    """One step of an import: a row at a place, or else a memory with its embedding."""
+
+    record: MemoryRecord | None
+    place: tuple[Any, ...] | None
+    value: bytes | None
+
+
+class MemoriesLine(Thing, frozen=True, kw_only=True, tag="memories"):
+    """The memories of an owner. An import adds those that the owner lacks."""
+
+    PARTS = (MemoryLine, LearnedLine)
+    MERGES = True
+
+    owner: Name
+
+    @property
+    def identity(self) -> tuple[str, ...]:
+        """See `Thing.identity`."""
+        return (self.owner,)
+
+    @classmethod
+    async def export(cls, store: Store, wanted: Wanted) -> AsyncIterator[Line]:
+        """See `Thing.export`."""
+        async for owner in named(wanted._replace(name=wanted.name or wanted.owner), names(store, KIND)):
+            rows = MemoryRows(store, owner, None)
+            if wanted.owner not in (None, owner) or await rows.head() is None:
+                continue
+            yield cls(owner=owner)
+            ids = (rows.id_in(row) async for row in scan(store, *rows.span("record"), keys_only=True))
+            async for _, line in asked(ids, partial(_memory, rows)):
+                if line is not None:
+                    yield line
+            async for row in scan(store, *rows.span("learned")):
+                name = Data(codec.encode(rows.elements(row.key)[-1]))
+                yield LearnedLine(of=owner, conversation=name, note=Data(row.value))
+
+    def check(self, parts: Iterable[MemoryLine | LearnedLine], store: Store) -> None:
+        """See `Thing.check`."""
+        rows, head = MemoryRows(store, self.owner, None), MemoryHead(self.owner, b"")
+        seen: set[object] = set()
+        for part in parts:
+            if isinstance(part, LearnedLine):
+                if not isinstance(name := codec.decode(part.conversation.raw), str | bytes):
+                    raise InvalidArgumentError(f'"conversation" must be a name, got {name!r:.80}')
+                continue
+            metadata = None if part.metadata is None else codec.decode(part.metadata.raw)
+            record_of(part.text, part.memory_kind, part.because, metadata)
+            check_size(record := part.record())
+            require_new(seen, record.id, f"the memory id {part.id!r:.80}")
+            require_new(seen, rows.same_key(record, head), f"the fact {part.text!r:.80}")
+            if part.embedding is not None and len(part.embedding.base64) % 4:
+                raise InvalidArgumentError('its "embedding" is damaged; remove that field')
+
+    async def find(self, store: Store) -> Found | None:
+        """See `Thing.find`."""
+        return None if await MemoryRows(store, self.owner, None).head() is None else Found(self.owner)
+
+    async def write(self, parts: Iterable[MemoryLine | LearnedLine], store: Store, *, replaces: bool) -> bool:
+        """See `Thing.write`. Each memory is whole once its record is there, so nothing is staged."""
+        rows, is_written = MemoryRows(store, self.owner, None), False
+        if replaces:
+            await delete_all(rows, erases=False)
+        for batch, _ in batches(_edits(parts), _EDITS_AT_ONCE, lambda edit: len(edit.value or b"")):
+            is_written |= any(await write_each(rows, _apply, batch, _first_key))
+        return is_written
+
+
+async def _memory(rows: MemoryRows, id: str) -> MemoryLine | None:
+    record, vector = await asyncio.gather(rows.stored(id), rows.read(rows.key("vector", id)))
+    if record is None or record.has_expired:
+        return None
+    past = [row async for row in scan(rows.store, *rows.span("past", id))] if record.version > 1 else []
+    earlier = (
+        VersionFields(
+            at=moment_of(old.version_us), metadata=optional(old.metadata), **same_fields(old, *_SAID)
+        )
+        for old in (rows.decode(row.value, 0) for row in past[: record.version - 1])
+    )
+    return MemoryLine(
+        of=rows.owner,
+        id=id,
+        memory_kind=record.kind,
+        metadata=optional(record.metadata),
+        times=record.times,
+        created_at=moment_of(record.created_us),
+        at=moment_of(record.version_us),
+        updated_at=moment_of(record.updated_us),
+        earlier=tuple(earlier),
+        embedding=None
+        if vector is None
+        else EmbeddingFields(text_hash=_hash(record.text), base64=vector.value),
+        **same_fields(record, *_SAID),
+        **keep_fields(record.keep_ms, record.until_ms),
+    )
+
+
+def _hash(text: str) -> str:
+    return hashlib.blake2b(text.encode(), digest_size=8).hexdigest()
+
+
+def _edits(parts: Iterable[MemoryLine | LearnedLine]) -> Iterator[_Edit]:
+    for part in parts:
+        if isinstance(part, LearnedLine):
+            yield _Edit(None, ("learned", codec.decode(part.conversation.raw)), part.note.raw)
+        elif not part.has_expired:
+            record, embedding = part.record(), part.embedding
+            for number, old in enumerate(part.earlier, 1):
+                fields = same_fields(old, *_SAID) | {"metadata": raw_of(old.metadata)}
+                version = replace(record, version=number, version_us=microseconds(old.at), **fields)
+                yield _Edit(record, ("past", record.id, number), msgspec.msgpack.encode(version))
+            fits = embedding is not None and embedding.text_hash == _hash(part.text)
+            yield _Edit(record, None, embedding.base64 if embedding and fits else None)
+
+
+def _first_key(draft: Draft, edit: _Edit) -> bytes:
+    return draft.rows.key(*edit.place or ()) if edit.record is None else draft.key_of(edit.record.id)
+
+
+async def _apply(draft: Draft, edit: _Edit) -> bool:
+    """Make an edit, unless the owner has that memory or that fact already. Return whether it was made."""
+    record = edit.record
+    if record is None:
+        if await draft.read(_first_key(draft, edit)) is not None:
+            return False
+    else:
+        await draft.clear(record.id)
+        if await draft.stored(record.id) is not None or await draft.same_as(record) is not None:
+            return False
+    if edit.place is not None:
+        draft.write(draft.rows.key(*edit.place), edit.value)
+    elif record is not None:
+        draft.insert(record, edit.value)
+    return True

@@ -1,0 +1,122 @@
+"""Writes a thing that takes several transactions, so that nobody sees half of it.
+
+Until its last transaction, the thing is stored as *expired*. Readers take it for deleted. If the import is
+interrupted, the next import deletes what is there, and so do `upkeep`, `forget`, and a program that uses the
+name. Each transaction compares the one before it, so an import notices if that happens while it runs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any, TypeVar
+
+import msgspec
+
+from raftstate.admin.export.lines import deadline_of, keep_fields
+from raftstate.errors import ConflictError
+from raftstate.models.base import records
+from raftstate.models.base.change import Change
+from raftstate.models.base.index.things import Indexed
+from raftstate.models.base.middleware import MiddlewareStore, send
+from raftstate.models.base.store import Committed, Store
+from raftstate.models.base.ttl import WRITTEN, Stamp
+from raftstate.models.base.tuples import Element, pack, prefix_range
+from raftstate.protocol.compare import where
+from raftstate.protocol.operations import Delete, Put
+
+T = TypeVar("T")
+
+LONG_AGO_MS = 2
+"""The deadline of a thing that is being imported. Agents use 1 for one that is being deleted."""
+BATCH_BYTES = 500_000
+"""With room for the thing's own rows, a batch of this size fits into a transaction of an etcd."""
+
+
+def disturbed() -> ConflictError:
+    """Return the error for a thing that somebody else has written or deleted during its import."""
+    return ConflictError("another program keeps changing it; stop that program")
+
+
+async def apply(store: Store, change: Change) -> int:
+    """Commit a change, and return its revision. Raises ConflictError if it is refused."""
+    done = await send(store, change, None)
+    if not done.succeeded:
+        raise disturbed()
+    return done.revision
+
+
+def batches(items: Iterable[T], count: int, size_of: Callable[[T], int]) -> Iterator[tuple[list[T], bool]]:
+    """Yield items in batches of up to `count`, each with whether it is the last. There is at least one."""
+    batch: list[T] = []
+    size_bytes = 0
+    for item in items:
+        if batch and (len(batch) == count or size_bytes + size_of(item) > BATCH_BYTES):
+            yield batch, False
+            batch, size_bytes = [], 0
+        batch.append(item)
+        size_bytes += size_of(item)
+    yield batch, True
+
+
+def operation_batches(operations: Iterable[Put | Delete]) -> list[Change]:
+    """Return operations in changes that each fit into a transaction, beside a record and its lists."""
+    found = batches(operations, 80, lambda each: len(each.value) if isinstance(each, Put) else 0)
+    return [Change((), tuple(batch)) for batch, _ in found]
+
+
+class Stamped:
+    """Stages a thing that has all its rows under one prefix, with a stamp; see `models.base.ttl`.
+
+    Args:
+        store: the store through which the thing is written.
+        prefix: of its keys. There must be none yet.
+        name: its full name.
+    """
+
+    def __init__(self, store: Store, prefix: tuple[Element, ...], name: str) -> None:
+        self._inner = store
+        self._name = name
+        self._key = pack((*prefix, WRITTEN))
+        start, end = prefix_range(prefix)
+        self._untouched = where(start, range_end=end).missing()
+        self.store: Store = MiddlewareStore(store, self._commit)
+        """Write the thing through this, one transaction at a time."""
+
+    async def _commit(self, change: Change, _otherwise: Sequence[Any], timeout: float | None) -> Committed:
+        stamp = Put(self._key, msgspec.msgpack.encode(Stamp(self._name, LONG_AGO_MS, 0)))
+        done = await send(self._inner, change + Change((self._untouched,), (stamp,)), timeout)
+        if not done.succeeded:
+            raise disturbed()
+        self._untouched = where(self._key).mod_revision == done.revision
+        return done
+
+    async def begin(self, index: Indexed, *puts: Put) -> None:
+        """Store the first rows, and list the thing, so that `upkeep` finds it after an interruption."""
+        await apply(self.store, Change((), puts))
+        await index.update_entry(None)
+
+    async def finish(self, index: Indexed, line: Any) -> None:
+        """Let readers see the thing, with the `keep` of its line."""
+        keep_ms, until_ms = deadline_of(line)
+        stamp = msgspec.msgpack.encode(Stamp(self._name, keep_ms, until_ms - keep_ms))
+        last = Put(self._key, stamp) if keep_ms else Delete(self._key)
+        await apply(self._inner, Change((self._untouched,), (last,)))
+        await index.update_entry(None)
+
+
+def stamp_fields(stamp: Stamp | None) -> dict[str, Any]:
+    """Return `keep` and `expires_at` of a thing that has not expired."""
+    if stamp is None or not stamp.keep_ms:
+        return {}
+    # A due stamp means that the thing is in use, or that an earlier release has written to it.
+    return keep_fields(
+        stamp.keep_ms, stamp.keep_ms + (records.now_ms() if stamp.is_due else stamp.written_ms)
+    )
+
+
+async def sealed_for(store: Store, owner: str | None) -> str | None:
+    """Return the owner for the puts of a thing; None: it has none, or the store writes in clear."""
+    encryption = store.encryption
+    if owner is None or encryption is None or await encryption.phase(None) == "announced":
+        return None
+    return await encryption.owner(owner, None)

@@ -1,0 +1,181 @@
+"""Runs an export or an import."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterator, Sequence
+from contextlib import closing, contextmanager
+from itertools import islice
+from pathlib import Path
+from typing import Any, Literal, NamedTuple
+
+from raftstate.admin.export.file import Entry, bad_line, entries_of
+from raftstate.admin.export.lines import FORMAT, End, Line, Start, Thing, Wanted, at_ms
+from raftstate.errors import ConflictError, InvalidArgumentError, RaftstateError
+from raftstate.models.base import records
+from raftstate.models.base.arguments import owner_component
+from raftstate.models.base.middleware import MiddlewareStore
+from raftstate.models.base.store import Committed, Row, Store, load_keys, refuse_missing_keys
+from raftstate.protocol.types import RangeResult
+
+Outcome = Literal["imported", "replaced", "present", "expired"]
+
+_AT_ONCE = 32
+"""So many things are written at once, and share their requests."""
+_ATTEMPTS = 5
+
+
+class _Snapshot(MiddlewareStore):
+    """A store as of its first read. So a job that ends during an export is neither missed nor doubled."""
+
+    def __init__(self, store: Store) -> None:
+        super().__init__(store, self._refuse)
+        self._revision = 0
+
+    async def _refuse(self, *_: object) -> Committed:
+        raise AssertionError("an export only reads")
+
+    async def _pinned(self, key: bytes) -> int:
+        if not self._revision:  # ask with a key that the user may read
+            page = await self.inner.range(key, key + b"\x00", limit=1, keys_only=True, skip_count=True)
+            self._revision = self._revision or page.revision
+        return self._revision
+
+    async def get(self, key: bytes, /, **named: Any) -> Row | None:
+        """See `Store.get`."""
+        return await self.inner.get(key, **named | {"revision": await self._pinned(key)})
+
+    async def range(self, start: bytes, end: bytes, /, **named: Any) -> RangeResult:
+        """See `Store.range`."""
+        return await self.inner.range(start, end, **named | {"revision": await self._pinned(start)})
+
+
+async def export(store: Store, kinds: Sequence[type[Thing]], wanted: Wanted) -> AsyncIterator[Line]:
+    """Yield all lines of an export, as of one moment."""
+    if wanted.owner is not None:
+        owner_component(wanted.owner, "export")
+    await refuse_missing_keys(store, None)
+    await load_keys(store, None)
+    snapshot = _Snapshot(store)
+    yield Start(format=FORMAT, at=at_ms(records.now_ms()))
+    for kind in kinds:
+        async for line in kind.export(snapshot, wanted):
+            yield line
+    yield End()
+
+
+class Import(NamedTuple):
+    """The import of a file.
+
+    Attributes:
+        store: where the things go.
+        path: the file. It is read twice.
+        kinds: the types of things.
+        replaces: whether things that exist are replaced. Otherwise they stay as they are.
+        renews: whether things that have expired since the export get their `keep` again.
+    """
+
+    store: Store
+    path: Path
+    kinds: Sequence[type[Thing]]
+    replaces: bool
+    renews: bool
+
+    async def check(self, progress: Callable[[Entry], None]) -> None:
+        """Check the whole file, and write nothing. Raises InvalidArgumentError for the first bad line."""
+        await refuse_missing_keys(self.store, None)
+        await load_keys(self.store, None)
+        seen: dict[tuple[str, ...], int] = {}
+        with closing(self._batches()) as batches:
+            for batch in batches:
+                for entry in batch:
+                    thing = entry.thing
+                    first = seen.setdefault((thing.kind(), *thing.identity), entry.number)
+                    if first != entry.number:
+                        raise bad_line(entry.number, f"{thing.label} is in line {first}, too; remove one")
+                    with _naming(entry):
+                        if thing.whose is not None:
+                            owner_component(thing.whose, thing.kind())
+                        thing.check(entry, self.store)
+                    progress(entry)
+                if self.replaces:
+                    await _all([self._find(entry) for entry in batch])
+
+    async def write(self, report: Callable[[Entry, Outcome], None]) -> None:
+        """Store the things of a file that was checked, and report each."""
+
+        async def write_lane(entries: list[Entry]) -> None:
+            for entry in entries:
+                report(entry, await self._write(entry))
+
+        with closing(self._batches()) as batches:
+            for batch in batches:
+                lanes: dict[object, list[Entry]] = {}
+                for entry in batch:
+                    lanes.setdefault(entry.thing.lane, []).append(entry)
+                await _all([write_lane(each) for each in lanes.values()])
+
+    def _batches(self) -> Generator[list[Entry]]:
+        with closing(entries_of(self.path, self.kinds, renews=self.renews)) as entries:
+            batch: list[Entry] = []
+            try:
+                while True:
+                    batch.extend(islice(entries, _AT_ONCE))
+                    if not batch:
+                        return
+                    yield batch
+                    while batch:
+                        batch.pop().close()
+            finally:
+                for entry in batch:
+                    entry.close()
+
+    async def _find(self, entry: Entry) -> bool:
+        """Return whether the store has the thing. One person's export must not replace another's things."""
+        thing = entry.thing
+        with _naming(entry):
+            found = await thing.find(self.store)
+            if self.replaces and found is not None and found.owner not in (None, thing.whose):
+                raise InvalidArgumentError(
+                    f"in the store, it belongs to {found.owner!r:.80}. To give it to another owner, or to"
+                    " nobody, delete it first"
+                )
+        return found is not None
+
+    async def _write(self, entry: Entry) -> Outcome:
+        thing, attempts, is_replacement = entry.thing, 0, False
+        if thing.has_expired:
+            return "expired"
+        while True:
+            exists = await self._find(entry)
+            if exists and not self.replaces and not thing.MERGES:
+                return "present"
+            replaces = exists and self.replaces
+            is_replacement |= replaces
+            with _naming(entry):
+                try:
+                    is_written = await thing.write(entry, self.store, replaces=replaces)
+                except ConflictError:
+                    if (attempts := attempts + 1) == _ATTEMPTS:
+                        raise
+                    entry.current = entry.number
+                    continue
+            return "replaced" if is_replacement else "imported" if is_written else "present"
+
+
+async def _all(work: Sequence[Awaitable[object]]) -> None:
+    """Await everything, and then raise the first error. So one thing's fault interrupts no other."""
+    for result in await asyncio.gather(*work, return_exceptions=True):
+        if isinstance(result, BaseException):
+            raise result
+
+
+@contextmanager
+def _naming(entry: Entry) -> Iterator[None]:
+    """Put the line and the thing before the message of an error."""
+    try:
+        yield
+    except RaftstateError as error:
+        error.message = f"line {entry.current}: {entry.thing.label}: {error.message}"
+        error.args = (error.message,)
+        raise

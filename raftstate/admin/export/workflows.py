@@ -1,0 +1,339 @@
+"""Workflows in an export. Their parts stand in the order in which they were stored, because a fork takes the
+steps and events from before its checkpoint.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterable
+from datetime import datetime, timedelta
+from functools import partial
+from typing import Annotated, Any
+
+import msgspec
+
+from raftstate.admin.export.lines import (
+    Count,
+    Found,
+    Line,
+    Moment,
+    Name,
+    Part,
+    Seconds,
+    Thing,
+    Wanted,
+    named,
+    require_new,
+    require_size,
+    same_fields,
+)
+from raftstate.admin.export.staging import Stamped, apply, stamp_fields
+from raftstate.admin.export.values import NULL, Data, data_of
+from raftstate.errors import FailedPreconditionError, InvalidArgumentError
+from raftstate.models.base import chain
+from raftstate.models.base.arguments import plain_owner
+from raftstate.models.base.change import Change
+from raftstate.models.base.delta import STATE_BYTES_MAX
+from raftstate.models.base.failures import Failure
+from raftstate.models.base.log.log import ENTRY_BYTES_MAX
+from raftstate.models.base.names import names
+from raftstate.models.base.scan import scan
+from raftstate.models.base.steps.runner import Kept
+from raftstate.models.base.store import Store
+from raftstate.models.base.tuples import pack, prefix_range
+from raftstate.models.codec import codec
+from raftstate.models.workflow import lists, runs, steps
+from raftstate.models.workflow.checkpoints import (
+    CheckpointRecord,
+    Pruned,
+    Tag,
+    encode_row,
+    id_of_key,
+    link_of,
+    parse_id,
+    with_state,
+)
+from raftstate.models.workflow.events import AsyncEvents, NewEvent
+from raftstate.models.workflow.expiry import WorkflowExpiry, owned_workflow
+from raftstate.models.workflow.large_rows import Planned
+from raftstate.models.workflow.owner import WorkflowOwner
+from raftstate.models.workflow.rows import CheckpointRows, Loaded
+from raftstate.models.workflow.workflow import AsyncWorkflow
+from raftstate.protocol.operations import Put
+
+CheckpointId = Annotated[str, msgspec.Meta(pattern=r"\A[1-9][0-9]{0,17}-([0-9a-f]{2}){1,32}\Z")]
+Duration = Annotated[float, msgspec.Meta(ge=0, le=1e9)]
+
+_OF_RUNS = "worker", "started_at", "ended_at", "outcome", "error", "traceback"
+_OF_EVENTS = "id", "causation_id", "correlation_id"
+_OF_ATTEMPTS = "step", "number", "started_at", "ended_at", "error", "traceback"
+_HALF_MS = timedelta(microseconds=500)
+"""Times of attempts are stored in ms, rounded down from a float."""
+_PAGE = 100
+
+_encode = msgspec.msgpack.encode
+
+
+class CheckpointLine(Part, frozen=True, kw_only=True, tag="checkpoint"):
+    """A checkpoint with its whole state."""
+
+    id: CheckpointId
+    parent: CheckpointId | None = None
+    at: Moment
+    tag: Name | None = None
+    state: Data
+    metadata: Data = NULL
+    origin: tuple[str, str] | None = None
+    schema: Count = 0
+
+
+class StepLine(Part, frozen=True, kw_only=True, tag="step"):
+    """A step that is done. If `error` names a class, `result` is the message."""
+
+    name: Name
+    at: Moment
+    result: Data = NULL
+    error: str | None = None
+    seconds: Duration | None = None
+
+
+class AttemptLine(Part, frozen=True, kw_only=True, tag="attempt"):
+    """A failed attempt of a step."""
+
+    step: str
+    number: Count
+    started_at: Moment
+    ended_at: Moment
+    error: str
+    traceback: str = ""
+
+
+class EventLine(Part, frozen=True, kw_only=True, tag="event"):
+    """An event. `event` is its type."""
+
+    id: Name | None = None
+    at: Moment
+    event: str
+    data: Data = NULL
+    causation_id: str | None = None
+    correlation_id: str | None = None
+
+
+class RunLine(Part, frozen=True, kw_only=True, tag="run"):
+    """A run. One that has no outcome comes back as abandoned."""
+
+    number: Annotated[int, msgspec.Meta(ge=1, le=1 << 62)]
+    worker: str
+    started_at: Moment
+    ended_at: Moment | None = None
+    outcome: runs.Outcome | None = None
+    error: str | None = None
+    traceback: str | None = None
+
+
+WorkflowPart = CheckpointLine | StepLine | AttemptLine | EventLine | RunLine
+
+
+class WorkflowLine(Thing, frozen=True, kw_only=True, tag="workflow"):
+    """A workflow."""
+
+    PARTS = CheckpointLine, StepLine, AttemptLine, EventLine, RunLine
+
+    name: Name
+    owner: Name | None = None
+    keep: Seconds | None = None
+    expires_at: Moment | None = None
+
+    @classmethod
+    async def export(cls, store: Store, wanted: Wanted) -> AsyncIterator[Line]:
+        """See `Thing.export`."""
+        listed = names(store, "workflow")
+        if wanted.owner is not None:  # the index may repair itself, which a snapshot can't
+            listed = lists.workflows(store.outside, lists.Wanted(owner=wanted.owner), None, None, False)
+        async for name in named(wanted, listed):
+            expiry = WorkflowExpiry(store, name)
+            found = await _found(store, expiry, name)
+            if found is None or wanted.owner not in (None, found.owner):
+                continue
+            line: Line | None = cls(name=name, owner=found.owner, **stamp_fields(expiry.seen))
+            async for part in _parts(CheckpointRows(store, name), expiry):
+                if line is not None:  # a workflow may have only a claim
+                    yield line
+                    line = None
+                yield part
+
+    def check(self, parts: Iterable[WorkflowPart], store: Store) -> None:
+        """See `Thing.check`."""
+        seen: set[object] = set()
+        for part in parts:
+            match part:
+                case CheckpointLine():
+                    require_new(seen, ("checkpoint", part.id), f"checkpoint {part.id}")
+                    require_new(seen, ("tag", part.tag or object()), f"the tag {part.tag!r:.80}")
+                    require_size(len(part.state.raw), STATE_BYTES_MAX, "the state")
+                    require_size(len(part.metadata.raw), ENTRY_BYTES_MAX, "the metadata")
+                case StepLine():
+                    require_new(seen, ("step", part.name), f"step {part.name!r:.80}")
+                case EventLine():
+                    require_new(seen, ("event", part.id or object()), f"the event id {part.id!r:.80}")
+                    require_size(len(part.data.raw), ENTRY_BYTES_MAX, "this event")
+                case RunLine():
+                    require_new(seen, ("run", part.number), f"run {part.number}")
+                case AttemptLine():
+                    seen.add("attempt")
+        if not seen:
+            raise InvalidArgumentError("it has no checkpoint, step or event; add one, or remove this line")
+
+    async def find(self, store: Store) -> Found | None:
+        """See `Thing.find`."""
+        return await _found(store, WorkflowExpiry(store, self.name), self.name)
+
+    async def write(self, parts: Iterable[WorkflowPart], store: Store, *, replaces: bool) -> bool:
+        """See `Thing.write`."""
+        prefix, expiry = CheckpointRows(store, self.name).prefix, WorkflowExpiry(store, self.name)
+        if replaces:
+            if (claim := await store.get(runs.claim_key(CheckpointRows(store, self.name)))) is not None:
+                raise FailedPreconditionError(
+                    f"{claim.value.decode(errors='replace')} runs it; stop that first"
+                )
+            await AsyncWorkflow(owned_workflow(store, self.name, None), self.name).delete()
+        await expiry.clear(None)
+        own = owned_workflow(store, self.name, self.owner)
+        staged = Stamped(
+            WorkflowOwner(own, self.name, self.owner).naming(own, lambda _: True), prefix, self.name
+        )
+        writer = _Writer(CheckpointRows(staged.store, self.name), expiry)
+        # A program may have a checkpoint of the same id in memory. This row makes it read that again before
+        # it saves a difference to it.
+        await staged.begin(expiry, Put(writer.rows.pruned_key, _encode(Pruned(self.name, 0))))
+        for part in parts:
+            await writer.write(part)
+        await staged.finish(expiry, self)
+        return True
+
+
+async def _found(store: Store, expiry: WorkflowExpiry, name: str) -> Found | None:
+    if await expiry.has_expired(None) or not await CheckpointRows(store, name).exists(None):
+        return None
+    return Found(plain_owner(await expiry.owner.stored(None)))
+
+
+async def _parts(rows: CheckpointRows, expiry: WorkflowExpiry) -> AsyncIterator[Part]:
+    store, name = rows.store, rows.workflow
+    if await store.get(pack((*rows.prefix, "ended"))) is not None:
+        return  # it is being deleted
+    # Each is (revision, place within one transaction, the line or what to read for it).
+    stored: list[tuple[int, int, Any]] = [
+        (each.revision, 0, AttemptLine(of=name, **same_fields(each, *_OF_ATTEMPTS)))
+        for each in await steps.list_attempts(rows, None)
+    ]
+    async for row in scan(store, *runs.run_span(rows)):
+        run = same_fields(runs.decode_run(row.value), *_OF_RUNS)
+        stored.append((row.mod_revision, 2, RunLine(of=name, number=runs.number_of(row), **run)))
+    done = scan(store, *prefix_range((*rows.prefix, "step")), keys_only=True)
+    stored += [(row.create_revision, 0, row.key) async for row in done]
+    stored += [
+        (row.create_revision, 1, id_of_key(row.key)) async for row in scan(store, *rows.span, keys_only=True)
+    ]
+    stored.sort(key=lambda each: each[:2], reverse=True)
+    last: Loaded | None = None
+
+    async def read(source: Any) -> Part:
+        nonlocal last
+        if isinstance(source, str):
+            last = await rows.load(source, None, last)
+            return _checkpoint_line(last)
+        return source if isinstance(source, Part) else await _step_line(rows, source)
+
+    events = AsyncEvents(rows, datetime.now, expiry)
+    position, has_events = 0, await events.exist(None)
+    while has_events and (page := await events._log.page(after=position, limit=_PAGE)):
+        for entry in page:
+            while stored and stored[-1][:2] <= (entry.created, 0):
+                yield await read(stored.pop()[2])
+            event, position = events._event(entry), entry.position
+            data = data_of(codec.encode(event.data))
+            yield EventLine(
+                of=name, at=event.at, event=event.type, data=data, **same_fields(event, *_OF_EVENTS)
+            )
+    while stored:
+        yield await read(stored.pop()[2])
+
+
+def _checkpoint_line(loaded: Loaded) -> CheckpointLine:
+    return CheckpointLine(
+        of=loaded.record.workflow,
+        at=loaded.record.created_at,
+        state=data_of(loaded.state),
+        metadata=data_of(loaded.record.metadata),
+        schema=loaded.record.schema,
+        **same_fields(loaded.checkpoint, "id", "parent", "tag", "origin"),
+    )
+
+
+async def _step_line(rows: CheckpointRows, key: bytes) -> StepLine:
+    record = await steps.get_step(rows, key, None)
+    assert record is not None  # a snapshot does not change
+    result = data_of(codec.encode(steps.kept_in(record).value))
+    fields = same_fields(record, "name", "error", "seconds")
+    return StepLine(of=rows.workflow, at=record.done_at, result=result, **fields)
+
+
+class _Writer:
+    """Stores the parts of a workflow, each in a transaction of its own, which keeps their order."""
+
+    def __init__(self, rows: CheckpointRows, expiry: WorkflowExpiry) -> None:
+        self.rows = rows
+        self._expiry = expiry
+        self._last: chain.Loaded | None = None
+
+    async def write(self, part: WorkflowPart) -> None:
+        """Store a part."""
+        rows = self.rows
+        match part:
+            case CheckpointLine():
+                await self._checkpoint(part)
+            case StepLine():
+                kept = Kept(part.name, codec.decode(part.result.raw), part.error)
+                await steps.put_step(
+                    rows, await steps.step_record(part.of, part.at, kept, part.seconds), None
+                )
+            case AttemptLine():
+                seconds = (part.ended_at - part.started_at + _HALF_MS).total_seconds()
+                failure = Failure(part.error, part.traceback)
+                await steps.put_attempt(
+                    rows, part.step, part.number, part.ended_at + _HALF_MS, seconds, failure
+                )
+            case EventLine():
+                events = AsyncEvents(rows, lambda: part.at, self._expiry)
+                event: NewEvent = {"type": part.event, "data": codec.decode(part.data.raw)}
+                event.update(same_fields(part, *_OF_EVENTS))  # type: ignore[typeddict-item]
+                await apply(rows.store, await events.prepare_append([events.encode(event)], None))
+            case RunLine():
+                record = runs.RunRecord(part.of, **same_fields(part, *_OF_RUNS))
+                await rows.store.put(runs.run_key(rows, part.number), _encode(record))
+
+    async def _checkpoint(self, line: CheckpointLine) -> None:
+        state, last = line.state.raw, self._last
+        # A prune expects that a checkpoint is stored only on older ones.
+        is_child = last is not None and last.id == line.parent and parse_id(last.id) < (parse_id(line.id)[0],)
+        packed = await chain.pack(state, last if is_child else None)
+        draft = CheckpointRecord(
+            workflow=line.of,
+            base=None,
+            created_at=line.at,
+            size=len(state),
+            checksum=chain.checksum(state),
+            chain_bytes=0,
+            metadata=line.metadata.raw,
+            payload=b"",
+            **same_fields(line, "parent", "tag", "origin", "schema"),
+        )
+        record, beside = with_state(draft, packed, line.id.partition("-")[2]), Change()
+        if line.tag is not None:
+            beside = Change((), (Put(self.rows.tag_key(line.tag), _encode(Tag(line.of, line.tag, line.id))),))
+
+        async def plan() -> Planned:
+            return Planned(record.payload, partial(encode_row, record), beside)
+
+        await self.rows.writer(line.id, None).commit(plan)
+        self._last = chain.Loaded(state, (*packed.chain, link_of(line.id, record)), measured=packed.measured)

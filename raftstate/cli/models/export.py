@@ -1,0 +1,232 @@
+"""export and import: the things of all models, as JSON Lines."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sys
+import tempfile
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from enum import StrEnum
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from raftstate._util.fsync import sync_file, sync_folder
+from raftstate.admin.export import transfer
+from raftstate.admin.export.agents import AgentLine
+from raftstate.admin.export.conversations import ConversationLine
+from raftstate.admin.export.file import Entry
+from raftstate.admin.export.files import FileLine
+from raftstate.admin.export.jobs import JobLine, QueueLine
+from raftstate.admin.export.keys import KeyLine
+from raftstate.admin.export.lines import Thing, Wanted, text_of
+from raftstate.admin.export.memories import MemoriesLine
+from raftstate.admin.export.sessions import SessionLine
+from raftstate.admin.export.workflows import WorkflowLine
+from raftstate.cli._shared.common import interrupted_once, new_table, print_json, without_controls, write_out
+from raftstate.cli._shared.periods import SinceOption, period_of
+from raftstate.cli._shared.remote import ClusterOptions
+from raftstate.errors import FailedPreconditionError, InvalidArgumentError, OutOfRangeError, RaftstateError
+from raftstate.integrations.langgraph.export import ThreadLine
+
+MODELS: dict[str, tuple[type[Thing], ...]] = {
+    "conversations": (ConversationLine,),
+    "threads": (ThreadLine,),
+    "memories": (MemoriesLine,),
+    "agents": (AgentLine,),
+    "workflows": (WorkflowLine,),
+    "files": (FileLine,),
+    "sessions": (SessionLine,),
+    "keys": (KeyLine,),
+    "jobs": (QueueLine, JobLine),  # last, so that a worker finds what they need
+}
+KINDS = tuple(kind for kinds in MODELS.values() for kind in kinds)
+Model = StrEnum("Model", list(MODELS))  # type: ignore[misc]
+
+_OUTCOMES = "imported", "replaced", "present", "expired"
+_PROGRESS_S = 2.0
+
+
+def export(
+    options: ClusterOptions,
+    file: Annotated[str, typer.Argument(metavar="FILE")],
+    owner: str | None = None,
+    model: list[Model] | None = None,
+    name: str | None = None,
+    job: Annotated[str | None, typer.Option(metavar="ID")] = None,
+    ended: bool = False,
+    since: SinceOption = None,
+    overwrite: bool = False,
+) -> None:
+    """Write the things of all models, or some of them, as JSON Lines that people can read and edit.
+
+    The file shows the store at one moment. It is not encrypted, so only you may read it.
+
+    Args:
+        file: Where to write; -: to stdout.
+        owner: Only this person's things.
+        model: Only this model. Can be repeated.
+        name: With one --model: only the thing of this name. For jobs that is the queue, and for memories the
+            owner.
+        job: Only the job with this id.
+        ended: Only jobs that are done, dead or cancelled. With --since, only those that ended from then on.
+        overwrite: Replace the file if it exists.
+    """
+    wanted = Wanted(owner, name, job, ended, period_of(since, None).since)
+    kinds = _kinds_of([*map(str, model or ())], wanted)
+    counts, progress = Counter[str](), _Progress()
+
+    async def run(write: Callable[[bytes], object]) -> None:
+        async for line in transfer.export(client._async, kinds, wanted):
+            write(f"{without_controls(text_of(line))}\n".encode())
+            counts.update([line.kind()] if isinstance(line, Thing) else [])
+            progress(f"exported {counts.total():,} things")
+        if not counts and (name or job) is not None:
+            raise OutOfRangeError(f"nothing was exported: there is no {job or name!r:.80}")
+
+    with interrupted_once(), _output(file, overwrite) as write, options.client() as client:
+        client._run(run(write))
+    told = ", ".join(f"{kind}: {count:,}" for kind, count in counts.items()) or "nothing"
+    if file == "-":
+        typer.echo(f"exported {told}", err=True)
+    else:
+        options.report({"file": file, "exported": counts}, f"exported to {file}: {told}")
+
+
+def _kinds_of(models: list[str], wanted: Wanted) -> list[type[Thing]]:
+    if wanted.since is not None and not wanted.ended:
+        raise InvalidArgumentError("--since needs --ended", field="since")
+    if wanted.ended or wanted.job is not None:
+        if {*models} - {"jobs"}:
+            raise InvalidArgumentError("--ended and --job are for jobs; leave out --model", field="model")
+        models = ["jobs"]
+    if wanted.name is not None and len({*models}) != 1:
+        raise InvalidArgumentError(f"--name needs one --model: {', '.join(MODELS)}", field="name")
+    return [kind for name, kinds in MODELS.items() if name in (models or MODELS) for kind in kinds]
+
+
+@contextmanager
+def _output(file: str, overwrite: bool) -> Iterator[Callable[[bytes], object]]:
+    """Yield what writes to a file. The file appears only when it is complete and on disk."""
+    if file == "-":
+        yield write_out
+        return
+    path = Path(file).resolve()
+    if path.exists() and not (overwrite and path.is_file()):
+        advice = (
+            "give --overwrite, or another name" if path.is_file() else "give a file's name, or - for stdout"
+        )
+        raise FailedPreconditionError(f"{file} exists; {advice}")
+    with _file_errors(f"write {file}"):
+        descriptor, draft = tempfile.mkstemp(".part", f"{path.name}.", path.parent)  # for its owner alone
+        try:
+            with open(descriptor, "wb") as out:
+                yield out.write
+                out.flush()
+                sync_file(descriptor)
+            os.replace(draft, path)
+            sync_folder(path.parent)
+        finally:
+            Path(draft).unlink(missing_ok=True)
+
+
+def import_(
+    options: ClusterOptions,
+    file: Annotated[str, typer.Argument(metavar="FILE")],
+    replace: bool = False,
+    renew: bool = False,
+    check: bool = False,
+    log: bool = False,
+) -> None:
+    """Store the things in a file that `export` has written, also after an edit.
+
+    It first checks the whole file, and stores nothing if a line is bad. If it is interrupted, run it again.
+
+    Args:
+        file: The file; -: read stdin.
+        replace: Replace the things that exist. Without this, they stay as they are.
+        renew: Let the `keep` of things that have expired since the export begin again. Without this, they are
+            left out.
+        check: Only check the file.
+        log: Print one line of JSON for each thing, with its outcome.
+    """
+    counts: dict[str, Counter[str]] = {}
+    progress = _Progress()
+
+    def report(entry: Entry, outcome: str) -> None:
+        thing = entry.thing
+        counts.setdefault(thing.kind(), Counter())[outcome] += 1
+        progress(f"{'checked' if outcome == 'checked' else 'imported'} up to line {entry.number:,}")
+        if log and outcome != "checked":
+            print_json(
+                {"line": entry.number, "type": thing.kind(), "name": thing.identity, "outcome": outcome}
+            )
+
+    with interrupted_once(), _input(file) as path, options.client() as client:
+        work = transfer.Import(client._async, path, KINDS, replaces=replace, renews=renew)
+        with _adding_to_errors("Nothing was imported"):
+            client._run(work.check(lambda entry: report(entry, "checked")))
+        if not check:
+            with _adding_to_errors("The import is not complete; run it again"):
+                client._run(work.write(report))
+    outcomes = ("checked",) if check else _OUTCOMES
+    table = new_table("type", *outcomes, right=outcomes)
+    for kind, count in counts.items():
+        table.add_row(kind, *(f"{count[each]:,}" for each in outcomes))
+    if not log or check:
+        fields = {kind: {each: count[each] for each in outcomes} for kind, count in counts.items()}
+        options.report(fields, table if counts else f"{file} has nothing to import")
+    if any(count["present"] for count in counts.values()) and not replace:
+        typer.echo("What is present was not changed; --replace replaces it.", err=True)
+    if any(count["expired"] for count in counts.values()) and not renew:
+        typer.echo("What has expired was left out; --renew brings it back, except sessions.", err=True)
+
+
+@contextmanager
+def _input(file: str) -> Iterator[Path]:
+    """Yield a file that can be read twice. A pipe is copied first."""
+    with _file_errors(f"read {file}"), ExitStack() as opened:
+        if file != "-" and Path(file).is_file():
+            yield Path(file)
+            return
+        source = sys.stdin.buffer if file == "-" else opened.enter_context(open(file, "rb"))
+        path = Path(opened.enter_context(tempfile.TemporaryDirectory(prefix="raftstate-import-")), "lines")
+        with path.open("wb") as copy:
+            shutil.copyfileobj(source, copy)
+        yield path
+
+
+@contextmanager
+def _file_errors(doing: str) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        if isinstance(error, RaftstateError | BrokenPipeError):
+            raise
+        raise FailedPreconditionError(f"can't {doing}: {error.strerror or error}") from error
+
+
+@contextmanager
+def _adding_to_errors(sentence: str) -> Iterator[None]:
+    try:
+        yield
+    except RaftstateError as error:
+        error.message = f"{error.message.removesuffix('.')}\n{sentence}."
+        raise
+
+
+class _Progress:
+    """Prints to stderr every few seconds."""
+
+    def __init__(self) -> None:
+        self._printed_s = time.monotonic()
+
+    def __call__(self, text: str) -> None:
+        if time.monotonic() - self._printed_s >= _PROGRESS_S:
+            self._printed_s = time.monotonic()
+            typer.echo(text, err=True)

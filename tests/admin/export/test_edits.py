@@ -1,0 +1,145 @@
+"""Files that people have edited: what an edit does, and what a mistake says."""
+
+from __future__ import annotations
+
+import json
+import stat
+from pathlib import Path
+
+import pytest
+
+from raftstate.admin.export.values import from_json, to_json
+from raftstate.cli.models.export import KINDS
+from raftstate.models.codec import codec
+from tests.admin.export.conftest import Place
+from tests.admin.export.things import ODD, embed
+from tests.system.docs.pages import blocks
+
+CHAT = b'{"type": "conversation", "name": "c"}\n{"type": "message", "of": "c", "content": "hi"}\n'
+
+
+def test_plain_data_comes_back_from_json_unchanged() -> None:
+    value = [ODD, {"$dict": []}, float("nan"), -0.0, {}]
+    assert codec.encode(from_json(json.loads(json.dumps(to_json(value), allow_nan=False)))) == codec.encode(
+        value
+    )
+
+
+def test_files_of_the_first_format_and_of_the_manual_can_be_read(source: Place) -> None:
+    sample = Path(__file__).with_name("format-1.jsonl").read_bytes()
+    assert {*source.take(sample, "--check")} == {kind.kind() for kind in KINDS}
+    [shown] = [each.text for each in blocks("json") if each.page == "docs/operations/export.md"]
+    assert source.take(shown.encode()) == {
+        kind: {"imported": 1} for kind in ("conversation", "memories", "job")
+    }
+
+
+def test_a_state_is_edited_while_a_program_has_the_old_one_in_memory(source: Place) -> None:
+    workflow, filler = source.store.workflow("w"), [*range(500)]
+    workflow.checkpoint({"sum": 84, "filler": filler})
+    lines = source.export("--model", "workflows", "--name", "w")
+    lines[1]["state"] = {"sum": 48}
+    assert source.take(lines) == {"workflow": {"present": 1}}
+    assert source.take(lines, "--replace") == {"workflow": {"replaced": 1}}
+    assert source.store.workflow("w").restore().state == {"sum": 48}
+    workflow.checkpoint({"sum": 85, "filler": filler})
+    assert source.store.workflow("w").verify() == []
+    with source.store.workflow("w").claim():
+        assert "runs it; stop that first" in source.attempt(lines, "--replace").err
+
+
+def test_a_dead_job_gets_other_data_and_a_waiting_one_keeps_its_turn(source: Place) -> None:
+    queue, done = source.store.queue("q", retries=0), []
+    queue.add(0, id="dead")
+    queue.work(lambda job: 1 / job.data, until_empty=True)
+    for id in "ba":
+        queue.add(1, id=id, group="g")
+    [dead], [first] = source.export("--job", "dead"), source.export("--job", "b")
+    source.take([dead | {"data": 4, "status": "waiting", "tries": 0}, first | {"data": 2}], "--replace")
+    queue.work(lambda job: done.append((job.id, job.data)), until_empty=True)
+    assert done == [("dead", 4), ("b", 2), ("a", 1)]
+
+
+def test_an_edited_memory_loses_its_embedding(source: Place) -> None:
+    source.store.memory("ann", embed=embed).add("likes tea")
+    lines = source.export()
+    assert "embedding" in lines[1]
+    lines[1]["text"] = "likes coffee"
+    source.take([*lines, {"type": "memory", "of": "ann", "text": "by hand"}], "--replace")
+    assert {(each["text"], "embedding" in each) for each in source.export()[1:]} == {
+        ("likes coffee", False),
+        ("by hand", False),
+    }
+
+
+def test_one_persons_file_replaces_nothing_of_another(source: Place) -> None:
+    source.store.conversation("c", owner="bob").append("his")
+    done = source.attempt(b'{"type": "key", "name": "k", "value": ""}\n' + CHAT, "--replace")
+    assert "line 2: conversation 'c': in the store, it belongs to 'bob'" in done.err
+    assert (source.store.get("k"), source.store.conversation("c").messages()[0].content) == (None, "his")
+
+
+MISTAKES = {
+    b'{"type": "message", "of": "c", "content": "x",}': "line 3: this is not JSON",
+    '{"type": “message”}'.encode(): "line 3: this is not JSON: Expecting value, column 10. JSON needs",
+    '{"type": "message", "of": "c", "content": "Grüße"}'.encode(
+        "cp1252"
+    ): "line 3: the byte 0xfc is not UTF-8",
+    b'{"type": "message", "of": "c", "contnet": 1}': "`contnet`; did you mean `content`?",
+    b'{"type": "message", "of": "c", "content": 1, "content": 2}': "line 3: an object has 'content' twice",
+    b'{"type": "message", "of": "c", "content": 1, "at": "2026-05-01T12:00:00"}': "timezone component",
+    b'{"type": "message", "of": "c", "content": 1, "at": "0001-01-01T00:00:00+02:00"}': "line 3: 0001-01-01",
+    b'{"type": "message", "of": "c", "content": {"$bytes": "%"}}': "line 3: '%' is not a valid $bytes",
+    b'{"type": "message", "of": "c", "content": "\\ud800"}': "line 3: '\\ud800' is not valid Unicode",
+    b'{"type": "message", "of": "c", "content": 99999999999999999999}': "line 3: ",
+    b'{"type": "message", "of": "d", "content": 1}': "must follow the line of conversation 'd'",
+    b'{"type": "message", "of": "c", "id": "m", "content": 1}\n'
+    * 2: "line 4: conversation 'c': the message id 'm'",
+    b'{"type": "mesage"}': 'line 3: "type" must be one of',
+    b"[1]": "line 3: each line must hold a JSON object",
+    b"[" * 100_000: "line 3: this is nested too deeply",
+    CHAT: "line 3: conversation 'c' is in line 1, too",
+    b'{"type": "conversation", "name": "empty"}': "line 3: conversation 'empty': it has no message",
+    b'{"type": "export", "format": 1}': "line 3: the export that begins here has no line",
+    b'{"type": "export", "format": 2}': "line 3: this export has format 2",
+    b'{"type": "job", "queue": "q", "id": "j", "status": "done"}': "a job that has ended needs",
+    b'{"type": "job", "queue": "q", "id": "j", "status": "scheduled", "cron": "x"}': "line 3: job 'q' 'j': ",
+    b'{"type": "job", "queue": "q", "id": "j", "status": "waiting", "waits": [1]}': "not a valid 'step wait'",
+    b'{"type": "agent", "name": "a", "state": "b", "states": {"a": {}}}': "its \"states\" lack 'b'",
+    b'{"type": "key", "name": "\\u0007keys", "value": ""}': "this key is raftstate's own",
+    b'{"type": "thread", "name": "t", "newest": {"": "1"}}': "line 3: thread 't': \"newest\" names",
+}
+
+
+def test_a_bad_line_is_named_and_nothing_is_stored(source: Place) -> None:
+    for line, message in MISTAKES.items():
+        done = source.attempt(CHAT + line)
+        assert (done.code, done.out) == (2, b""), line[:100]
+        assert message in done.err
+        assert done.err.endswith("Nothing was imported.\n")
+    assert source.take(CHAT, "--check") == {"conversation": {"checked": 1}}
+    assert source.export() == []
+
+
+def test_the_file_is_private_and_never_half_written_or_overwritten(source: Place, tmp_path: Path) -> None:
+    (folder := tmp_path / "exports").mkdir()
+    file = folder / "all.jsonl"
+    source.take(CHAT)
+    assert "there is no 'x'" in source.run("export", file, "--model", "files", "--name", "x").err
+    assert [*folder.iterdir()] == []
+    assert source.run("export", file).out == f"exported to {file}: conversation: 1\n".encode()
+    assert stat.S_IMODE(file.stat().st_mode) == 0o600
+    assert "give --overwrite" in source.run("export", file).err
+    assert source.run("export", file, "--overwrite").code == 0
+    assert json.loads(source.run("import", file, "--log").out) == {
+        "line": 2,
+        "type": "conversation",
+        "name": ["c"],
+        "outcome": "present",
+    }
+    assert "can't read" in source.run("import", folder / "missing").err
+
+
+@pytest.mark.parametrize("arguments", ["--name x", "--since 1h", "--ended --model files"])
+def test_options_that_would_have_no_effect_are_refused(source: Place, arguments: str) -> None:
+    assert source.run("export", "-", *arguments.split())[:2] == (2, b"")
