@@ -206,10 +206,16 @@ class JobRunner:
 
     async def _retrying(self, work: Callable[[], Awaitable[T]]) -> T:
         """Do some work, and retry it during an outage of the store."""
+        task = asyncio.current_task()
+        assert task is not None
+        cancels = task.cancelling()
         while True:
             try:
                 result = await work()
             except OUTAGES as error:
+                # If a read fails just as its `gather` is cancelled, its error takes the cancel's place.
+                if task.cancelling() > cancels:
+                    raise asyncio.CancelledError from error
                 if not self._is_out:
                     log.warning("queue %r: waiting for the store: %s", self._rules.name, error)
                 self._is_out = True

@@ -238,3 +238,23 @@ async def test_a_worker_that_is_refused_leaves_sigterm_alone(tmp_path: Path) -> 
         with pytest.raises(raftstate.InvalidArgumentError, match="ttl"):
             await store.queue("q").work(echo, ttl=0)
     assert signal.getsignal(signal.SIGTERM) is before
+
+
+async def test_a_worker_stops_although_an_outage_hides_its_cancel(
+    store: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    began, polls = asyncio.Event(), []
+
+    async def poll(*_: object) -> None:
+        polls.append(1)
+        assert len(polls) == 1, "it has gone on after the cancel"
+        began.set()
+        try:
+            await asyncio.Event().wait()
+        except asyncio.CancelledError:  # as `gather` does, if one of its reads fails at that moment
+            raise raftstate.NoLeaderError("no leader") from None
+
+    monkeypatch.setattr("raftstate.models.queue.finder.JobFinder.poll", poll)
+    async with store.queue("q").worker(echo):
+        await began.wait()
+    assert polls == [1]
