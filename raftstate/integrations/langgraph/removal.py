@@ -55,6 +55,7 @@ async def forget_runs(threads: Threads, thread: str, rows: Sequence[Row]) -> Non
     for row in rows:
         keys = run_keys(unpack(row.key)[1], thread)
         await threads.store.txn().when(unmoved(row.key, row)).then(*map(raftstate.Delete, keys)).commit()
+    await ThreadExpiry(threads.store, thread).update_entry(None)  # these may have been its last rows
 
 
 async def remove(threads: Threads, place: Namespace, ids: Collection[str]) -> None:
