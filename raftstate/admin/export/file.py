@@ -125,7 +125,7 @@ def _cut_off(started: int) -> InvalidArgumentError:
 
 
 def _texts(path: Path) -> Iterator[tuple[int, str]]:
-    number = 0
+    number, is_empty = 0, True
     try:
         for number, raw in enumerate(lines_of(path), 1):
             try:
@@ -134,9 +134,12 @@ def _texts(path: Path) -> Iterator[tuple[int, str]]:
                 why = f"the byte 0x{raw[error.start]:02x} is not UTF-8. Save the file as UTF-8"
                 raise bad_line(number, why) from None
             if text:
+                is_empty = False
                 yield number, text
     except UnicodeDecodeError:
         raise bad_line(number + 1, "from here on, the file is not valid UTF-16; it may be cut off") from None
+    if is_empty:
+        raise bad_line(1, "the file is empty; the export that was to write it may have failed")
 
 
 @contextmanager

@@ -117,6 +117,7 @@ def test_a_bad_line_is_named_and_nothing_is_stored(source: Place) -> None:
         assert (done.code, done.out) == (2, b""), line[:100]
         assert message in done.err
         assert done.err.endswith("Nothing was imported.\n")
+    assert "line 1: the file is empty" in source.attempt(b"").err
     assert source.take(CHAT, "--check") == {"conversation": {"checked": 1}}
     assert source.export() == []
 
