@@ -16,7 +16,7 @@ import msgspec
 from raftstate.pb.v1.txn_pb2 import RequestOp, TxnCommand
 from raftstate.server.machine.keyspace import NEVER, Keyspace
 from raftstate.server.machine.limits import KEY_BYTES_MAX, TXN_OPERATIONS_MAX, VALUE_BYTES_MAX
-from raftstate.server.machine.types import DeleteDone, OperationDone, PutDone, TxnDone
+from raftstate.server.machine.types import DeleteDone, KeyValue, OperationDone, PutDone, TxnDone
 
 HOLDS: tuple[Callable[[Any, Any], bool], ...] = (eq, ne, gt, lt)
 """Indexed by `Compare.Result`."""
@@ -35,6 +35,8 @@ class _Branch(msgspec.Struct, frozen=True, gc=False):
     writes: list[_Write]
     reads: bool
     """Whether it also gets keys. Then `txn` runs the transaction if this branch is chosen."""
+    previous_of: bytes = b""
+    """The key of the one put that may ask for its previous pair. One pair always fits an answer."""
 
 
 class SimpleTxn(msgspec.Struct, frozen=True, gc=False):
@@ -71,14 +73,18 @@ def as_simple(txn: TxnCommand) -> SimpleTxn | None:
 
 def _as_branch(requests: Sequence[RequestOp]) -> _Branch | None:
     writes: dict[bytes, _Write] = {}
-    gets = 0
+    gets, previous_of = 0, b""
     for request in requests:
         kind = request.WhichOneof("op")
         if kind == "put":
             put = request.put
             key, value, needs = put.key, put.value, put.needs
-            if put.prev_kv or len(value) > VALUE_BYTES_MAX or len(needs) > KEY_BYTES_MAX:
+            if len(value) > VALUE_BYTES_MAX or len(needs) > KEY_BYTES_MAX:
                 return None
+            if put.prev_kv:
+                if previous_of:
+                    return None
+                previous_of = key
             writes[key] = key, value, put.lease, needs
         elif kind == "delete":
             delete = request.delete
@@ -98,7 +104,7 @@ def _as_branch(requests: Sequence[RequestOp]) -> _Branch | None:
             return None
     if len(writes) + gets != len(requests):
         return None  # a key is written twice
-    return _Branch(list(writes.values()), reads=gets > 0)
+    return _Branch(list(writes.values()), gets > 0, previous_of)
 
 
 def run_simple(keyspace: Keyspace, txn: SimpleTxn) -> TxnDone | None:
@@ -123,8 +129,8 @@ def run_simple(keyspace: Keyspace, txn: SimpleTxn) -> TxnDone | None:
     sub = 0
     for key, value, lease, _ in writes:
         if value is not None:
-            keyspace.put(key, value, False, lease, sub)
-            responses.append(_PUT)
+            previous = keyspace.put(key, value, key == branch.previous_of, lease, sub)
+            responses.append(PutDone(previous) if isinstance(previous, KeyValue) else _PUT)
         elif (live := keyspace.find(key)) is not None:
             keyspace.note_delete(key)
             keyspace.delete_keys(((key, live),), sub)
