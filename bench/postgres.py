@@ -40,6 +40,8 @@ HELP = "measure a store in PostgreSQL, beside an INSERT, PostgresSaver and procr
 VALUE = b"x" * 100
 STOPS = 100
 SAMPLES = 10
+_TABLES = """select relname, n_live_tup, n_dead_tup, pg_table_size(relid) >> 10, pg_indexes_size(relid) >> 10
+    from pg_stat_user_tables where schemaname = %s and relname in ('keys', 'log') order by 1"""
 
 Figures = dict[str, Any]
 
@@ -216,6 +218,7 @@ def _stops(database: Database, args: argparse.Namespace) -> Figures:
 def _size(database: Database, args: argparse.Namespace) -> Figures:
     """Jobs are kept for a second, and history for ten. Autovacuum looks every ten seconds."""
     url, sizes, room, done = database.new_store(), [], asyncio.Semaphore(256), itertools.count(1)
+    schema = url.rpartition("=")[2]
     database.configure(autovacuum_naptime="10s")
 
     async def do(job: object) -> None:
@@ -223,7 +226,8 @@ def _size(database: Database, args: argparse.Namespace) -> Figures:
         if not (count := next(done)) % max(1, args.size_jobs // SAMPLES):
             [status] = await store.status()
             sizes.append(round((status.log_bytes + status.state_bytes) / 1e6))
-            progress(f"{count:,} jobs: {sizes[-1]} MB")
+            tables = database.connection.execute(_TABLES, [schema]).fetchall()
+            progress(f"{count:,} jobs: {sizes[-1]} MB; rows, dead rows, kB of table and indexes: {tables}")
         if count == args.size_jobs:
             has_ended.set()
 
@@ -235,7 +239,7 @@ def _size(database: Database, args: argparse.Namespace) -> Figures:
     async def run() -> None:
         async with store:
             await store.put("a", b"")
-            database.connection.execute(f"update {url.rpartition('=')[2]}.meta set retention = '10 s'")
+            database.connection.execute(f"update {schema}.meta set retention = '10 s'")
             numbers, working = iter(range(args.size_jobs)), asyncio.create_task(queue.work(do, tasks=64))
             await asyncio.gather(*(add(numbers) for _ in range(64)), has_ended.wait())
             working.cancel()

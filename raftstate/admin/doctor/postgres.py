@@ -31,7 +31,7 @@ class Snapshot(msgspec.Struct):
 class Health(msgspec.Struct):
     """The result of `sql/health.sql`."""
 
-    fsync: bool
+    is_synced: bool
     full_page_writes: bool
     standby_names: str
     standbys: int
@@ -80,7 +80,7 @@ def judge(health: Health) -> Iterator[Finding]:
 
 
 def _disk(health: Health) -> Finding:
-    if not health.fsync:
+    if not health.is_synced:
         advice = "turn it on, unless your provider makes commits durable in another way"
         return failed("durability", "fsync is off, so a power cut can destroy the store", advice)
     if not health.full_page_writes:

@@ -74,6 +74,7 @@ class Answer(msgspec.Struct):
     revision: int
     refusal: str | None
     subject: int | None
+    compacted: int | None
     succeeded: bool | None
     results: list[Result] | None
 
@@ -229,7 +230,7 @@ def pairs_of(ids: Iterable[int] | None, pairs: Pairs) -> list[common_pb2.KeyValu
     return [pair for id in ids or () if id in pairs and (pair := pairs[id].pair) is not None]
 
 
-def answer_of(command: pipeline_pb2.Command, answer: Answer, pairs: Pairs, head: Head) -> pipeline_pb2.Answer:
+def answer_of(command: pipeline_pb2.Command, answer: Answer, pairs: Pairs) -> pipeline_pb2.Answer:
     """Return the answer to a command."""
     results = {result.place: result for result in answer.results or ()}
     kvs = {place: pairs_of(result.ids, pairs) for place, result in results.items()}
@@ -237,7 +238,7 @@ def answer_of(command: pipeline_pb2.Command, answer: Answer, pairs: Pairs, head:
     is_stale = any(len(kvs[place]) != len(result.ids or ()) for place, result in results.items())
     if answer.refusal or is_stale:
         error = refusal(
-            answer.refusal or "stale", unsigned(answer.subject or 0), head.compacted, answer.revision
+            answer.refusal or "stale", unsigned(answer.subject or 0), answer.compacted or 0, answer.revision
         )
         return pipeline_pb2.Answer(serial=answer.serial, error=error)
     found = pipeline_pb2.Answer(serial=answer.serial, revision=answer.revision)

@@ -120,7 +120,7 @@ class WriteStream:
                 reply.serials.append(answer.serial)
                 reply.revisions.append(answer.revision)
             else:
-                reply.answers.append(answer_of(command, answer, pairs, done.head))
+                reply.answers.append(answer_of(command, answer, pairs))
         return reply
 
 

@@ -12,7 +12,7 @@ import raftstate
 from raftstate.engines.postgres import schema as schemas
 from tests.support.postgres_server import ON_POSTGRES, PostgresServer, marked
 
-DIGESTS = {1: "c727dbe507c859c3"}
+DIGESTS = {1: "5e4940edad9d993f"}
 """Of the SQL of each version, without comments."""
 
 

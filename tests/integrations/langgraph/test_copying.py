@@ -54,7 +54,7 @@ def thread(number: int) -> dict[str, Any]:
 
 
 @pytest.fixture(scope="module")
-def postgres() -> Iterator[str]:
+def saver_database() -> Iterator[str]:
     """The address of a server of PostgreSQL that runs for these tests alone."""
     found = shutil.which("initdb") or next(map(str, Path("/").glob(f"{POSTGRES[1:]}/initdb")), None)
     if found is None:
@@ -88,7 +88,7 @@ def source(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Any]:
             savers = pytest.importorskip(
                 "langgraph.checkpoint.postgres", reason="no PostgresSaver is installed"
             )
-            url = request.getfixturevalue("postgres")
+            url = request.getfixturevalue("saver_database")
             saver = stack.enter_context(savers.PostgresSaver.from_conn_string(url))
             saver.setup()
         yield saver

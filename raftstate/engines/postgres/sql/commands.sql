@@ -96,7 +96,7 @@ end $$;
 
 -- Returns why a branch can't run. Leases are checked first, as in etcd.
 create or replace function raftstate.check_branch(
-    branch raftstate.operation[], last int8, out refusal text, out subject int8
+    branch raftstate.operation[], last int8, out refusal text, out subject int8, out compacted int8
 ) language plpgsql as $$
 declare
     op raftstate.operation;
@@ -109,7 +109,8 @@ begin
                 return;
             end if;
         elsif op.revision is not null and refusal is null then
-            if op.revision not between (select compacted from raftstate.meta) + (op.kind = 'compact')::int and last then
+            select meta.compacted into compacted from raftstate.meta;
+            if op.revision not between compacted + (op.kind = 'compact')::int and last then
                 refusal := case op.kind when 'compact' then 'no compaction' else 'no revision' end;
                 subject := op.revision;
             end if;
@@ -297,7 +298,7 @@ declare
     outcome record;
 begin
     if refusal is not null then
-        return row(command.serial, last, refusal, null, null, null)::raftstate.answer;
+        return row(command.serial, last, refusal, null, null, null, null)::raftstate.answer;
     end if;
     if command.compares is not null then
         succeeded := raftstate.all_hold(command.serial, command.compares);
@@ -307,10 +308,10 @@ begin
     end if;
     outcome := raftstate.check_branch(branch, last);
     if outcome.refusal is not null then
-        return row(command.serial, last, outcome.refusal, outcome.subject, null, null)::raftstate.answer;
+        return row(command.serial, last, outcome.refusal, outcome.subject, outcome.compacted, null, null)::raftstate.answer;
     end if;
     outcome := raftstate.run_branch(command.serial, branch, last);
-    return row(command.serial, outcome.revision, null, null, succeeded, outcome.results)::raftstate.answer;
+    return row(command.serial, outcome.revision, null, null, null, succeeded, outcome.results)::raftstate.answer;
 end $$;
 
 -- Erases those of some wrapped keys that were deleted at the newest revision. Returns the newest revision afterwards.

@@ -1,6 +1,6 @@
 -- What `raftstate doctor` judges. This is a query, and no part of the schema. It needs no special rights.
 select json_build_object(
-    'fsync', current_setting('fsync')::bool,
+    'is_synced', current_setting('fsync')::bool,
     'full_page_writes', current_setting('full_page_writes')::bool,
     'standby_names', current_setting('synchronous_standby_names'),
     'standbys', (select count(*) from pg_stat_replication),

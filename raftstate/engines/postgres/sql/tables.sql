@@ -41,9 +41,10 @@ create type raftstate.head as (
 -- `place`: the operation's position in its branch, from 0. `count`: of keys; for a lease, its time to live.
 create type raftstate.result as (place int, count int8, more bool, ids int8[], lease int8, refusal text);
 
--- `subject`: the lease or the revision that a refusal is about. Puts without `prev_kv` have no result.
+-- `subject`: the lease or the revision that a refusal is about. `compacted`: for the refusal of a revision.
+-- Puts without `prev_kv` have no result.
 create type raftstate.answer as (
-    serial int8, revision int8, refusal text, subject int8, succeeded bool, results raftstate.result[]
+    serial int8, revision int8, refusal text, subject int8, compacted int8, succeeded bool, results raftstate.result[]
 );
 create type raftstate.lease_status as (id int8, ttl_ms int8, remaining_ms int8, key_count int8, hex_keys text[]);
 create type raftstate.write_reply as (head raftstate.head, answers raftstate.answer[], leases raftstate.lease_status[]);

@@ -91,10 +91,10 @@ begin
             select * into answer from unnest(kept) stored where stored.serial = command.serial;
         end if;
         if length(pairs) > 1 << 20 then
-            answer := row(command.serial, last, 'reply is full', null, null, null);
+            answer := row(command.serial, last, 'reply is full', null, null, null, null);
         elsif answer.serial is null and (command.serial < session.floor or command.serial = any(session.given_up)) then
             answer := row(command.serial, last, case when command.serial < session.floor then 'stale' else 'given up' end,
-                null, null, null);
+                null, null, null, null);
         elsif answer.serial is null then
             answer := raftstate.run_command(command, last);
             kept := array_append(kept, answer);
