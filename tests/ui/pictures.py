@@ -73,11 +73,11 @@ def main() -> None:
             serving(cluster.url, token=token) as server,
             raftstate.connect(cluster.url, token=token) as store,
         ):
-            keep_busy(store, 10 if folder else 60)
+            keep_busy(store, 10 if folder else 20)
             if folder is None:
                 take(browser, server.url, DOCS / "ui-home.png", width=1_000, dark=False)
                 failed = server.url + shop.pages(server)["failed job"]
-                take(browser, failed, DOCS / "ui-run.png", width=1_000, dark=True, height_max=700)
+                take(browser, failed, DOCS / "ui-run.png", width=1_000, dark=True, height_max=885)
                 return
             folder.mkdir(parents=True, exist_ok=True)
             for name, path in shop.pages(server).items():

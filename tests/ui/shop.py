@@ -28,7 +28,7 @@ def fill(url: str) -> None:
     """Store the shop's data."""
 
     async def all_of_it() -> None:
-        async with connect_async(url, timeout=60) as store:
+        async with asyncio.timeout(120), connect_async(url, timeout=60) as store:
             parts = (
                 _keys,
                 _workflows,

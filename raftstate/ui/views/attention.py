@@ -74,4 +74,4 @@ async def _question(visitor: Visitor, line: JobLine) -> Question | None:
         data = job and job.data
     except UNREADABLE as error:
         data = f"its data can't be read: {error.message}"
-    return line.wait and Question(line, line.wait, data)
+    return None if line.wait is None else Question(line, line.wait, data)

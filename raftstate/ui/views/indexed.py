@@ -21,7 +21,7 @@ _STALE_MS = 60_000
 """How late a list may see what an earlier release writes to a large store."""
 
 Shown = Callable[[str, Entry | None], Awaitable[T | None]]
-"""Takes a thing's name, and its entry if the index has listed it. Returns None for what is left out."""
+"""Takes a thing's name, and its entry if that can be trusted. Returns None for what is left out."""
 
 
 async def page(
@@ -39,18 +39,24 @@ async def page(
     Without `listed`, or if the visitor may not read the index, it is a page of the things in `by_name`.
     """
     store, whole = visitor.store, index.rows.span()
-    if not (listed and visitor.readable(whole) == [whole] and await index.is_usable(_STALE_MS)):
+    may_read = visitor.readable(whole) == [whole]
+
+    async def entry_of(name: str) -> Entry | None:
+        return entry_in(await store.get(index.rows.entry_key(name)))
+
+    if not (listed and may_read and await index.is_usable(_STALE_MS)):
+        has_entries = may_read and await index.is_checked(_STALE_MS)  # an entry saves half of the reads
 
         async def named(row: Row) -> T | None:
             name = await lists.name_in(store, row)
-            return None if name is None else await shown(name, None)
+            return None if name is None else await shown(name, await entry_of(name) if has_entries else None)
 
         return await lists.page(visitor, [by_name], lists.first_rows_of(store), named, after, limit)
     spans = [index.span(each, None if each == (CLAIMED,) else period) for each in listed]
 
     async def entered(row: Row) -> T | None:
         name = row.value.decode(errors="replace")
-        entry = entry_in(await store.get(index.rows.entry_key(name)))
+        entry = await entry_of(name)
         keys = index.rows.list_keys(entry)
         first = next((key for start, end in spans for key in keys if start <= key < end), None)
         return await shown(name, entry) if row.key == first else None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Annotated, ClassVar, TypeVar
+from typing import Annotated, Any, ClassVar
 
 import msgspec
 from msgspec import Meta
@@ -27,8 +27,6 @@ from raftstate.ui.views import (
 from raftstate.ui.views.actions import Action, Input
 from raftstate.ui.views.lists import Limit, Name, Page
 from raftstate.ui.views.notes import Subject
-
-T = TypeVar("T")
 
 KEYS = (
     *(conversations.KEYS, threads.KEYS, memories.KEYS, queues.KEYS),
@@ -60,14 +58,14 @@ async def person(
     if not owner:
         return Person(owner)
 
-    async def listed(keys: Span, view: Callable[..., Awaitable[T]]) -> T | None:
+    async def listed(keys: Span, view: Callable[..., Awaitable[Any]]) -> Any:
         return await view(visitor, owner=owner, limit=limit) if visitor.readable(keys) else None
 
     async def agents_of(visitor: Visitor, *, owner: str, limit: int) -> Page[AgentStatus]:
         return (await agents.agents(visitor, owner=owner, limit=limit)).agents
 
     await lists.prepare_owner(visitor, owner)
-    views = (
+    views: tuple[Callable[..., Awaitable[Any]], ...] = (
         *(conversations.conversations, threads.threads, memories.memory, queues.jobs),
         *(workflows.workflows, agents_of, files.files, sessions.sessions),
     )

@@ -118,10 +118,11 @@ async def jobs(
         spans = await _spans(visitor, queue, status, owner, waiting_for)
         return await lists.page(visitor, spans, lists.rows_of(visitor.store), shown, after, limit)
 
-    if not queue:
-        return Jobs(*msgspec.structs.astuple(await listed()), None)
-    found, figures = await asyncio.gather(listed(), _queue(visitor, queue))
-    return Jobs(*msgspec.structs.astuple(found), figures)
+    async def figures() -> Queue | None:
+        return await _queue(visitor, queue) if queue else None
+
+    found, its = await asyncio.gather(listed(), figures())
+    return Jobs(**msgspec.structs.asdict(found), queue=its)
 
 
 async def _spans(
@@ -165,7 +166,7 @@ def _line(queue: str, job: JobRecord) -> JobLine:
         due_at=time_of(job.due_ms) if is_due else None,
         cron=job.cron,
         zone=job.cron and job.zone,
-        wait=wait and wait.shown(),
+        wait=None if wait is None else wait.shown(),
     )
 
 

@@ -166,7 +166,7 @@ async def _page(
 
     async def shown(name: str, entry: IndexEntry | None) -> WorkflowLine | None:
         rows = CheckpointRows(store, name)
-        if entry is None and wanted.status == "running" and await store.get(claim_key(rows)) is None:
+        if wanted.status == "running" and await store.get(claim_key(rows)) is None:
             return None  # most are idle, and this takes one read
         it = await summary_of(store, name, entry, reads_owner=wanted.owner is not None)
         if it is None or not fits(it):

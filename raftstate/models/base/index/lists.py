@@ -101,6 +101,10 @@ class Index:
             return False
         return True
 
+    async def is_checked(self, stale_ms: int) -> bool:
+        """Return whether the entries can be trusted without a check; see `is_usable`."""
+        return not await is_moving(self._store, None) and _is_trusted(await self._checked(None), stale_ms)
+
     def span(self, name: tuple[Element, ...], period: Period | None) -> tuple[bytes, bytes]:
         """Return [start, end) of a list; see `entries`."""
         start, end = self.rows.span(*name)
