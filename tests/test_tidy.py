@@ -24,7 +24,8 @@ LAYERS = {
     "": """
         __main__
         cli testing state
-        ui integrations supervisor
+        ui
+        integrations supervisor
         admin
         _connect
         engines encryption
