@@ -85,6 +85,8 @@ INLINE_BYTES_MAX = 1_000
 """Larger data have a row of their own, because a record is written again at each step."""
 JOBS_AT_ONCE = 25
 """Jobs that are changed in one transaction. Each takes up to four operations, and an etcd allows 120."""
+_CLEARED_AT_ONCE = 10 * JOBS_AT_ONCE
+"""With one transaction at a time, busy workers would end jobs faster than expired ones are deleted."""
 _COPIED = (*WAITING, "restricted by key")
 _packed = lru_cache(maxsize=256)(pack)
 
@@ -382,19 +384,21 @@ class JobRows(Records[JobRecord]):
             start, end, more = self.kept(status)[1], self.span("ended", status)[1], True
             while more:
                 page = await self.store.range(
-                    start, end, limit=JOBS_AT_ONCE, keys_only=True, skip_count=True, timeout=timeout
+                    start, end, limit=_CLEARED_AT_ONCE, keys_only=True, skip_count=True, timeout=timeout
                 )
-                jobs = await self.of(page.kvs, timeout=timeout)
-                if len(jobs) < len(page.kvs):
-                    await self.repair(row.key for row in page.kvs)
-                change = sum(
-                    await asyncio.gather(*(self.prepare(job, None, timeout) for job in jobs)), Change()
-                )
-                if not jobs or not await self.commit(change, timeout):
-                    break
-                cleared, more = cleared + len(jobs), page.more
+                parts = (page.kvs[at : at + JOBS_AT_ONCE] for at in range(0, len(page.kvs), JOBS_AT_ONCE))
+                counts = await asyncio.gather(*(self._delete_listed(part, timeout) for part in parts))
+                cleared, more = cleared + sum(counts), page.more and all(counts)
         await self._clear_limits(timeout)
         return cleared
+
+    async def _delete_listed(self, rows: Sequence[Row], timeout: float | None) -> int:
+        """Delete the jobs of some list rows in one transaction. Return their number; 0 if one has changed."""
+        jobs = await self.of(rows, timeout=timeout)
+        if len(jobs) < len(rows):
+            await self.repair(row.key for row in rows)
+        change = sum(await asyncio.gather(*(self.prepare(job, None, timeout) for job in jobs)), Change())
+        return len(jobs) if jobs and await self.commit(change, timeout) else 0
 
     async def _clear_limits(self, timeout: float | None) -> None:
         """Delete claims and starts that no longer count, and the row of the limits if nothing needs it."""
