@@ -22,6 +22,7 @@ from raftstate.integrations.langgraph.rows import (
     write_row,
 )
 from raftstate.models.base.chain import Link, checksum, pack
+from raftstate.models.maintenance.langgraph_expiry import ThreadExpiry
 
 _UUID_EPOCH_NS = -12_219_292_800 * 10**9
 
@@ -65,6 +66,7 @@ async def write(client: AsyncClient, thread: str, text: str | None = None) -> No
         await client.put(place.write_key(id, str(uuid4())), write_row(task, "writes"))
         await client.put(place.head_key(), id.encode())
         parent = id
+    await ThreadExpiry(client, thread).update_entry(None)
 
 
 def _new_id() -> str:
