@@ -181,8 +181,16 @@ def send(
             f"DATA must be JSON; a text needs its quotes, as in '\"{data[:40]}\"'"
         ) from None
     with options.client() as client:
-        is_new = _job(client.queue(name), id).send(topic, value, id=message_id)
+        job = _job(client.queue(name), id)
+        topics = sorted({wait.topic for wait in job.waiting_for if wait.topic is not None})
+        is_new = job.send(topic, value, id=message_id)
     options.report({"new": is_new}, "sent the message" if is_new else "this message was sent before")
+    if is_new and topics and topic not in topics:
+        typer.echo(
+            f"raftstate: the job waits for {' and '.join(map(repr, topics))}, not for {topic!r}; "
+            "the message stays until the job asks for it",
+            err=True,
+        )
 
 
 @app.command()
@@ -232,13 +240,14 @@ def cancel(
     with options.client() as client:
         queue = client.queue(name)
         if status is None:
-            _change(
-                options, [_job(queue, id) for id in ids or ()], lambda job: job.cancel(tidy=tidy), "cancelled"
-            )
-            return
-        _require_in_use(queue)
-        count = queue.cancel_all(status=status, owner=owner, tidy=tidy)
-    options.report({"count": count}, f"cancelled {count:,} job{'s' * (count != 1)}")
+            jobs = [_job(queue, id) for id in ids or ()]
+            _change(options, jobs, lambda job: job.cancel(tidy=tidy), "cancelled")
+        else:
+            _require_in_use(queue)
+            count = queue.cancel_all(status=status, owner=owner, tidy=tidy)
+            options.report({"count": count}, f"cancelled {count:,} job{'s' * (count != 1)}")
+    if tidy and not options.json:
+        typer.echo("raftstate: a job that has begun ends once a worker has undone its work", err=True)
 
 
 @app.command()

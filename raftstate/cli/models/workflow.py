@@ -137,7 +137,7 @@ def show(
             workflow.steps(),
             workflow.list(limit, tag=tag, **filters),
         )
-        runs = workflow.runs()
+        runs, attempts = workflow.runs(), workflow.failed_attempts()
     if options.json:
         print_json(
             {
@@ -160,6 +160,9 @@ def show(
         sizes = (f"{each.size:,} bytes", f"{each.stored_bytes:,} bytes")
         table.add_row(each.id, f"{each.created_at:{_TIME}}", *sizes, cell(each.tag or ""))
     print_table(table)
+    done = {step.name for step in steps}
+    for step_name, error in {each.step: each.error for each in attempts if each.step not in done}.items():
+        print_text(printable(f"step {step_name!r} failed: {error}".encode()))
     if runs and runs[0].outcome is not None:
         print_text(f"run {runs[0].number}: {runs[0].outcome}, {runs[0].at:{_TIME}}")
         for line in (runs[0].traceback or "").splitlines():

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import traceback
 from contextlib import suppress
+from pathlib import Path
 from types import TracebackType
 
 import msgspec
@@ -13,6 +15,7 @@ from raftstate.errors import InvalidArgumentError
 from raftstate.models.codec import codec
 
 _TEXT_MAX, _TRACEBACK_MAX, _ARGUMENTS_BYTES_MAX = 1_000, 4_000, 2_000
+_PACKAGE = f"{Path(__file__).parents[2]}{os.sep}"
 
 
 class Failure(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -34,6 +37,7 @@ def failure_of(error: BaseException) -> Failure:
     """Return what is stored of an exception."""
     kind = type(error)
     told = traceback.TracebackException(kind, error, from_the_function(error.__traceback__), compact=True)
+    _drop_own_frames(told)
     text = _storable(f"{kind.__name__}: {told}".removesuffix(": "))[:_TEXT_MAX]
     trace = _storable("".join(told.format()))[-_TRACEBACK_MAX:]
     try:
@@ -51,6 +55,16 @@ def from_the_function(trace: TracebackType | None) -> TracebackType | None:
     while rest is not None and rest.tb_frame.f_globals.get("__name__", "").startswith("raftstate."):
         rest = rest.tb_next
     return rest or trace
+
+
+def _drop_own_frames(told: traceback.TracebackException) -> None:
+    """Leave out raftstate's frames between the user's, which would bury them. The frame that raised stays."""
+    rest = [told]
+    while rest:
+        each = rest.pop()
+        if theirs := [frame for frame in each.stack[:-1] if not frame.filename.startswith(_PACKAGE)]:
+            each.stack[:-1] = theirs
+        rest += filter(None, (each.__cause__, each.__context__, *(each.exceptions or ())))
 
 
 def _storable(text: str) -> str:

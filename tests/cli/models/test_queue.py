@@ -134,9 +134,12 @@ def test_a_waiting_job_is_shown_answered_and_cancelled(
         assert b'waits for   message name: "Who?"' in run("queue", "show", "ask", "a").out
         assert b"waits for" in run("queue", "show", "ask", "--topic", "name").out
         assert run("queue", "send", "ask", "a", "name", "ann").code == 2
+        mistyped = run("queue", "send", "ask", "a", "nmae", "1")
+        assert (mistyped.code, "waits for 'name', not for 'nmae'" in mistyped.err) == (0, True)
         send = "send", "ask", "a", "name", '"ann"', "--message-id", "m"
         assert lines(run, *send) + lines(run, *send) == [{"new": True}, {"new": False}]
-        assert run("queue", "cancel", "ask", "b", "--tidy").code == 0
+        cancelled = run("queue", "cancel", "ask", "b", "--tidy")
+        assert (cancelled.code, "once a worker has undone" in cancelled.err) == (0, True)
         assert run(*work).code == 0
     told = {
         id: [(each["kind"], each["status"], each["result"]) for each in lines(run, "timeline", "ask", id)]

@@ -57,3 +57,11 @@ async def test_it_stops_at_a_wait_without_a_timeout(raftstate_url: str, raftstat
         await job.send("name", "ann")
         await raftstate_jobs.run_async({queue: ask})
         assert await job.result(timeout=0) == "ann"
+
+
+async def test_the_driver_says_which_queues_it_takes(raftstate_url: str, raftstate_jobs: JobDriver) -> None:
+    async with raftstate.connect_async(raftstate_url) as store:
+        with pytest.raises(raftstate.InvalidArgumentError, match=r"store\.queue"):
+            await raftstate_jobs.run_async({"orders": order})
+        with pytest.raises(raftstate.InvalidArgumentError, match="run_async"):
+            raftstate_jobs.run({store.queue("orders"): order})

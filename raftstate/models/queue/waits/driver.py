@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, ExitStack
 from datetime import timedelta
 
+from raftstate.errors import InvalidArgumentError
 from raftstate.models.base.arguments import duration_s
 from raftstate.models.base.records import now_ms
 from raftstate.models.queue.job import AsyncJob
@@ -41,6 +42,7 @@ class JobDriver:
             functions: the queues, each with the function for its jobs.
             skip: how much time to skip at most. With 0, the jobs stop at their first waits.
         """
+        _require_queues(functions, Queue)
         with ExitStack() as stack:
             workers = [stack.enter_context(queue.worker(each)) for queue, each in functions.items()]
             if workers:
@@ -54,6 +56,7 @@ class JobDriver:
         skip: float | timedelta = math.inf,
     ) -> None:
         """Do what `run` does, for queues of `raftstate.connect_async`."""
+        _require_queues(functions, AsyncQueue)
         async with AsyncExitStack() as stack:
             workers = [
                 await stack.enter_async_context(queue.worker(each)) for queue, each in functions.items()
@@ -83,6 +86,16 @@ class JobDriver:
     def _due(self, job: AsyncJob) -> float:
         record = job._record
         return self._due_ms.setdefault((job.queue, job.id, record.due_ms), record.due_ms + self._skipped_ms)
+
+
+def _require_queues(queues: Iterable[object], kind: type) -> None:
+    for queue in queues:
+        if not isinstance(queue, kind):
+            raise InvalidArgumentError(
+                f'functions must be a dict like {{store.queue("mail"): send}}, got the key {queue!r:.80}; '
+                "`run` takes queues of `connect`, and `run_async` those of `connect_async`",
+                field="functions",
+            )
 
 
 async def all_delayed(queues: Sequence[AsyncQueue]) -> list[AsyncJob] | None:
