@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.agent.rows import AgentRecord, Table
+from raftstate.models.base.arguments import plain_name
 from raftstate.models.queue.adding import check_long_name, queue_name, seconds
 from raftstate.models.queue.waits.keys import check_name
 
@@ -80,7 +81,7 @@ def _wake(table: Table, event: str, given: object) -> tuple[str, str, str]:
     queue, id, topic = given
     check_long_name(id, "id")
     check_name(topic, "message", "topic")
-    return queue_name(queue), id, topic
+    return queue_name(queue), plain_name(id), plain_name(topic)
 
 
 def _check_event(table: Table, event: str, field: str) -> None:

@@ -39,6 +39,11 @@ def name_component(
     return name if len(raw) <= bytes_max else hashlib.blake2b(raw, digest_size=20).digest()
 
 
+def plain_name(name: str) -> str:
+    """Return a name of a subclass of str as a str, which a record can hold. Others stay, for their checks."""
+    return str.__str__(name) if isinstance(name, str) else name
+
+
 def owner_component(owner: str, what: str, store: Store | None = None) -> Element:
     """Return an owner as it appears in the keys of a store; None: of one without encryption. All models use
     this one function. See `Encryption.hashed` for what must come before it.

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from raftstate.errors import ConflictError, DataLossError, InvalidArgumentError
 from raftstate.models.base import telemetry
-from raftstate.models.base.arguments import duration_s
+from raftstate.models.base.arguments import duration_s, plain_name
 from raftstate.models.base.change import Change
 from raftstate.models.base.middleware import send
 from raftstate.models.base.records import ID_BYTES_MAX, id_component, now_ms
@@ -36,7 +36,7 @@ def queue_name(name: object) -> str:
         raise InvalidArgumentError(
             f"the queue's name has at most {ID_BYTES_MAX} bytes, got {name!r:.80}", field="name"
         )
-    return cast(str, name)
+    return plain_name(cast(str, name))
 
 
 def check_long_name(name: str, field: str) -> None:
@@ -73,14 +73,14 @@ def new_job(
     """Return a job and its data for the arguments of `AsyncQueue.add`. Raises InvalidArgumentError."""
     encoded, now, delay_s = encoded_data(data), now_ms(), seconds(delay, "delay")
     job = JobRecord(
-        token_hex(8) if id is None else id,
+        token_hex(8) if id is None else plain_name(id),
         data=encoded if len(encoded) <= INLINE_BYTES_MAX else None,
         created_ms=now,
         queued_us=queued_us(),
         due_ms=now + int(delay_s * 1e3) if delay_s else 0,
         priority=check_count(priority, "priority", -_PRIORITY_MAX, _PRIORITY_MAX),
-        group=group,
-        key=key,
+        group=None if group is None else plain_name(group),
+        key=None if key is None else plain_name(key),
     )
     for field, name in (("id", id), ("group", group), ("key", key)):
         if name is not None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from raftstate.errors import InvalidArgumentError, JobFailedError
+from raftstate.errors import InvalidArgumentError, JobCancelledError, JobFailedError
 from raftstate.models.base.failures import Failure, failure_of, from_the_function, made_again
 from raftstate.models.codec import codec
 
@@ -28,6 +28,8 @@ def encoded_result(result: object) -> bytes | Failure:
 
 def raised(error: BaseException) -> Failure:
     """Return what is stored of an exception that a job's function has raised."""
+    if isinstance(error, ExceptionGroup) and error.split(JobCancelledError)[1] is None:
+        return raised(error.exceptions[0])  # a task group has wrapped it, and the job must end as cancelled
     if isinstance(error, SystemExit | KeyboardInterrupt | StopIteration):
         # `result` can't raise these again, and their own text, such as "2", says too little.
         told = JobFailedError(f"the function raised {error!r}")

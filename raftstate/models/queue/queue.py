@@ -99,19 +99,19 @@ class AsyncQueue:
         fair: bool | None = None,
         chore: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
-        adding.queue_name(name)
+        plain = adding.queue_name(name)
         check_whole(retries, "retries", 0)
         limit_s = None if timeout is None else seconds(timeout, "timeout")
         self.name = name
         self._rules = Rules(
-            name,
+            plain,
             retries,
             seconds(wait, "wait"),
             limit_s,
             seconds(keep, "keep"),
             seconds(keep_dead, "keep_dead"),
         )
-        self._rows = JobRows(store, name)
+        self._rows = JobRows(store, plain)
         self._chore = chore
         self._unstored = _given_limits(limit, rate, limit_per_key, rate_per_key, fair)
         """The limits that the first `add` or worker stores."""
@@ -293,10 +293,17 @@ class AsyncQueue:
         """
         _check_status(status, ("waiting", "delayed", "running", "scheduled"))
         jobs = [job async for job in self.jobs(status=status, owner=owner, timeout=timeout)]
-        # The last come first, or each cancel would let the next job of its group begin.
-        return await _change_all(
-            jobs[::-1], lambda job: job._cancel(partial(_fits, status, owner), timeout, tidy)
-        )
+        jobs.reverse()  # or each cancel would let the next job of its group begin
+        ids = {job.id for job in jobs}
+        # Children come last. Their ends would wake their parents, which then no longer have the status.
+        below = {job.id for job in jobs if (it := job.parent) and it.queue == self.name and it.id in ids}
+
+        async def cancel(job: AsyncJob) -> bool:
+            is_cancelled = await job._cancel(partial(_fits, status, owner), timeout, tidy)
+            return is_cancelled or (job.id in below and job.status == "cancelled")
+
+        count = await _change_all([job for job in jobs if job.id not in below], cancel)
+        return count + await _change_all([job for job in jobs if job.id in below], cancel)
 
     async def stats(self, *, timeout: float | None = None) -> QueueStats:
         """Return how many jobs there are of each status, and how long they wait and take."""

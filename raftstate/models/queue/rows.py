@@ -68,7 +68,7 @@ from raftstate.models.queue.record import (
     queued_us,
 )
 from raftstate.models.queue.waits.keys import JobKeys
-from raftstate.models.queue.waits.parents import tell_parent
+from raftstate.models.queue.waits.parents import tell_parent, withdraw_outcome
 from raftstate.models.queue.waits.record import NEVER_MS
 from raftstate.protocol.compare import Compare, where
 from raftstate.protocol.operations import Delete, Put
@@ -260,6 +260,8 @@ class JobRows(Records[JobRecord]):
             change = await self._next_turn(old.group, timeout)
         if was and old is not None and old.parent is not None and not (will and new and new.parent):
             change += await tell_parent(self, old, new, timeout)
+        elif will and not was and old is not None and new is not None and new.parent is not None:
+            change += await withdraw_outcome(self, new, timeout)
         if old is not None and new is None:
             start, end = self.span("of", id_component(old.id, "job"))
             await self.thin_out(old, timeout)
@@ -422,14 +424,17 @@ class JobRows(Records[JobRecord]):
             await self.commit(same + unused, timeout)
 
     async def is_empty(self) -> bool:
-        """Return whether no job waits or runs. Schedules don't count, nor do waits without a timeout."""
-        # The names of the lists sort so that three intervals cover them.
-        plain = self.key("waiting", "later"), self.key("workers")
+        """Return whether no job waits or runs. Schedules don't count, nor do waits without a timeout.
+
+        A job that waits for its turn counts only through the first of its group, which may wait for ever.
+        """
+        # The names of the lists sort so that four intervals cover them.
+        plain = self.key("waiting", "later"), self.span("waiting")[1]
         first = await self.store.range(*plain, limit=1, keys_only=True, skip_count=True)
         if first.kvs:
             return False
         timed = self.key("restricted", "later"), self.key("restricted", "later", NEVER_MS)
-        for span in (timed, (self.key("restricted", "now"), self.key("slot"))):
+        for span in (self.span("with"), timed, (self.key("restricted", "now"), self.key("slot"))):
             try:  # at the same revision, because a job can move from one interval to another
                 then = await self.store.range(
                     *span, limit=1, revision=first.revision, keys_only=True, skip_count=True

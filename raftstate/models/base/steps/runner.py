@@ -22,7 +22,7 @@ from raftstate.errors import (
     StepFailedError,
 )
 from raftstate.models.base import telemetry
-from raftstate.models.base.arguments import check_whole, duration_s
+from raftstate.models.base.arguments import check_whole, duration_s, plain_name
 from raftstate.models.base.failures import Failure, failure_of
 
 P = ParamSpec("P")
@@ -160,6 +160,7 @@ class StepRunner:
                 or the result can't be saved.
             StepFailedError: the step has failed for good; see `with_options`.
         """
+        name = plain_name(name)
         with self._calling():
             kept = await self.begin_step(name, function)
             if kept is None:
@@ -261,4 +262,4 @@ class StepRunner:
 
     async def end_step(self, name: str, result: object) -> Kept:
         """Store the result of a step, and return it as it will be restored."""
-        return await self._store_result(Kept(name, result, None), self._took_s(name))
+        return await self._store_result(Kept(plain_name(name), result, None), self._took_s(name))

@@ -6,7 +6,7 @@ import contextvars
 import inspect
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Any, NamedTuple, ParamSpec, TypeVar
@@ -14,6 +14,7 @@ from typing import Any, NamedTuple, ParamSpec, TypeVar
 from raftstate._util.sync_wrapper import Run
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.base import telemetry
+from raftstate.models.base.arguments import plain_name
 from raftstate.models.base.steps.runner import StepRunner
 
 P = ParamSpec("P")
@@ -24,6 +25,7 @@ def run_step(
     steps: StepRunner, run: Run, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
 ) -> T:
     """Run a step once and return its stored result; see `StepRunner.step`."""
+    name, run = plain_name(name), partial(_keeping_stop_iteration, run)
     with steps._calling():
         kept = run(steps.begin_step(name, function))
         if kept is None:
@@ -39,6 +41,17 @@ def run_step(
                 kept = run(steps.end_step(name, result))
     value: T = kept.result()
     return value
+
+
+def _keeping_stop_iteration(run: Run, coroutine: Coroutine[Any, Any, T], /) -> T:
+    """Run a coroutine that may raise a step's error. Python wraps a StopIteration that leaves one."""
+    try:
+        return run(coroutine)
+    except RuntimeError as error:
+        cause = error.__cause__
+        if not isinstance(cause, StopIteration) or error.args != ("coroutine raised StopIteration",):
+            raise
+    raise cause
 
 
 def _attempt(steps: StepRunner, run: Run, name: str, function: Callable[[], Any]) -> Any:

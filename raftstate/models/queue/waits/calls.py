@@ -11,6 +11,7 @@ from typing import Any, NoReturn, ParamSpec, Protocol, Self, TypeVar, overload
 from msgspec.structs import replace
 
 from raftstate.errors import DeadlineError, InvalidArgumentError
+from raftstate.models.base.arguments import plain_name
 from raftstate.models.base.records import now_ms
 from raftstate.models.base.steps.runner import Options
 from raftstate.models.codec import codec
@@ -51,7 +52,7 @@ class Named(Protocol):
 
 
 def _new_wait(kind: WaitKind, name: str, time: Time | None, field: str) -> WaitRecord:
-    now = now_ms()
+    name, now = plain_name(name), now_ms()
     if time is None and kind != "sleep":
         return WaitRecord(kind, name, now, NEVER_MS)
     if not isinstance(time, datetime):
@@ -182,7 +183,7 @@ class WorkerCalls:
             DeadlineError: no message came in time, and there is no `default`.
         """
         check_name(name, "wait")
-        topic = name if topic is None else topic
+        topic = plain_name(name if topic is None else topic)
         check_name(topic, "message", "topic")
         asked = b"" if question is None else codec.encode(question, "question")
         if len(asked) > _QUESTION_BYTES_MAX:
@@ -217,10 +218,10 @@ class WorkerCalls:
             data: see `AsyncQueue.add`.
             delay, priority, group, key: see `AsyncQueue.add`. The group must not be that of this job.
         """
-        its = getattr(queue, "name", queue)
+        its = queue if isinstance(queue, str) else getattr(queue, "name", queue)
         rows = self._run.rows.of_queue(adding.queue_name(its))
         new, encoded = adding.new_job(data, None, delay, priority, group, key)
-        rows, child = await of_children.start(self._steps, name, rows, new, encoded)
+        rows, child = await of_children.start(self._steps, plain_name(name), rows, new, encoded)
         return type(self)(rows, self._rules._replace(name=str(rows.name)), child, encoded)
 
     async def join(

@@ -85,15 +85,21 @@ async def join(steps: JobSteps, new: WaitRecord, children: Sequence[JobRecord], 
     if first and not names:
         raise InvalidArgumentError("first=True needs at least one child", field="children")
     outcomes: dict[str, Row] = {}
-    ended = await wait(steps, new, partial(_first if first else _all, run, names, outcomes))
-    if ended.value is None:
-        raise DeadlineError(f"the children of {run.what} have not ended in time for {new.name!r:.80}")
-    winner = codec.decode(ended.value)
-    wanted = names if winner is None else [winner]
-    with run.calling():
-        await _read_outcomes(run, wanted, outcomes)
+    while True:
+        ended = await wait(steps, new, partial(_first if first else _all, run, names, outcomes))
+        if ended.value is None:
+            raise DeadlineError(f"the children of {run.what} have not ended in time for {new.name!r:.80}")
+        winner = codec.decode(ended.value)
+        wanted = names if winner is None else [winner]
+        with run.calling():
+            await _read_outcomes(run, wanted, outcomes)
+            if all(name in outcomes for name in wanted):
+                break
+            # A child was retried since an earlier run has completed this join. So the wait begins again.
+            await run.write(Put(run.keys.named("step wait", new.name), msgspec.msgpack.encode(new)))
+            steps.forget_step(new.name)
     try:
-        results = [_result(run, name, outcomes.get(name)) for name in wanted]
+        results = [_result(run, name, outcomes[name]) for name in wanted]
     except Exception as error:
         run.note_error(new.name, error)  # the child may be retried, and end in another way
         raise
@@ -144,10 +150,8 @@ async def _first(run: JobRun, names: list[str], outcomes: dict[str, Row], is_new
     return Look(codec.encode(min(outcomes, key=lambda name: outcomes[name].create_revision)))
 
 
-def _result(run: JobRun, name: str, row: Row | None) -> Any:
+def _result(run: JobRun, name: str, row: Row) -> Any:
     what = f"child {name!r:.80} of {run.what}"
-    if row is None:
-        raise JobFailedError(f"{what} has not ended, but an earlier run has completed this join without it")
     outcome = codec.decode_row(row.value, ChildOutcome, f"the end of {what}")
     if outcome.status == "done":
         return codec.decode(outcome.result)

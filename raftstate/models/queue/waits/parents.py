@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -14,7 +15,7 @@ from raftstate.models.base.store import Row
 from raftstate.models.codec.codec import decode_row
 from raftstate.models.queue.record import JobRecord
 from raftstate.models.queue.waits.record import ChildOutcome, JobLink
-from raftstate.protocol.operations import Put
+from raftstate.protocol.operations import Delete, Put
 
 if TYPE_CHECKING:
     from raftstate.models.queue.rows import JobRows
@@ -41,6 +42,25 @@ async def tell_parent(rows: JobRows, old: JobRecord, new: JobRecord | None, time
         return Change()
 
 
+async def withdraw_outcome(rows: JobRows, child: JobRecord, timeout: float | None) -> Change:
+    """Return the change that makes a parent forget how a child has failed, because that is retried."""
+    assert child.parent is not None
+    keys, name = rows.of_queue(child.parent.queue).keys_of(child.parent), child.parent.name
+    key = keys.named("step outcome", name)
+    with suppress(DataLossError):  # the child's next end reports that
+        link, row = await asyncio.gather(
+            rows.store.get(keys.named("step child", name), timeout=timeout),
+            rows.store.get(key, timeout=timeout),
+        )
+        if link is not None and link_in(link).id == child.id and row is not None and not _is_done(row):
+            return Change((unmoved(key, row),), (Delete(key),))
+    return Change()
+
+
+def _is_done(outcome: Row) -> bool:
+    return decode_row(outcome.value, ChildOutcome, "the end of a child").status == "done"
+
+
 async def _tell(rows: JobRows, old: JobRecord, new: JobRecord | None, timeout: float | None) -> Change:
     assert old.parent is not None
     above, name = rows.of_queue(old.parent.queue), old.parent.name
@@ -58,7 +78,7 @@ async def _tell(rows: JobRows, old: JobRecord, new: JobRecord | None, timeout: f
         or link_in(link).id != old.id
     ):
         return Change()  # the parent was deleted or replaced, or has begun anew
-    if earlier is not None and decode_row(earlier.value, ChildOutcome, "the end of a child").status == "done":
+    if earlier is not None and _is_done(earlier):
         return Change()  # the child was retried, and its parent may have used the first result
     if new is None or new.parent is None:
         outcome = ChildOutcome("deleted" if new is None else "replaced")
