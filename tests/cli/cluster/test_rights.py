@@ -151,6 +151,7 @@ def test_every_command_that_talks_to_a_cluster_has_a_row() -> None:
     tried.append(("mcp",))  # it needs an extra; tests/integrations/test_fastmcp_server.py tests its rights
     # These need an encrypted store; tests/system/processes/test_encryption.py tests their rights.
     tried += [("keys", each) for each in ("init", "add", "list", "rotate", "rewrite", "forget")]
+    tried.append(("demo",))  # it starts workers of a workflow, whose rights the rows of `workflow` test
     tried.append(("ui",))  # it runs without any right; tests/ui/test_login.py tests what it shows
     for path in commands(typer.main.get_command(app)):
         assert [words for words in tried if words[: len(path)] == path], f"no row for {' '.join(path)}"
