@@ -150,7 +150,11 @@ def _members(nodes: Sequence[NodeStatus], here: Sequence[NodeStatus]) -> Iterato
             "members", f"{found}; {max(0, spare)} more may fail", advice
         )
     elif len(voters) == 1:
-        yield note("members", found, "one voter survives no failure: add two (raftstate member add)")
+        advice = (
+            "one voter survives no failure: add two (raftstate member add). "
+            "An embedded store needs a server first (raftstate serve --data DIR)"
+        )
+        yield note("members", found if len(members) > 1 else "1 member, which answers", advice)
     elif len(voters) % 2 == 0:
         yield warning("members", found, "an even number of voters survives no more failures than one less")
     else:

@@ -183,6 +183,12 @@ def judged(*nodes: NodeStatus) -> dict[str, Finding]:
     return {finding.check: finding for finding in cluster.judge(cluster.Look(nodes, 1_000, 1_010))}
 
 
+def test_one_node_is_told_how_to_grow_also_from_a_folder() -> None:
+    finding = judged(node(1, members=MEMBERS[:1]))["members"]
+    assert finding.found == "1 member, which answers"
+    assert "raftstate serve --data" in finding.advice
+
+
 def test_a_healthy_cluster() -> None:
     findings = judged(node(1), node(2), node(3))
     assert {finding.verdict for finding in findings.values()} == {OK}

@@ -21,6 +21,7 @@ OTHER_PROGRAMS = {
     *(
         "chown",
         "cp",
+        "curl",
         "export",
         "install",
         "journalctl",
