@@ -15,12 +15,13 @@ import sys
 import threading
 from collections.abc import Coroutine, Sequence
 from contextvars import copy_context
+from functools import cache
 from types import ModuleType
 from typing import Any, TypeVar
 
 from raftstate._util import job_process
 from raftstate._util.inherited import leave_to_parent
-from raftstate._util.threads import Workers
+from raftstate._util.threads import OwnThread
 from raftstate.errors import FailedPreconditionError, RaftstateError
 from raftstate.models.base.change import Change
 from raftstate.models.base.failures import Failure, failure_of
@@ -38,7 +39,7 @@ from raftstate.protocol.sealed import acting_for
 
 T = TypeVar("T")
 
-_methods = Workers("raftstate-job")
+_starting = threading.Lock()
 
 
 class _Parent:
@@ -193,7 +194,7 @@ def _do(order: Order, calls: Calls, parent: _Parent, runner: asyncio.Runner) -> 
                 result = _awaited(runner, _as_task_of(job, result))
             return job._run.outcome(encoded_result(result))
     except BaseException as error:  # noqa: BLE001 - it is recorded
-        return job._run.outcome(raised(error))
+        return job._run.outcome(raised(job._run.left_with(error)))
     finally:
         with parent.lock:
             parent.job = None
@@ -207,8 +208,17 @@ async def _as_task_of(job: AsyncJob, function: Coroutine[Any, Any, T]) -> T:
 
 def _run_here(coroutine: Coroutine[Any, Any, T], /) -> T:
     """Run a method of a job on a thread of the store, because the function may run a loop of its own."""
-    context = copy_context()
-    return _methods.submit(lambda: context.run(asyncio.run, coroutine)).result()
+    with _starting:
+        loop = _loop_of(os.getpid())
+    return asyncio.run_coroutine_threadsafe(coroutine, loop).result()
+
+
+@cache
+def _loop_of(pid: int) -> asyncio.AbstractEventLoop:
+    """Return the loop that all threads of a job share, because one's wait lasts until another's step ends."""
+    loop = asyncio.new_event_loop()
+    OwnThread("raftstate-job", loop.run_forever).start()
+    return loop
 
 
 def main() -> None:

@@ -174,7 +174,7 @@ class TaskPool(Pool):
             is_cancelled = isinstance(error, asyncio.CancelledError) and task and task.cancelling()
             if is_cancelled or (isinstance(error, SystemExit) and _is_from_signal(error)):
                 raise
-            return raised(error)
+            return raised(job._run.left_with(error))
 
 
 async def _awaited(result: object) -> object:

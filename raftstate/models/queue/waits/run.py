@@ -26,13 +26,15 @@ from raftstate.models.queue.record import JobRecord
 from raftstate.models.queue.rows import JobRows, log
 from raftstate.models.queue.waits.caught import Caught
 from raftstate.models.queue.waits.keys import JobKeys
-from raftstate.models.queue.waits.record import Ending, Tidied
+from raftstate.models.queue.waits.record import Ending, Parked, Tidied
 from raftstate.models.queue.waits.timeline import Entry
 from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Delete, Put
 
 _LINGER_S = 0.02
 """If tasks or threads share a job, it parks only when none of them has made a call for this long."""
+_UNWIND_S = 1.0
+"""If one of its tasks has failed, the function has this long to get to its next call or its end."""
 _ERRORS_AT_ONCE = 25
 
 in_step_of: ContextVar[JobRun | None] = ContextVar("raftstate_in_step_of", default=None)
@@ -47,10 +49,7 @@ class Suspended(BaseException):
 
 
 class JobRun:
-    """A job while its function runs. Without a `token`, the job is not this process's to write to.
-
-    In a child process, each call has an event loop of its own. So calls share no events or futures.
-    """
+    """A job while its function runs. Without a `token`, the job is not this process's to write to."""
 
     token = 0
     is_stopped = False
@@ -74,6 +73,12 @@ class JobRun:
         self._calls: list[None] = []
         """One item for each call that is under way. Threads can change a list without a lock."""
         self._caught: list[tuple[bytes, Exception]] = []
+        self._tasks: set[asyncio.Task[Any]] = set()
+        """The function's other tasks that have made a call, and have not ended."""
+        self._task_errors: list[Exception] = []
+        """What such tasks have ended with."""
+        self._told: set[str] = set()
+        """The calls that have raised `JobCancelledError`."""
 
     @property
     def what(self) -> str:
@@ -145,10 +150,13 @@ class JobRun:
         row = await self.stored(self.keys.named("step caught", name, self._errors[name]))
         if row is not None:
             self._errors[name] += 1
-            raise codec.decode_row(row.value, Caught, f"an error of {self.what}").exception()
+            error = codec.decode_row(row.value, Caught, f"an error of {self.what}").exception()
+            if isinstance(error, JobCancelledError):
+                self._told.add(name)
+            raise error
         if name == self._cancelled_at:
             self._cancelled_at = None
-            raise self._cancellation()
+            raise self._cancellation(name)
 
     async def _load(self) -> None:
         async with self._loading.here():
@@ -157,7 +165,7 @@ class JobRun:
             if self.record.generation and not await self.read_ahead():
                 await self._delete_earlier()
             row = await self.stored(self.keys.of_run("step cancelled"))
-            if not self._is_loaded and row is not None:  # in a child process, the lock keeps no thread out
+            if row is not None:
                 self.is_cancelled, self._cancelled_at = True, codec.decode(row.value)
             self._is_loaded = True
 
@@ -201,10 +209,21 @@ class JobRun:
         is_first = await self.commit(Change((unmoved(key, None),), puts))
         self.is_cancelled = True
         if is_first:
-            raise self._cancellation()
+            raise self._cancellation(name)
         return Change()
 
-    def _cancellation(self) -> JobCancelledError:
+    async def cancel_earlier_wait(self, name: str, wait: Row) -> None:
+        """Raise `JobCancelledError` in a wait that was open when another call got it. It might never end."""
+        if not self.is_cancelled or name in self._told:
+            return
+        cancel = await self.rows.store.get(self.keys.of_run("step cancelled"))
+        if cancel is not None and wait.create_revision < cancel.create_revision:
+            self.note_error(name, error := self._cancellation(name))
+            await self.store_caught(self.caught)
+            raise error
+
+    def _cancellation(self, name: str) -> JobCancelledError:
+        self._told.add(name)
         return JobCancelledError(f"{self.what} was cancelled; it may still run steps that undo its work")
 
     # ---- suspending
@@ -216,28 +235,58 @@ class JobRun:
             raise Suspended
         self.require_claim()
         self._is_shared |= bool(self._calls) and in_step_of.get() is not self
+        if (task := self._other_task()) is not None and task not in self._tasks:
+            self._is_shared = True  # in a child process, calls never overlap
+            self._tasks.add(task)
+            task.add_done_callback(self._task_ended)
         self._calls.append(None)
         try:
             yield
         finally:
             self._calls.pop()
 
+    def _other_task(self) -> asyncio.Task[Any] | None:
+        """Return the current task, if a coroutine function has started it outside its steps."""
+        if self.task is None or in_step_of.get() is self:
+            return None
+        task = asyncio.current_task(self.task.get_loop())
+        return None if task is self.task else task
+
+    def _task_ended(self, task: asyncio.Task[Any]) -> None:
+        self._tasks.discard(task)
+        if not task.cancelled() and isinstance(error := task.exception(), Exception):
+            self._task_errors.append(error)
+
     async def until_quiet(self) -> None:
         """Wait until no call is under way, so that other tasks of the job get as far as they can."""
-        is_quiet = not self._is_shared
-        while self.ending is None and (self._calls or self._caught or not is_quiet):
-            if is_quiet and not self._calls:
-                await self.store_caught(self.caught)
-            else:
+        await asyncio.sleep(0)  # lets tasks begin that the function has just made
+        is_quiet, quiet_s = not self._is_shared, 0.0
+        while self.ending is None:
+            # `gather` raises one task's error and leaves the others, so nobody may await this wait any more.
+            may_be_left = self._task_errors and self._other_task() is not None and quiet_s < _UNWIND_S
+            if self._calls or not is_quiet or may_be_left:
                 is_quiet = not self._calls
+                quiet_s = quiet_s + _LINGER_S if is_quiet else 0.0
                 await asyncio.sleep(_LINGER_S)
                 self.require_claim()
+            elif self._caught:
+                await self.store_caught(self.caught)
+            else:
+                return
 
     def suspend(self, ending: Ending) -> NoReturn:
         """Leave the function. From now on, all its named calls do the same."""
         if self.ending is None:
             self.ending = ending
         raise Suspended
+
+    def left_with(self, error: BaseException) -> BaseException:
+        """Note what the function has raised, and return the exception that counts."""
+        if isinstance(self.ending, Parked) and any(error is each for each in self._task_errors):
+            self.ending = None  # only a task that the function has left behind waits
+        if isinstance(error, ExceptionGroup) and error.split(JobCancelledError)[1] is None:
+            return self.left_with(error.exceptions[0])
+        return error
 
     def outcome(self, of_function: bytes | Failure | Ending) -> bytes | Failure | Ending:
         """Return how the try has ended, given what the function has returned or raised."""

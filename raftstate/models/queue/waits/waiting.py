@@ -21,7 +21,7 @@ from raftstate.models.base.records import now_ms
 from raftstate.models.base.store import Row
 from raftstate.models.codec import codec
 from raftstate.models.queue.waits.keys import below
-from raftstate.models.queue.waits.record import Parked, WaitRecord
+from raftstate.models.queue.waits.record import NEVER_MS, Parked, WaitRecord
 from raftstate.models.queue.waits.run import JobRun
 from raftstate.models.queue.waits.steps import JobSteps
 from raftstate.models.queue.waits.timeline import Entry
@@ -32,6 +32,8 @@ WAITS_MAX = 30
 """So many waits at once fit into a transaction of an etcd."""
 _IN_PROCESS_MS, _POLL_S = 1_000, 0.05
 """A shorter wait is not worth a replay, so it keeps its worker, and polls."""
+_LAST_DAY_MS = 253_402_214_400_000
+"""The day of `datetime.max`. A wait until then has no end, and no `datetime` could show a later one."""
 
 
 class Look(NamedTuple):
@@ -62,6 +64,8 @@ async def oldest_message(run: JobRun, topic: str, is_new: bool) -> Look:
 async def wait(steps: JobSteps, new: WaitRecord, look: Looking) -> WaitRecord:
     """Return a wait that has ended, or suspend the function. `new`: the wait, if it begins now."""
     run, name = steps.run, new.name
+    if new.until_ms >= _LAST_DAY_MS:
+        new = replace(new, until_ms=NEVER_MS)
     with steps.named_call(name, "wait"):
         caught = run.caught  # as of now: a later error of another task may be on its way out of the function
         await run.replay(name)
@@ -117,6 +121,8 @@ async def _until_ended_or_long(
     is_new, end_s = row is None, math.inf
     while not (wait := _stored(run, row, new)).ended_ms:
         not_cancelled = await run.check_cancel(new.name)
+        if row is not None:
+            await run.cancel_earlier_wait(new.name, row)
         left_ms = wait.until_ms - now_ms()  # before the look, so that a timeout misses no earlier message
         is_late = left_ms <= 0 or now_s() >= end_s
         found = await look(is_new)
