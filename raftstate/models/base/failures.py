@@ -71,6 +71,11 @@ def _storable(text: str) -> str:
     return text.encode(errors="backslashreplace").decode()
 
 
+def add_note(error: Exception, note: str) -> None:
+    """Do what `error.add_note` does, also for a frozen dataclass."""
+    vars(error)["__notes__"] = [*getattr(error, "__notes__", ()), note]
+
+
 def made_again(failure: Failure) -> Exception | None:
     """Return a stored exception; None: this process can't make it again."""
     # Nothing is imported, so whoever can write to a queue can't make its readers run other code.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from raftstate.errors import InvalidArgumentError, JobCancelledError, JobFailedError
-from raftstate.models.base.failures import Failure, failure_of, from_the_function, made_again
+from raftstate.models.base.failures import Failure, add_note, failure_of, from_the_function, made_again
 from raftstate.models.codec import codec
 
 RESULT_BYTES_MAX = 1_000_000
@@ -41,5 +41,5 @@ def exception_of(failure: Failure, what: str) -> Exception:
     """Return the worker's exception if this process can make it again, and else a `JobFailedError`."""
     error = made_again(failure) or JobFailedError(f"{what} has failed for good: {failure.text}")
     if failure.traceback:
-        error.add_note(f"The worker of {what} told:\n{failure.traceback.rstrip()}")
+        add_note(error, f"The worker of {what} told:\n{failure.traceback.rstrip()}")
     return error

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+from dataclasses import dataclass
 from enum import Enum
 from pathlib import Path
 from typing import Any
@@ -135,11 +136,18 @@ async def test_an_enum_names_the_queues_of_a_parent_and_its_child(store: raftsta
     assert await job.result(0) == ["child"]
 
 
-async def test_a_workflow_s_step_may_have_such_a_name(store: raftstate.AsyncClient) -> None:
+async def test_a_workflow_s_step_takes_unusual_names_and_errors(store: raftstate.AsyncClient) -> None:
     async with store.workflow("w").claim() as run:
         with pytest.raises(KeyError):
             await run.step(Name("a"), fail, KeyError())
+        with pytest.raises(FrozenError):
+            await run.step(Name("a"), fail, FrozenError(1))
         assert await run.step(Name("a"), int) == 0
+
+
+@dataclass(frozen=True)
+class FrozenError(Exception):
+    code: int
 
 
 class ProblemsError(Exception):
@@ -149,7 +157,14 @@ class ProblemsError(Exception):
 
 @pytest.mark.parametrize(
     "error",
-    [StopIteration(), concurrent.futures.CancelledError(), TimeoutError("t"), ProblemsError()],
+    [
+        StopIteration(),
+        concurrent.futures.CancelledError(),
+        TimeoutError("t"),
+        ProblemsError(),
+        FrozenError(1),
+        FrozenError(code=2),
+    ],
     ids=repr,
 )
 def test_a_step_on_a_thread_raises_its_own_error(tmp_path: Path, error: Exception) -> None:

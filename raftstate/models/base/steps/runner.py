@@ -24,6 +24,7 @@ from raftstate.errors import (
 from raftstate.models.base import telemetry
 from raftstate.models.base.arguments import check_whole, duration_s, plain_name
 from raftstate.models.base.failures import Failure, failure_of
+from raftstate.models.base.steps.blocks import KeepingError
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -161,19 +162,22 @@ class StepRunner:
             StepFailedError: the step has failed for good; see `with_options`.
         """
         name = plain_name(name)
-        with self._calling():
+        with KeepingError(self._calling()):
             kept = await self.begin_step(name, function)
             if kept is None:
-                with self._running(name), telemetry.stepping(name, function):
+                with KeepingError(self._running(name)), KeepingError(telemetry.stepping(name, function)):
                     result = await self._attempt(name, partial(function, *args, **kwargs))
                     kept = await self.end_step(name, result)
         if asyncio.current_task() is not self.task:
             last_step.set(name)
         return kept.result()
 
-    @contextmanager
-    def _running(self, name: str) -> Iterator[None]:
+    def _running(self, name: str) -> AbstractContextManager[None]:
         """Return the block around the attempts of a step that has no result, on the caller's thread."""
+        return KeepingError(self._one_deeper(name))
+
+    @contextmanager
+    def _one_deeper(self, name: str) -> Iterator[None]:
         depth = step_depth.set(step_depth.get() + 1)
         try:
             yield

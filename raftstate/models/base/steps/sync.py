@@ -15,6 +15,7 @@ from raftstate._util.sync_wrapper import Run
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.base import telemetry
 from raftstate.models.base.arguments import plain_name
+from raftstate.models.base.steps.blocks import KeepingError
 from raftstate.models.base.steps.runner import StepRunner
 
 P = ParamSpec("P")
@@ -26,10 +27,10 @@ def run_step(
 ) -> T:
     """Run a step once and return its stored result; see `StepRunner.step`."""
     name, run = plain_name(name), partial(_keeping_stop_iteration, run)
-    with steps._calling():
+    with KeepingError(steps._calling()):
         kept = run(steps.begin_step(name, function))
         if kept is None:
-            with steps._running(name), telemetry.stepping(name, function):
+            with KeepingError(steps._running(name)), KeepingError(telemetry.stepping(name, function)):
                 result = _attempt(steps, run, name, partial(function, *args, **kwargs))
                 if inspect.iscoroutine(result):
                     result.close()  # nobody awaits it

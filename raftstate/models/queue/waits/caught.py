@@ -10,7 +10,7 @@ from contextlib import suppress
 import msgspec
 
 from raftstate.errors import InvalidArgumentError
-from raftstate.models.base.failures import Failure, failure_of, made_again
+from raftstate.models.base.failures import Failure, add_note, failure_of, made_again
 from raftstate.models.codec import codec
 
 _ATTRIBUTE_BYTES_MAX, _ATTRIBUTES_MAX = 1_000, 20
@@ -38,7 +38,7 @@ class Caught(msgspec.Struct, frozen=True):
         """Return the exception. If this process has not imported its class, it has the nearest base."""
         error = made_again(self.failure) or self._without_constructor()
         vars(error).update({name: codec.decode(value) for name, value in self.attributes.items()})
-        error.add_note(f"An earlier run of the job got this error:\n{self.failure.traceback.rstrip()}")
+        add_note(error, f"An earlier run of the job got this error:\n{self.failure.traceback.rstrip()}")
         return error
 
     def _without_constructor(self) -> Exception:
@@ -52,9 +52,8 @@ class Caught(msgspec.Struct, frozen=True):
             else:
                 with suppress(TypeError):
                     error = kind.__new__(kind)
-                    error.args = (
-                        tuple(codec.decode(self.failure.arguments)) if self.failure.arguments else (text,)
-                    )
+                    arguments = codec.decode(self.failure.arguments) if self.failure.arguments else (text,)
+                    Exception.__init__(error, *arguments)  # a frozen dataclass refuses to set `args`
                     return error
         return Exception(text)
 
