@@ -121,6 +121,7 @@ class FakeLock:
 
 class FakeClient:
     def __init__(self) -> None:
+        self.endpoints = ("h1:7001",)
         self.rows: dict[bytes, KeyValue] = {}
         self.revision = 1
         self.nodes: list[NodeStatus] = []

@@ -66,7 +66,8 @@ class NodeCalls(BaseClient):
             engine_of(each).has("addresses") for each in (asked, self.endpoints)
         ):
             raise InvalidArgumentError(
-                f"this client can't ask {endpoint!r}: this kind of store has only one; leave out endpoint",
+                f"this client can't ask {endpoint!r}: an embedded store has only one node, and so has a"
+                " PostgreSQL; leave out endpoint",
                 field="endpoint",
             )
         tracker = self._connected().tracker

@@ -23,6 +23,11 @@ from tests.models.memory_store import MemoryStore
 from tests.models.workflow.workflows import NOON, conversation, restored, writer
 
 
+def own_rows(store: MemoryStore) -> dict[bytes, Any]:
+    """Return the workflow's rows, without those of the index."""
+    return {key: row for key, row in store.rows.items() if key.startswith(b"\x07workflow\x00")}
+
+
 async def test_a_restore_reads_few_rows_even_from_a_long_chain() -> None:
     store = MemoryStore()
     workflow = writer(store)
@@ -75,7 +80,7 @@ async def test_a_checkpoint_whose_base_was_deleted_is_saved_whole(kept: int) -> 
     workflow = writer(store)
     for turns in range(30, 36):
         await workflow.checkpoint(conversation(turns))
-    for key in sorted(store.rows)[kept:]:  # newest first
+    for key in sorted(own_rows(store))[kept:]:  # newest first
         del store.rows[key]
     last = await workflow.checkpoint(conversation(36))
     assert last.kind == "base"
@@ -89,7 +94,7 @@ async def test_a_new_worker_can_save_if_the_newest_checkpoint_can_not_be_restore
     store = MemoryStore()
     made = [await writer(store).checkpoint(conversation(turns)) for turns in (30, 31)]
     assert [checkpoint.kind for checkpoint in made] == ["base", "delta"]
-    del store.rows[max(store.rows)]
+    del store.rows[max(own_rows(store))]
     with pytest.raises(
         DataLossError, match=f"{made[1].id} of 'job' can't be restored: it is the difference to {made[0].id}"
     ):
@@ -111,7 +116,7 @@ async def test_a_damaged_checkpoint_does_not_prevent_new_ones(
 ) -> None:
     store = MemoryStore()
     made = await writer(store).checkpoint("lost", {"due": NOON.replace(tzinfo=None)})
-    [(key, row)] = store.rows.items()
+    [(key, row)] = own_rows(store).items()
     store.rows[key] = msgspec.structs.replace(row, value=damage(row.value))
     with pytest.raises(DataLossError, match=f"checkpoint {made.id} {message}"):
         await writer(store, 2).restore()
@@ -207,9 +212,9 @@ async def test_a_chain_from_the_first_release_can_be_continued() -> None:
     states = [conversation(turns) for turns in (30, 31, 32)]
     for state in states:
         await old.checkpoint(state)
-    [*_, base] = sorted(store.rows)
+    [*_, base] = sorted(own_rows(store))
     whole = codec.encode(states[0])
-    for key, state in zip(sorted(store.rows)[:2], states[:0:-1], strict=True):
+    for key, state in zip(sorted(own_rows(store))[:2], states[:0:-1], strict=True):
         fields = msgspec.msgpack.decode(store.rows[key].value)[:10]
         fields[3], fields[9] = "1-0101010101010101", delta.compress(codec.encode(state), whole)
         await store.put(key, msgspec.msgpack.encode(fields))
@@ -227,7 +232,7 @@ async def test_every_flipped_bit_of_a_stored_state_is_detected() -> None:
     workflow = writer(store)
     await workflow.checkpoint({"text": "a" * 40, "n": [1, 2, 3]})
     await workflow.checkpoint({"text": "a" * 40, "n": [1, 2, 4]})
-    genuine = dict(store.rows)
+    genuine = own_rows(store)
     for key, row in genuine.items():
         payload = msgspec.msgpack.decode(row.value, type=checkpoints.CheckpointRecord).payload
         start = row.value.index(payload)

@@ -29,5 +29,6 @@ def test_every_public_class_is_in_the_reference() -> None:
 def test_the_manual_names_no_internal_module() -> None:
     for page in MANUAL:
         if page.name != "development.md":
-            named = re.findall(r"\braftstate(?:\.[a-z_]\w*)+", page.read_text())
+            text = re.sub(r"```sql\n.*?```", "", page.read_text(), flags=re.DOTALL)  # there, it is a schema
+            named = re.findall(r"\braftstate(?:\.[a-z_]\w*)+", text)
             assert [name for name in named if not PUBLIC.fullmatch(name)] == [], page

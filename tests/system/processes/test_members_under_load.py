@@ -159,7 +159,9 @@ async def test_no_write_is_lost_while_members_are_added_replaced_and_removed(tmp
             # The watch got every change once and in order.
             assert [revision for _, revision in seen] == sorted({revision for _, revision in seen})
             assert set(ledger.acknowledged.items()) <= set(seen)
-            statuses = [node for node in await client.status() if not node.error]
+            # A new client, because the old one may still wait to reconnect to a node that was just killed.
+            async with connect_async(cluster.url, timeout=30) as fresh:
+                statuses = [node for node in await fresh.status() if not node.error]
             assert sorted(node.name for node in statuses) == ["n3", "n4", "n5"]
             known = {tuple((member.id, member.incarnation) for member in node.members) for node in statuses}
             assert len(known) == 1
