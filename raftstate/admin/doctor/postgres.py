@@ -9,7 +9,7 @@ import msgspec
 from raftstate.admin.doctor.finding import Finding, failed, note, ok, warning
 from raftstate.client.connection.errors import RpcFailure
 from raftstate.client.connection.postgres_url import PostgresUrl
-from raftstate.engines.postgres.database import Database
+from raftstate.engines.postgres.database import Database, rights_advice
 from raftstate.engines.postgres.schema import sql_of
 
 SNAPSHOT_S_MAX = 300
@@ -18,6 +18,11 @@ SNAPSHOT_TRANSACTIONS_MAX = 500_000
 DEAD_ROWS_MIN = 1_000_000
 """A busy store makes this many between two runs of autovacuum."""
 CONNECTIONS_PART_MAX = 0.8
+_MAY_CREATE = (
+    "select has_database_privilege(current_database(), 'create')"
+    " or exists (select from pg_namespace where nspname = %s)"
+)
+"""Whether the schema is there, or can be made."""
 
 
 class Snapshot(msgspec.Struct):
@@ -55,6 +60,9 @@ def diagnose(url: PostgresUrl) -> list[Finding]:
 
     try:
         with database.connect(prepares=False) as connection:
+            if not connection.execute(_MAY_CREATE, [url.schema]).fetchone()[0]:
+                found = f"{url.endpoint} has no store, and this role may not make one"
+                return [failed("postgres", found, rights_advice(url.schema))]
             [health] = connection.execute(sql_of("health", url.schema)).fetchone()
     except RpcFailure as failure:
         return [failed("postgres", str(failure), "start the server, or correct the URL")]

@@ -80,8 +80,10 @@ def restore(
         raise InvalidArgumentError("give either DIR, for a new cluster, or --into URL")
     if node and (port is not None or into is not None):
         raise InvalidArgumentError("--node has the port already, and is only for a new cluster")
-    if (into is None) != (prefix is None) or (overwrite and into is None):
-        raise InvalidArgumentError("--into needs --prefix, and --prefix and --overwrite need --into")
+    if into is not None and prefix is None:
+        raise InvalidArgumentError('--into needs --prefix; --prefix "" copies everything')
+    if into is None and (prefix is not None or overwrite):
+        raise InvalidArgumentError("--prefix and --overwrite need --into")
     if _STORE_URL.match(source):
         if into is None or prefix is None or time is not None or without_keys:
             raise InvalidArgumentError(

@@ -28,7 +28,7 @@ import grpc
 
 from raftstate._util.logs import get_logger
 from raftstate.client.connection.discovery import MOMENT_S, Discovery
-from raftstate.client.connection.engine import engine_of
+from raftstate.client.connection.engine import POSTGRES, engine_of
 from raftstate.client.connection.errors import RpcFailure, TlsFailure
 from raftstate.client.connection.methods import STATUS
 from raftstate.client.connection.transport import Transport
@@ -205,7 +205,8 @@ class LeaderTracker:
             f"{address} ({self._tried.get(address, 'no answer yet')})"
             for address in dict.fromkeys((*self._given, *self._tried))
         )
-        message = f"no leader was found within {waited_s:g} s; {what}; tried {tried}"
+        leader = "primary" if engine_of(self._given) is POSTGRES else "leader"
+        message = f"no {leader} was found within {waited_s:g} s; {what}; tried {tried}"
         if URL_DEFAULT.endswith(f"//{','.join(self._given)}") and not self._reached:
             message += ". `raftstate dev` starts a cluster there; RAFTSTATE_URL can name another one"
         return NoLeaderError(message)

@@ -103,9 +103,7 @@ class Database:
         if not sqlstate or sqlstate.startswith(_PASSING):
             return self.unavailable(text)
         if sqlstate == "42501":
-            return PermissionDeniedError(
-                f"{where}: {text}; the role must own the schema {self.url.schema}, or be allowed to create it"
-            )
+            return PermissionDeniedError(f"{where}: {text}; {rights_advice(self.url.schema)}")
         if sqlstate in _NO_SCHEMA and self._is_prepared:
             return WrongClusterError(f"{where}: this client's store is gone: {text}; connect again")
         kind = StorageError if sqlstate.startswith(("53", "58", "XX")) else FailedPreconditionError
@@ -124,12 +122,24 @@ class Database:
 
     def _not_connected(self, text: str) -> RpcFailure | RaftstateError:
         """libpq has no SQLSTATE for these. If the server speaks another language, calls time out instead."""
-        if any(sign in text for sign in ("authentication failed", "no password supplied", "pg_hba.conf")):
-            return UnauthenticatedError(f"{self.url.endpoint}: {text}")
+        told = f"{self.url.endpoint}: {text}"
+        if "no password supplied" in text:
+            return UnauthenticatedError(f"{told}; give it in the URL, in PGPASSWORD or in ~/.pgpass")
+        if "authentication failed" in text or "pg_hba.conf" in text:
+            return UnauthenticatedError(told)
         if "FATAL" in text and ("does not exist" in text or "no such database" in text):
-            return ConfigError(f"{self.url.endpoint}: {text}", field="url")
+            return ConfigError(f"{told}; correct the URL, or create it", field="url")
         return self.unavailable(text)
 
 
+def rights_advice(name: str) -> str:
+    """Return what to do about a role that may not use the schema with this name."""
+    return (
+        f"the role must own the schema {name}, or be allowed to create it: have an administrator run"
+        f" `CREATE SCHEMA {name} AUTHORIZATION role`, or `GRANT owner TO role` if the schema exists"
+    )
+
+
 def _one_line(error: Exception) -> str:
-    return " ".join(str(error).split())
+    # The server's quotation of our own statement tells a user nothing.
+    return " ".join(str(error).partition("\nLINE ")[0].split())

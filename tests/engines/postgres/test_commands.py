@@ -26,6 +26,10 @@ def checks(run: Run, url: str) -> dict[str, str]:
     }
 
 
+def test_doctor_says_if_the_role_may_not_make_the_store(run: Run, postgres: PostgresServer) -> None:
+    assert checks(run, postgres.database_url.removesuffix("app") + "postgres") == {"postgres": "failed"}
+
+
 def test_status_and_doctor(
     run: Run, postgres: PostgresServer, url: str, schema: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -60,10 +60,11 @@ def test_errors_name_their_cause_and_never_the_password(
     right, [closed] = postgres.database_url, free_ports(1)
     for url, kind, cause in [
         (right.replace(postgres.password, SECRET), raftstate.UnauthenticatedError, "authentication failed"),
-        (right + "x", raftstate.ConfigError, 'database "appx" does not exist'),
+        (right.replace(f":{postgres.password}@", "@"), raftstate.UnauthenticatedError, "PGPASSWORD"),
+        (right + "x", raftstate.ConfigError, 'database "appx" does not exist.* create it'),
         (f"{right}?pasword={SECRET}", raftstate.ConfigError, "pasword"),
-        (right.removesuffix("app") + "postgres", raftstate.PermissionDeniedError, "be allowed to create it"),
-        (right.replace(f":{postgres.port}/", f":{closed}/"), raftstate.NoLeaderError, "refused"),
+        (right.removesuffix("app") + "postgres", raftstate.PermissionDeniedError, "create it.*AUTHORIZATION"),
+        (right.replace(f":{postgres.port}/", f":{closed}/"), raftstate.NoLeaderError, "^no primary.*refused"),
     ]:
         with raftstate.connect(url, timeout=2 if kind is raftstate.NoLeaderError else 60) as store:
             with pytest.raises(kind, match=cause) as raised:
