@@ -5,6 +5,7 @@ The client library is unchanged. This package answers its messages with calls of
     database    a store's address, and what a client has seen of it
     schema      makes and upgrades the tables and functions in `sql/`
     connection  one connection on an event loop; errors
+    stalls      notices writes that will never be answered
     messages    requests and replies, from one form to the other
     transport   which method is answered by whom
     reads       gets and ranges, many in one call

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from importlib.util import find_spec
 from typing import Any, NamedTuple
 
@@ -71,9 +72,12 @@ class Database:
         import psycopg
 
         try:
+            # With the database's own encoding, psycopg may return bytes for text, or lack the codec.
+            options = _DEFAULTS | self.url.options | {"client_encoding": "UTF8"}
+            # As arguments of `connect`, some options would go to psycopg, and not to libpq.
+            conninfo = psycopg.conninfo.make_conninfo(self.url.server, **options)
             # PgBouncer may give each statement another connection, which lacks the prepared ones.
-            options = _DEFAULTS | self.url.options
-            connection = psycopg.connect(self.url.server, autocommit=True, prepare_threshold=None, **options)
+            connection = psycopg.connect(conninfo, autocommit=True, prepare_threshold=None)
         except psycopg.ProgrammingError as error:
             raise ConfigError(f"{self.url.endpoint}: {_one_line(error)}", field="url") from None
         except psycopg.Error as error:
@@ -129,6 +133,8 @@ class Database:
             return UnauthenticatedError(told)
         if "FATAL" in text and ("does not exist" in text or "no such database" in text):
             return ConfigError(f"{told}; correct the URL, or create it", field="url")
+        if re.search(r"invalid \w+ value|unsupported startup parameter", text):  # of libpq, and of PgBouncer
+            return ConfigError(f"{told}; correct the URL", field="url")
         return self.unavailable(text)
 
 

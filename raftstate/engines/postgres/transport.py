@@ -18,6 +18,7 @@ from raftstate.engines.postgres.joining import AsyncJoined, Joined
 from raftstate.engines.postgres.messages import Json, Reply, get_json, range_json, signed, unsigned
 from raftstate.engines.postgres.reads import Reader
 from raftstate.engines.postgres.refusals import refusal
+from raftstate.engines.postgres.stalls import WritingConnection
 from raftstate.engines.postgres.watches import WatchStream
 from raftstate.engines.postgres.writes import Confirmer, LeaseStatus, WriteReply, WriteStream
 from raftstate.errors import ClosedError, OutOfRangeError, UnimplementedError
@@ -66,7 +67,7 @@ class PostgresTransport:
 
     def __init__(self, database: Database) -> None:
         self._database = database
-        self._writing, self._reading = Connection(database), Connection(database)
+        self._writing, self._reading = WritingConnection(database), Connection(database)
         self._confirmer = Confirmer(self._writing)
         self._reader = Reader(self._reading, self._confirmer)
         self._watching: set[WatchStream] = set()

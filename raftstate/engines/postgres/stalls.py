@@ -1,0 +1,83 @@
+"""Notices that a write will never be answered, although its connection looks alive.
+
+A proxy answers TCP's keepalives even if it has lost the server, and so does the host of a frozen server. A
+plain timeout won't do: a write may rightly wait for a standby, and each retry would take another connection.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+
+from raftstate._util.logs import get_logger
+from raftstate._util.threads import to_thread
+from raftstate.client.connection.errors import RpcFailure
+from raftstate.engines.postgres.connection import Connection
+from raftstate.engines.postgres.database import Database
+from raftstate.errors import RaftstateError
+
+PATIENCE_S = 4.0
+"""How long a write may be silent before the server is asked about it."""
+_SLOW_WRITES = """
+    select from pg_stat_activity
+    where datname = current_database() and usename = session_user and (
+        state is null or state = 'disabled'
+        or state = 'active' and wait_event_type is distinct from 'Client' and starts_with(query, %s)
+            and query_start < clock_timestamp() - make_interval(secs => %s)
+    )
+"""
+"""A pooler hides which backend is ours, so any slow write counts. So does a backend whose state is hidden."""
+
+log = get_logger("raftstate.client")
+
+
+class WritingConnection(Connection):
+    """Disconnects if a statement stays silent, and a new connection shows that the server doesn't run it."""
+
+    def __init__(self, database: Database) -> None:
+        super().__init__(database)
+        self._timer: asyncio.TimerHandle | None = None
+        """Stays set while the server is asked."""
+        self._patience_s = PATIENCE_S
+
+    def close(self) -> None:
+        """See `Connection.close`."""
+        if self._timer is not None:
+            self._timer.cancel()
+        super().close()
+
+    def _send(self, statement: bytes, message: bytes) -> None:
+        super()._send(statement, message)
+        if self._timer is None:
+            self._check_in(self._patience_s)
+
+    def _check_in(self, seconds: float) -> None:
+        if not self._is_closed:
+            self._timer = self._loop.call_later(seconds, self._check)
+
+    def _check(self) -> None:
+        since = self._busy_since
+        if since is None:
+            self._timer, self._patience_s = None, PATIENCE_S
+        elif (left_s := since + self._patience_s - self._loop.time()) > 0:
+            self._check_in(left_s)
+        else:
+            to_thread(self._may_still_run).add_done_callback(partial(self._decide, since))
+
+    def _may_still_run(self) -> bool:
+        """Runs on a thread."""
+        import psycopg
+
+        arguments = f'call "{self._database.url.schema}".write', PATIENCE_S / 2
+        try:
+            with self._database.connect(prepares=False) as connection:
+                return bool(connection.execute(_SLOW_WRITES, arguments).rowcount)
+        except (psycopg.Error, RpcFailure, RaftstateError) as error:
+            log.debug("could not ask about a silent write", reason=str(error))
+            return True  # a retry would get no connection either
+
+    def _decide(self, since: float, asked: asyncio.Future[bool]) -> None:
+        if not asked.cancelled() and not asked.result() and self._busy_since == since:
+            self._patience_s = min(2 * self._patience_s, 120)  # a large write may be on a slow line
+            self._disconnect()
+        self._check_in(PATIENCE_S)

@@ -1,0 +1,62 @@
+"""Databases, roles and networks that are set up in unusual ways."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+import raftstate
+from raftstate.engines.postgres import stalls
+from tests.support.line import Line
+from tests.support.postgres_server import ON_POSTGRES, PostgresServer, until
+
+pytestmark = ON_POSTGRES
+
+
+@pytest.mark.parametrize("encoding", ["sql_ascii", "euc_tw"])
+async def test_the_databases_encoding_does_not_matter(postgres: PostgresServer, encoding: str) -> None:
+    postgres.sql(f"create database {encoding} encoding '{encoding}' template template0")
+    url = postgres.database_url.removesuffix("app") + encoding
+    async with raftstate.connect_async(url, timeout=60) as store, store.watch("é") as watch:
+        await store.put("é", "ß".encode())
+        assert (await watch.next(60)).value == "ß".encode()
+
+
+@pytest.mark.parametrize("option", ["prepare_threshold=0", "row_factory=x", "sslmode=no-verify"])
+async def test_an_option_that_libpq_does_not_know_is_refused(url: str, option: str) -> None:
+    async with raftstate.connect_async(f"{url}&{option}", timeout=60) as store:
+        with pytest.raises(raftstate.ConfigError, match=option.partition("=")[0]):
+            await store.put("a", b"")
+
+
+async def test_a_write_leaves_a_connection_that_a_proxy_keeps_open_in_vain(
+    postgres: PostgresServer, url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(stalls, "PATIENCE_S", 0.3)
+    line = Line(postgres.port)
+    async with (
+        line.open() as address,
+        raftstate.connect_async(url.replace(f"127.0.0.1:{postgres.port}", address), timeout=60) as store,
+    ):
+        await store.put("a", b"")
+        line.cut()
+        assert (await store.put("a", b"")).revision == 3
+
+
+async def test_a_write_that_waits_in_the_server_keeps_its_connection(
+    postgres: PostgresServer, url: str, schema: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    import psycopg
+
+    monkeypatch.setattr(stalls, "PATIENCE_S", 0.3)
+    waiting = f"select pid from pg_locks where classid = '{schema}.log'::regclass and not granted"
+    async with raftstate.connect_async(url, timeout=60) as store:
+        await store.put("a", b"")
+        with psycopg.connect(postgres.database_url) as holder:
+            holder.execute(f"select pg_advisory_xact_lock('{schema}.log'::regclass::int, 0)")
+            writing = asyncio.ensure_future(store.put("a", b""))
+            await asyncio.to_thread(until, lambda: postgres.sql(waiting), "the write waits")
+            await asyncio.sleep(1)
+            assert len(postgres.sql(waiting)) == 1
+        assert (await writing).revision == 3
