@@ -19,9 +19,9 @@ from raftstate.engines.postgres.messages import command_json
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError
 from raftstate.pb.v1 import pipeline_pb2
 
-_pending: WeakKeyDictionary[object, dict[int, list[Written]]] = WeakKeyDictionary()
-"""For each connection and store: the writes of each command in its latest transaction. The database tells how
-many of them still wait, because the application may have committed or rolled back since.
+_pending: WeakKeyDictionary[object, dict[int, tuple[str, list[Written]]]] = WeakKeyDictionary()
+"""For each connection and store: the id of its latest transaction, and the writes of each command in it. The
+database tells how many of them still wait, because the application may have rolled back to a savepoint.
 """
 
 
@@ -30,6 +30,7 @@ class _State(msgspec.Struct):
 
     store: int
     isolation: str
+    transaction: str
     pending: int
 
 
@@ -42,6 +43,8 @@ class _Joining:
         self._begin = f'select "{database.url.schema}".joined()'
         self._add = f'select "{database.url.schema}".add_pending(%s)'
         self._commands: list[Written] = []
+        self._place = 0
+        """The number of earlier commands that this call has seen."""
 
     def _earlier(self, owner: object, reply: str) -> Written:
         """Check the state of the transaction, and return its earlier writes. `owner`: the real connection."""
@@ -56,15 +59,28 @@ class _Joining:
                 f"together(connection=...) needs a transaction with READ COMMITTED; this one has"
                 f" {state.isolation.upper()}, so its commit would not see the store's newest state"
             )
-        self._commands = _pending.setdefault(owner, {}).setdefault(state.store, [])
+        by_store = _pending.setdefault(owner, {})
+        transaction, commands = by_store.get(state.store, ("", []))
+        self._commands = commands if transaction == state.transaction else []
+        by_store[state.store] = state.transaction, self._commands
         del self._commands[state.pending :]
+        self._place = len(self._commands)
         return {key: row for written in self._commands for key, row in written.items()}
 
     def _message(self, command: TxnCommand) -> str:
         message = pipeline_pb2.Command()
         command.fill(message)
         request = {"seen": self._database.seen._asdict(), "commands": [command_json(message)]}
-        return msgspec.json.encode(request).decode()
+        return msgspec.json.encode({"place": self._place, **request}).decode()
+
+    def _note(self, is_added: bool | None, written: Written) -> None:
+        """Remember an added command. One that has not seen all earlier ones could overwrite their writes."""
+        if not is_added:
+            raise FailedPreconditionError(
+                "this call of together() has not seen another one in the same transaction; nothing was added."
+                " Make such calls one after the other, and give them the same object as connection"
+            )
+        self._commands.append(written)
 
 
 class Joined(_Joining):
@@ -76,8 +92,8 @@ class Joined(_Joining):
 
     def add(self, command: TxnCommand, written: Written) -> None:
         """See `together.Transaction.add`."""
-        self._select(self._add, self._message(command))
-        self._commands.append(written)
+        _, is_added = self._select(self._add, self._message(command))
+        self._note(is_added, written)
 
     def _select(self, sql: str, *arguments: str) -> tuple[object, Any]:
         """Return the real connection, and the one value that a statement returns."""
@@ -107,8 +123,8 @@ class AsyncJoined(_Joining):
 
     async def add(self, command: TxnCommand, written: Written) -> None:
         """See `together.Transaction.add`."""
-        await self._select(self._add, self._message(command))
-        self._commands.append(written)
+        _, is_added = await self._select(self._add, self._message(command))
+        self._note(is_added, written)
 
     async def _select(self, sql: str, *arguments: str) -> tuple[object, Any]:
         import psycopg

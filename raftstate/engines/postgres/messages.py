@@ -37,6 +37,7 @@ class Head(msgspec.Struct):
     compacted: int
     swept: int
     lease_due_ms: int
+    needed: int
 
     def header(self) -> common_pb2.ResponseHeader:
         """Return the header of a response."""

@@ -9,7 +9,7 @@ from typing import TypeVar
 
 from raftstate.client.connection.errors import as_error
 from raftstate.engines.postgres.connection import Connection
-from raftstate.engines.postgres.messages import Head, Json, Pairs, Reply, Result, pairs_of
+from raftstate.engines.postgres.messages import REVISION_MAX, Head, Json, Pairs, Reply, Result, pairs_of
 from raftstate.engines.postgres.refusals import refusal
 from raftstate.engines.postgres.writes import Confirmer
 from raftstate.pb.v1 import common_pb2
@@ -39,11 +39,14 @@ class Reader:
 
     async def call(self, function: str, request: Json, kind: type[R]) -> tuple[R, Pairs]:
         """Call a function that reads, as `Connection.call` does. Write first if the store needs that."""
-        due_ms = 0
+        due_ms, needed = 0, REVISION_MAX
         while True:
             reply, pairs = await self._connection.call(function, request, kind)
+            head = reply.head
+            needed = min(needed, head.needed)  # commits that came after the first call may stay hidden
+            is_ready = head.revision >= needed and head.lease_due_ms > due_ms
             # A client asks for the status while its writes are slow, so that must not wait for them.
-            if reply.head.revision and (reply.head.lease_due_ms > due_ms or function == "status"):
+            if is_ready or (head.revision and function == "status"):
                 return reply, pairs
             await asyncio.shield(self._confirmer.begin())
             due_ms = -_OVERDUE_MS

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 
 from raftstate.engines.postgres.connection import Connection
@@ -135,13 +135,9 @@ class WatchStream:
             "bounds": list(map(bytea, _bounds((each.request.key, each.end) for each in watches.values()))),
             "prev_kv": any(each.request.prev_kv for each in watches.values()),
         }
-        reply, pairs = await self.connection.call("changes", request, WatchReply)
+        reply, pairs = await self._changes(request)
         head = reply.head
         told = watch_pb2.WatchResponse(header=head.header())
-        if not head.revision:
-            await asyncio.shield(self._confirmer.begin())
-            self._wake.set()
-            return told
         by_key = sorted((pair.key, id) for id in reply.ids if (pair := pairs[id].pair) is not None)
         is_current = reply.next >> POSITION_BITS > head.revision
         for id, watch in watches.items():
@@ -156,6 +152,16 @@ class WatchStream:
             self._progress_at = 0.0
         self._plan(head, has_more=not (is_current and is_all))
         return told
+
+    async def _changes(self, request: Mapping[str, object]) -> tuple[WatchReply, Pairs]:
+        """Call the function `changes`. Write first if the store needs that, as `Reader.call` does."""
+        needed = REVISION_MAX
+        while True:
+            reply, pairs = await self.connection.call("changes", dict(request), WatchReply)
+            needed = min(needed, reply.head.needed)
+            if reply.head.revision >= needed:
+                return reply, pairs
+            await asyncio.shield(self._confirmer.begin())
 
     def _admit(self, watch: _Watch, head: Head, told: watch_pb2.WatchResponse) -> bool:
         """Report a new watch as created. End one whose changes are gone, and then return False."""

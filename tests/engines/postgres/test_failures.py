@@ -72,6 +72,35 @@ async def test_nothing_is_shown_before_the_standby_has_it(server: PostgresServer
         assert await contents(reader) == {b"a": b"new", b"c": b"new"}
 
 
+@pytest.mark.parametrize("end", ["pg_cancel_backend", "pg_terminate_backend"])
+async def test_an_applications_commit_that_stops_waiting_for_the_standby_is_not_shown(
+    server: PostgresServer, end: str
+) -> None:
+    """psycopg cancels a commit when its task is cancelled, as at the timeout of a web request."""
+    import psycopg
+
+    async with (
+        raftstate.connect_async(url_of(server), timeout=60) as store,
+        await psycopg.AsyncConnection.connect(server.database_url) as app,
+    ):
+        await store.put("a", b"old")
+        async with store.watch("a") as watch:
+            await store.together(lambda t: t.put("a", b"new"), connection=app)
+            server.configure("synchronous_standby_names", "nobody")
+            until(lambda: _commits_wait(server), "commits wait for the standby")
+            committing = asyncio.create_task(app.commit())
+            await asyncio.to_thread(until, lambda: server.sql(_WAITING), "the commit waits")
+            server.sql(f"select {end}(pid) from ({_WAITING}) waiting")
+            await asyncio.gather(committing, return_exceptions=True)
+            until(lambda: server.sql("select from raftstate.log where value = 'new'"), "the tables have it")
+            with pytest.raises((raftstate.DeadlineError, raftstate.NoLeaderError)):
+                await store.get("a", timeout=1)
+            with pytest.raises(raftstate.DeadlineError):
+                await watch.next(0.1)
+            server.configure("synchronous_standby_names", "")
+            assert (await watch.next(60)).value == (await store.get("a")).value == b"new"
+
+
 def _commits_wait(server: PostgresServer) -> bool:
     """The checkpointer is the last to learn of the setting. A cancelled wait comes with a warning."""
     import psycopg

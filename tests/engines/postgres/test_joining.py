@@ -75,6 +75,55 @@ def test_later_calls_see_earlier_ones_unless_a_savepoint_undid_them(
     assert said(client) == ["a1", "a2", "b1", "b2"]
 
 
+def test_a_watch_begins_after_a_commit_and_gets_the_next_one(client: raftstate.Client, app: Any) -> None:
+    client.together(lambda t: t.put("a", b"before"), connection=app)
+    with client.watch("a") as watch:
+        client.together(lambda t: t.put("a", b"after"), connection=app)
+        assert watch.next(60).value == b"after"
+
+
+async def test_calls_that_overlap_on_one_connection_do_not_overwrite_each_other(
+    postgres: PostgresServer, store: raftstate.AsyncClient
+) -> None:
+    both = asyncio.Barrier(2)
+
+    async def append(t: Any) -> None:
+        await t.conversation("c").append("hello")
+        await both.wait()
+
+    async with await psycopg.AsyncConnection.connect(postgres.database_url) as app:
+        calls = (store.together(append, connection=app) for _ in range(2))
+        [refused] = filter(None, await asyncio.gather(*calls, return_exceptions=True))
+        assert isinstance(refused, raftstate.FailedPreconditionError)
+        await store.together(say("again"), connection=app)
+    assert [message.content for message in await store.conversation("c").messages()] == ["hello", "again"]
+
+
+def test_one_transaction_is_not_joined_through_two_objects(
+    postgres: PostgresServer, client: raftstate.Client
+) -> None:
+    sqlalchemy = pytest.importorskip("sqlalchemy")
+    address = postgres.database_url.replace("postgresql:", "postgresql+psycopg:")
+    with sqlalchemy.create_engine(address, poolclass=sqlalchemy.NullPool).connect() as connection:
+        inner = connection.connection.driver_connection
+        client.together(say("earlier"), connection=inner)
+        inner.commit()
+        client.together(say("first"), connection=connection)
+        with pytest.raises(raftstate.FailedPreconditionError, match="the same object"):
+            client.together(say("second"), connection=inner)
+        connection.commit()
+    assert said(client) == ["earlier", "first"]
+
+
+def test_a_session_that_turns_triggers_off_loses_nothing(
+    postgres: PostgresServer, client: raftstate.Client
+) -> None:
+    with psycopg.connect(postgres.admin_url, dbname="app") as app:
+        app.execute("set session_replication_role = replica")  # as loaders of fixtures do
+        client.together(say("a"), connection=app)
+    assert said(client) == ["a"]
+
+
 def test_a_conflict_fails_the_applications_commit(client: raftstate.Client, app: Any) -> None:
     def order() -> None:
         with app.transaction():

@@ -12,7 +12,7 @@ import raftstate
 from raftstate.engines.postgres import schema as schemas
 from tests.support.postgres_server import ON_POSTGRES, PostgresServer, marked
 
-DIGESTS = {1: "5e4940edad9d993f"}
+DIGESTS = {1: "1883e26f37080219"}
 """Of the SQL of each version, without comments."""
 
 

@@ -8,13 +8,17 @@ create or replace function raftstate.joined() returns text language sql as $$
     select json_build_object(
         'store', (select store from raftstate.meta),
         'isolation', current_setting('transaction_isolation'),
-        'pending', (select count(*) from raftstate.pending where transaction_id = pg_current_xact_id_if_assigned())
+        'transaction', pg_current_xact_id()::text,
+        'pending', (select count(*) from raftstate.pending where transaction_id = pg_current_xact_id())
     )::text
 $$;
 
-create or replace function raftstate.add_pending(message text) returns void language sql as $$
-    insert into raftstate.pending (place, request)
-    select count(*), message::jsonb from raftstate.pending where transaction_id = pg_current_xact_id()
+-- Adds a command, and returns true. Returns null if another one has taken its `place`: it has not seen that one.
+create or replace function raftstate.add_pending(message text) returns bool language sql as $$
+    insert into raftstate.pending (place, request) select (request ->> 'place')::int, request
+    from (select message::jsonb as request offset 0) given
+    where (request ->> 'place')::int = (select count(*) from raftstate.pending where transaction_id = pg_current_xact_id())
+    returning true
 $$;
 
 -- Moves the work behind the transaction's other deferred triggers. Those check foreign keys, for which they may wait.
@@ -56,9 +60,9 @@ begin
             using errcode = 'object_not_in_prerequisite_state';
         end if;
     end loop;
-    -- Others see the rows of this transaction only after its wait for the disk and the standbys.
     perform raftstate.commit_synchronously();
-    perform raftstate.publish(head.last, answer.revision);
+    insert into raftstate.unconfirmed values (answer.revision);
+    perform raftstate.wake_watches(head.last, answer.revision);
     return null;
 end $$;
 
@@ -69,3 +73,6 @@ for each row when (new.place = 0) execute function raftstate.run_pending_last();
 drop trigger if exists run_pending on raftstate.pending;
 create constraint trigger run_pending after update on raftstate.pending deferrable initially deferred
 for each row execute function raftstate.run_pending();
+
+-- Otherwise a session with `session_replication_role = replica` would commit without its commands.
+alter table raftstate.pending enable always trigger run_pending_last, enable always trigger run_pending;

@@ -18,13 +18,16 @@ begin
         (select max(id) from raftstate.log) >> 24, compacted, swept,
         coalesce(ceil(1000 * date_part('epoch', (select min(due) from raftstate.leases) - clock_timestamp())), 1e9),
         confirmed is null or not is_same_server,
-        now() not between swept_at - interval '2 s' and swept_at + interval '2 s'
+        now() not between swept_at - interval '2 s' and swept_at + interval '2 s', 1
     into head
     from (
         select *, (select max(revision) from raftstate.confirmed) as confirmed,
             signature = raftstate.server_signature() as is_same_server
         from raftstate.meta offset 0
     ) state;
+    if head.last > head.revision then
+        head.needed := coalesce((select max(revision) from raftstate.unconfirmed), 1);
+    end if;
     if seen.revision = 0 or seen.epoch = head.epoch and seen.revision <= head.last then
         return head;
     end if;

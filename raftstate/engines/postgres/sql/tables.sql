@@ -33,9 +33,10 @@ create type raftstate.watch_request as (seen raftstate.seen, since int8, bounds 
 
 -- `revision`: the newest one that may be shown; 0: a write must confirm the state first. `last`: the newest one in the
 -- tables. `lease_due_ms`: the time until the next lease ends. `is_restarted`: a new epoch must begin.
+-- `needed`: a read that begins now must wait until `revision` is at least this; see the table `unconfirmed`.
 create type raftstate.head as (
     store int8, epoch int8, revision int8, last int8, compacted int8, swept int8, lease_due_ms int8,
-    is_restarted bool, is_sweep_due bool
+    is_restarted bool, is_sweep_due bool, needed int8
 );
 
 -- `place`: the operation's position in its branch, from 0. `count`: of keys; for a lease, its time to live.
@@ -104,6 +105,11 @@ create index on raftstate.keys (lease) where lease <> 0;
 -- is unlogged on purpose: a crash or a promotion empties it, and then nothing is shown until it is confirmed again.
 create unlogged table raftstate.confirmed (revision int8 not null);
 create index on raftstate.confirmed (revision);
+
+-- The revisions that applications have committed. Such a commit may have returned, so the next read must show it. But
+-- its wait for the standbys may also have been cancelled, so that read must confirm it first.
+create unlogged table raftstate.unconfirmed (revision int8 not null);
+create index on raftstate.unconfirmed (revision);
 
 -- A commit waits for the disk only if it has written to the WAL. Setting this sequence does so, and leaves no dead row.
 create sequence raftstate.flush;

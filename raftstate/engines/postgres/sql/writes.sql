@@ -8,6 +8,7 @@ begin
     update raftstate.meta set epoch = raftstate.random_id(), signature = raftstate.server_signature();
     update raftstate.leases set due = clock_timestamp() + ttl_ms * interval '1 ms';
     delete from raftstate.confirmed;
+    delete from raftstate.unconfirmed;
     insert into raftstate.confirmed values (0);
 end $$;
 
@@ -148,12 +149,11 @@ create or replace function raftstate.commit_synchronously() returns text languag
         then set_config('synchronous_commit', 'on', true) end
 $$;
 
--- Lets readers see everything up to `last`, and wakes the watches of the changes after `known`. The notification has
--- the beginnings of their keys, so that other watches need not look. An empty one wakes all.
-create or replace function raftstate.publish(known int8, last int8) returns void language plpgsql
+-- Wakes the watches of the changes after `known`, up to `last`. The notification has the beginnings of their keys, so
+-- that other watches need not look. An empty one wakes all.
+create or replace function raftstate.wake_watches(known int8, last int8) returns void language plpgsql
 set enable_seqscan = off set enable_bitmapscan = off set jit = off set plan_cache_mode = force_generic_plan as $$
 begin
-    insert into raftstate.confirmed values (last);
     perform pg_notify(
         (select channel from raftstate.meta),
         case when count(*) <= 60 then string_agg(encode(substr(key, 1, 60), 'hex'), ' ') end
@@ -191,6 +191,7 @@ begin
         from raftstate.log where id >= state.swept << 24 and id < (upto + 1) << 24
     ));
     delete from raftstate.confirmed where revision < newest;
+    delete from raftstate.unconfirmed where revision <= newest;
     if upto = wanted then
         state.swept_at := now();
         delete from raftstate.sessions where id = any(array(
@@ -232,7 +233,8 @@ begin
     -- 3. Show it. NOTIFY holds a lock of the whole server during its commit, so this one must not wait for the disk.
     if done.last > (done.before).revision then
         ignored := set_config('synchronous_commit', 'off', true);
-        perform raftstate.publish(least((done.before).last, done.last - 1), done.last);
+        insert into raftstate.confirmed values (done.last);
+        perform raftstate.wake_watches(least((done.before).last, done.last - 1), done.last);
         commit and chain;
     end if;
     if (done.before).is_sweep_due then
