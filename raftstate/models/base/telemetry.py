@@ -135,7 +135,7 @@ def waited(kind: str, name: str, since_ms: int, ended_ms: int, is_late: bool, jo
             "raftstate.outcome": "timeout" if is_late else "done",
             **_named({"raftstate.wait": name}),
         }
-        span = trace.get_tracer(_SCOPE).start_span(
+        span = _tracer(trace.get_tracer_provider()).start_span(
             f"wait {kind}", _context_of(job_trace), attributes=attributes, start_time=since_ms * 1_000_000
         )
         span.end(max(since_ms, ended_ms) * 1_000_000)
@@ -217,7 +217,7 @@ def _span(operation: _Operation) -> AbstractContextManager[Any]:
         parent = of_job or trace.set_span_in_context(trace.INVALID_SPAN)
     elif trace.get_current_span().get_span_context().is_valid:
         parent = None
-    block: AbstractContextManager[Any] = trace.get_tracer(_SCOPE).start_as_current_span(
+    block: AbstractContextManager[Any] = _tracer(trace.get_tracer_provider()).start_as_current_span(
         operation.name,
         parent,
         trace.SpanKind[operation.kind],
@@ -239,6 +239,12 @@ def _measure(operation: _Operation, seconds: float, ended: Attributes) -> None:
         _instrument(provider, operation.histogram, "s").record(seconds, attributes)
         if operation.counter:
             _instrument(provider, operation.counter, "{message}").add(1, attributes)
+
+
+@cache
+def _tracer(provider: Any) -> Any:
+    """Ask only once: the SDK sets a filter of warnings each time, and Python then repeats all warnings."""
+    return provider.get_tracer(_SCOPE)
 
 
 @cache

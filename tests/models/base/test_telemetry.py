@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import subprocess
 import sys
+import warnings
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -131,6 +132,17 @@ def test_saves_restores_and_failures_are_counted(
         ("raftstate.checkpoint.duration", "restore", "failed"),
         ("raftstate.workflow.runs", None, "failed"),
     }
+
+
+def test_spans_do_not_make_a_program_repeat_its_warnings(store: raftstate.Client, spans: Any) -> None:
+    queue = store.queue("q")
+    queue.add(0)
+    with warnings.catch_warnings(record=True) as shown:
+        warnings.simplefilter("default")
+        for number in range(3):
+            warnings.warn("once is enough", stacklevel=1)
+            queue.add(number)
+    assert (len(shown), len(spans.get_finished_spans())) == (1, 4)
 
 
 def test_it_can_be_turned_off(store: raftstate.Client, spans: Any, monkeypatch: pytest.MonkeyPatch) -> None:
