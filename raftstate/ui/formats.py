@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import base64
+import json
+import math
 import re
 from collections.abc import Callable, Iterator, Sequence
 from contextvars import ContextVar
@@ -103,12 +105,26 @@ def cut(text: str, characters_max: int = _CHARACTERS_MAX) -> str:
 
 def brief(value: object, characters_max: int = 100) -> str:
     """Return plain data on one short line."""
-    return cut(msgspec.json.format(as_json(value), indent=0).decode(), characters_max)
+    return cut(msgspec.json.format(_as_shown(value), indent=0).decode(), characters_max)
 
 
 def pretty(value: object) -> str:
     """Return plain data as JSON on several lines."""
-    return cut(msgspec.json.format(as_json(value)).decode())
+    return cut(msgspec.json.format(_as_shown(value)).decode())
+
+
+def _as_shown(value: object) -> bytes:
+    """Return plain data as JSON. That has null for NaN, which would hide why a job has failed."""
+    text = as_json(value)
+    return as_json(_with_named_floats(value)) if b"null" in text else text
+
+
+def _with_named_floats(value: object) -> object:
+    if isinstance(value, dict):
+        return dict(zip(value, map(_with_named_floats, value.values()), strict=True))
+    if isinstance(value, list):
+        return [*map(_with_named_floats, value)]
+    return json.dumps(value) if isinstance(value, float) and not math.isfinite(value) else value
 
 
 def in_words(value: object) -> str:

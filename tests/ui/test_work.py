@@ -198,6 +198,13 @@ def test_a_thread_has_its_messages_its_interrupt_and_its_history_in_pages(server
     assert server.ask("/thread", id="none").status == 404
 
 
+def test_a_number_that_json_lacks_is_not_shown_as_null(server, store):
+    job = store.queue("scores").add({"score": float("nan"), "range": [float("-inf"), float("inf")]})
+    page = server.ask("/job", queue="scores", id=job.id).text
+    job.cancel()
+    assert all(f"&#34;{word}&#34;" in page for word in ("NaN", "-Infinity", "Infinity"))
+
+
 def test_a_file_shows_its_start_if_that_is_text(server, store):
     for name, content in (("long", b"x" + "é".encode() * 40_000), ("binary", b"\xff")):
         with store.file(name, "wb") as file:
