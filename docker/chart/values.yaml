@@ -43,6 +43,9 @@ podSecurityContext:
   runAsUser: 10001
   runAsGroup: 10001
   fsGroup: 10001
+  fsGroupChangePolicy: OnRootMismatch
+  runAsNonRoot: true
+  seccompProfile: {type: RuntimeDefault}
 
 backup:
   # Set one of these two, and backups begin.
@@ -51,6 +54,8 @@ backup:
   # More often than once an hour, so that a backup needs to copy only the changes.
   schedule: "*/30 * * * *"
   keep: 336  # a week
+  # A backup that takes longer is ended, because no other begins while it runs.
+  deadlineSeconds: 21600
   # A secret whose keys become environment variables: the bucket's credentials, and RAFTSTATE_TOKEN.
   envSecret: ""
   # A service account whose cloud identity may write to the bucket, in place of credentials.

@@ -4,6 +4,9 @@
 {{- if gt (len $name) 45 -}}
 {{- fail (printf "the name %s has more than 45 characters; choose a shorter name for the release" $name) -}}
 {{- end -}}
+{{- if not (regexMatch "^[a-z][-a-z0-9]*$" $name) -}}
+{{- fail (printf "a service can't be called %s; choose a name for the release that begins with a letter and has no dot" $name) -}}
+{{- end -}}
 {{- $name -}}
 {{- end -}}
 
@@ -67,13 +70,7 @@ raftstate://{{ include "raftstate.hosts" . | replace " " ":7001," }}:7001
 automountServiceAccountToken: false
 # Kubernetes would set variables that begin with RAFTSTATE_, as settings do.
 enableServiceLinks: false
-securityContext:
-  runAsNonRoot: true
-  fsGroupChangePolicy: OnRootMismatch
-  seccompProfile: {type: RuntimeDefault}
-  {{- range $key, $value := .Values.podSecurityContext }}
-  {{ $key }}: {{ toJson $value }}
-  {{- end }}
+securityContext: {{ toJson .Values.podSecurityContext }}
 imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
 nodeSelector: {{ toJson .Values.nodeSelector }}
 tolerations: {{ toJson .Values.tolerations }}

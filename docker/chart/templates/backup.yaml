@@ -13,6 +13,7 @@ spec:
   jobTemplate:
     spec:
       backoffLimit: 2
+      activeDeadlineSeconds: {{ int64 $backup.deadlineSeconds }}
       template:
         metadata:
           labels:

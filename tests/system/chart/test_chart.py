@@ -51,11 +51,31 @@ def test_the_chart_passes_lint() -> None:
         ("backup.to=/backup", "backup.to"),  # it would be lost with the pod
         ("ui.login=true", "give ui.httpsSecret"),
         ("tls.nodeSecret=own", "give both"),
+        # Kubernetes would refuse these two only when half of the release is installed.
+        ("podAnnotations.scrape=true", "podAnnotations.scrape"),
+        ("nodeSelector.ssd=1", "nodeSelector.ssd"),
     ],
 )
 def test_unsafe_and_mistyped_values_are_refused(value: str, message: str) -> None:
     with pytest.raises(HelmError, match=message):
         render(value)
+
+
+@pytest.mark.parametrize("release", ["shop-1.0", "42-shop", "a" * 36])
+def test_a_name_that_services_or_pods_cannot_have_is_refused(release: str) -> None:
+    with pytest.raises(HelmError, match="name for the release"):
+        helm("template", release, CHART, "--set=tls.enabled=false")
+
+
+def test_a_parent_chart_may_switch_this_one_and_replace_its_security_settings() -> None:
+    values = "tls.enabled=false,ui.enabled=false,enabled=true,podSecurityContext.fsGroupChangePolicy=Always"
+    text = helm("template", CHART, f"--set={values}")
+    assert (text.count("fsGroupChangePolicy"), "Always" in text) == (1, True)  # strict YAML has no key twice
+
+
+def test_a_backup_that_hangs_does_not_hold_up_all_later_ones() -> None:
+    spec = render("tls.enabled=false,backup.claim=backups")["CronJob", BACKUP]["spec"]
+    assert spec["jobTemplate"]["spec"]["activeDeadlineSeconds"] == 6 * 3_600
 
 
 def test_a_large_number_in_a_file_of_values_keeps_its_digits(tmp_path: Path) -> None:
