@@ -6,7 +6,7 @@ import re
 from importlib.resources import files
 from typing import Any
 
-from raftstate.errors import FailedPreconditionError
+from raftstate.errors import ConfigError, FailedPreconditionError
 
 UPGRADES: tuple[tuple[str, ...], ...] = (("tables", "reads", "commands", "writes", "joining"),)
 """The files of `sql/` that lead to each version, from 1 on.
@@ -27,8 +27,10 @@ def prepare(connection: Any, schema: str) -> None:
     """Bring a schema to the newest version, through a connection of psycopg.
 
     Any number of processes may do this at once. Raises `FailedPreconditionError` if the server is too old or
-    the schema too new, and the errors of psycopg.
+    the schema too new, `ConfigError` if it has other tables with our names, and the errors of psycopg.
     """
+    from psycopg import errors
+
     if connection.info.server_version < _SERVER_VERSION_MIN:
         found = connection.info.server_version // 10_000
         raise FailedPreconditionError(f"raftstate needs PostgreSQL 14 or newer; this server has {found}")
@@ -42,15 +44,26 @@ def prepare(connection: Any, schema: str) -> None:
         # `create schema if not exists` would need the right to create one, even if it exists.
         if not connection.execute("select from pg_namespace where nspname = %s", [schema]).rowcount:
             connection.execute(f'create schema "{schema}"')
-        for names in UPGRADES[_version(connection, schema) :]:
-            for name in names:
-                connection.execute(sql_of(name, schema))
+        try:
+            for names in UPGRADES[_version(connection, schema) :]:
+                for name in names:
+                    connection.execute(sql_of(name, schema))
+        except (errors.DuplicateTable, errors.DuplicateObject, errors.DuplicateFunction) as error:
+            raise ConfigError(
+                f"the schema {schema} is in use for something else: {error.diag.message_primary}; give the"
+                " store a schema of its own, with ?schema=NAME",
+                field="url",
+            ) from None
         connection.execute(f'update "{schema}".meta set version = {len(UPGRADES)}')
 
 
 def _version(connection: Any, schema: str) -> int:
     """Return the version of a schema; 0: it has no tables yet."""
-    has_meta = "select from pg_tables where schemaname = %s and tablename = 'meta'"
+    has_meta = (  # an application may have a table of that name, too
+        "select from pg_attribute join pg_class c on c.oid = attrelid"
+        " join pg_namespace n on n.oid = relnamespace"
+        " where nspname = %s and relname = 'meta' and attname = 'swept_at'"
+    )
     if not connection.execute(has_meta, [schema]).rowcount:
         return 0
     row = connection.execute(f'select version from "{schema}".meta').fetchone()

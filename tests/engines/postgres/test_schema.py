@@ -12,7 +12,7 @@ import raftstate
 from raftstate.engines.postgres import schema as schemas
 from tests.support.postgres_server import ON_POSTGRES, PostgresServer, marked
 
-DIGESTS = {1: "1883e26f37080219"}
+DIGESTS = {1: "9ee2fc3463f14890"}
 """Of the SQL of each version, without comments."""
 
 

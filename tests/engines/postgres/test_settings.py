@@ -60,3 +60,23 @@ async def test_a_write_that_waits_in_the_server_keeps_its_connection(
             await asyncio.sleep(1)
             assert len(postgres.sql(waiting)) == 1
         assert (await writing).revision == 3
+
+
+async def test_backslashes_may_be_escapes_in_the_roles_strings(url: str) -> None:
+    async with raftstate.connect_async(
+        f"{url}&options=-cstandard_conforming_strings=off", timeout=60
+    ) as store:
+        await store.put_many([("a", b""), ("b", b"")])
+        old = (await store.range()).revision
+        await store.put("c", b"")
+        page = await store.range(revision=old, limit=1)
+        assert ([row.key for row in page.kvs], page.more) == ([b"a"], True)
+
+
+async def test_an_applications_own_table_is_not_taken_for_a_store(
+    postgres: PostgresServer, url: str, schema: str
+) -> None:
+    postgres.sql(f"create schema {schema}; create table {schema}.meta as select 7 as version")
+    async with raftstate.connect_async(url, timeout=60) as store:
+        with pytest.raises(raftstate.ConfigError, match="a schema of its own"):
+            await store.get("a")

@@ -16,12 +16,12 @@ $$;
 create or replace function raftstate.has_wrapped_key(first_key bytea, range_end bytea) returns bool
 language plpgsql stable as $$
 begin
-    if first_key >= '\x076b65797301' or range_end <= '\x076b65797300' then
+    if first_key >= decode('076b65797301', 'hex') or range_end <= decode('076b65797300', 'hex') then
         return false;
     end if;
     return exists (
         select from raftstate.keys
-        where key >= greatest(first_key, '\x076b65797300') and key < least(range_end, '\x076b65797301')
+        where key >= greatest(first_key, decode('076b65797300', 'hex')) and key < least(range_end, decode('076b65797301', 'hex'))
     );
 end $$;
 
@@ -87,7 +87,7 @@ begin
         end if;
     end loop;
     if command.is_clear then
-        if exists (select from raftstate.keys where key = '\x076b65797300'::bytea || 'required'::bytea) then
+        if exists (select from raftstate.keys where key = decode('076b65797300', 'hex') || 'required'::bytea) then
             return 'encrypted';
         end if;
     end if;

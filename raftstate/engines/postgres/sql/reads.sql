@@ -121,7 +121,7 @@ begin
         );
     end if;
     -- A page can't reach further than its number of unchanged keys. So it need not look at the rest of the range.
-    select key || '\x00'::bytea into stop from raftstate.keys
+    select key || decode('00', 'hex') into stop from raftstate.keys
     where key >= op.key and key < op.range_end and id < bound order by key offset op.row_limit limit 1;
     return array(
         select id from raftstate.as_of(op.key, coalesce(stop, op.range_end), bound, last - revision < 200)
