@@ -56,7 +56,8 @@ class RowLine(Part, frozen=True, kw_only=True, tag="job row"):
     def elements(self) -> tuple[Element, ...]:
         """Return the key. Raises InvalidArgumentError."""
         key = codec.decode(self.key.raw)
-        if not isinstance(key, list) or not key or key[0] in ("log", "data") or list in map(type, key):
+        is_flat = isinstance(key, list) and {*map(type, key)} <= {str, bytes, int}
+        if not is_flat or not key or key[0] in ("log", "data"):
             raise InvalidArgumentError(f'"key" must be a list such as ["step", NAME], got {key!r:.80}')
         return tuple(key)
 

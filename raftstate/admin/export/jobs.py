@@ -239,9 +239,12 @@ class JobLine(Thing, frozen=True, kw_only=True, tag="job"):
         gone = (Delete(key) for key in present if key not in values)
         *early, last = operation_batches([*gone, *(Put(*pair) for pair in sorted(values.items()))])
         stays = old is None or (old.owner_hash, old.group) == (job.owner_hash, job.group)
+        staged = replace(job, status="cancelled", until_ms=LONG_AGO_MS, parent=None, waits=())
+        if stays and old is not None and old.group is not None and old.is_under_way and job.is_under_way:
+            # If it ended, the later jobs of its group would overtake it. So it waits, and is never due.
+            staged = replace(staged, status="waiting", until_ms=0, due_ms=NEVER_MS, turn=old.turn)
         intact = Change()
         for change in early or ([] if stays else [Change()]):
-            staged = replace(job, status="cancelled", until_ms=LONG_AGO_MS, parent=None, waits=())
             # Without its parent, the old job ends in silence: the parent is to wait for the new one.
             moved = await rows.prepare(old and replace(old, parent=None), staged)
             old = replace(staged, revision=await _commit(rows, change + moved + intact, old, staged))

@@ -24,9 +24,10 @@ from raftstate.models.codec import codec
 T = TypeVar("T")
 
 FORMAT = 1
+_SECONDS_MAX = 1e11
 Moment = Annotated[datetime, msgspec.Meta(tz=True)]
 Count = Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
-Seconds = Annotated[float, msgspec.Meta(gt=0, le=1e11)]
+Seconds = Annotated[float, msgspec.Meta(gt=0, le=_SECONDS_MAX)]
 Name = Annotated[str, msgspec.Meta(min_length=1)]
 
 
@@ -156,7 +157,8 @@ def at_ms(time_ms: int) -> datetime:
 
 def keep_fields(keep_ms: int, until_ms: int) -> dict[str, Any]:
     """Return the fields `keep` and `expires_at` of a line. 0: none."""
-    return {"keep": keep_ms / 1_000 or None, "expires_at": at_ms(until_ms) if until_ms else None}
+    keep = min(keep_ms / 1_000, _SECONDS_MAX)  # an edited `expires_at` can lie further ahead
+    return {"keep": keep or None, "expires_at": at_ms(until_ms) if until_ms else None}
 
 
 def deadline_of(line: Any) -> tuple[int, int]:

@@ -44,6 +44,8 @@ from raftstate.models.memory.item import FACT, record_of
 from raftstate.models.memory.rows import KIND, MemoryHead, MemoryRecord, MemoryRows
 from raftstate.models.memory.writes import Draft, check_size, delete_all, write_each
 
+Score = Annotated[float, msgspec.Meta(gt=-1e300, lt=1e300)]
+
 _SAID = "text", "because", "result", "score"
 _EDITS_AT_ONCE = 1_000
 
@@ -55,7 +57,7 @@ class VersionFields(Fields, frozen=True, kw_only=True):
     text: str
     because: str | None = None
     result: str | None = None
-    score: float | None = None
+    score: Score | None = None
     metadata: Data | None = None
 
 
@@ -74,7 +76,7 @@ class MemoryLine(Part, frozen=True, kw_only=True, tag="memory"):
     memory_kind: str = msgspec.field(default=FACT, name="kind")
     because: str | None = None
     result: str | None = None
-    score: float | None = None
+    score: Score | None = None
     metadata: Data | None = None
     times: Count = 1
     created_at: Moment | None = None

@@ -31,7 +31,13 @@ from raftstate.admin.export.workflows import WorkflowLine
 from raftstate.cli._shared.common import interrupted_once, new_table, print_json, without_controls, write_out
 from raftstate.cli._shared.periods import SinceOption, period_of
 from raftstate.cli._shared.remote import ClusterOptions
-from raftstate.errors import FailedPreconditionError, InvalidArgumentError, OutOfRangeError, RaftstateError
+from raftstate.errors import (
+    DataLossError,
+    FailedPreconditionError,
+    InvalidArgumentError,
+    OutOfRangeError,
+    RaftstateError,
+)
 from raftstate.integrations.langgraph.export import ThreadLine
 
 MODELS: dict[str, tuple[type[Thing], ...]] = {
@@ -82,10 +88,17 @@ def export(
     counts, progress = Counter[str](), _Progress()
 
     async def run(write: Callable[[bytes], object]) -> None:
-        async for line in transfer.export(client._async, kinds, wanted):
-            write(f"{without_controls(text_of(line))}\n".encode())
-            counts.update([line.kind()] if isinstance(line, Thing) else [])
-            progress(f"exported {counts.total():,} things")
+        place = "its first thing"
+        try:
+            async for line in transfer.export(client._async, kinds, wanted):
+                if isinstance(line, Thing):
+                    counts[line.kind()] += 1
+                    place = f"{line.label}, or at the thing after it"
+                write(f"{without_controls(text_of(line))}\n".encode())
+                progress(f"exported {counts.total():,} things")
+        except DataLossError:  # not every message names its thing
+            with _adding_to_errors(f"The export stopped at {place}"):
+                raise
         if not counts and (name or job) is not None:
             raise OutOfRangeError(f"nothing was exported: there is no {job or name!r:.80}")
 

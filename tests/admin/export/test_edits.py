@@ -5,11 +5,14 @@ from __future__ import annotations
 import json
 import stat
 from pathlib import Path
+from typing import Any
 
 import pytest
 
+from raftstate.admin.export.staging import apply
 from raftstate.admin.export.values import from_json, to_json
 from raftstate.cli.models.export import KINDS
+from raftstate.errors import DeadlineError
 from raftstate.models.codec import codec
 from tests.admin.export.conftest import Place
 from tests.admin.export.things import ODD, embed
@@ -60,6 +63,42 @@ def test_a_dead_job_gets_other_data_and_a_waiting_one_keeps_its_turn(source: Pla
     assert done == [("dead", 4), ("b", 2), ("a", 1)]
 
 
+@pytest.mark.parametrize("id", ["a", "b"])
+def test_a_job_with_many_rows_keeps_its_turn_even_if_the_import_is_cut_off(
+    source: Place, id: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def cut_off(*arguments: Any) -> int:
+        await apply(*arguments)
+        raise DeadlineError("cut off")
+
+    queue, done = source.store.queue("q"), []
+    for each in "abc":
+        queue.add(1, id=each, group="g")
+    logs = [{"type": "log", "of": id, "at": "2026-05-01T12:00:00Z", "message": "x"}] * 200
+    lines = [*source.export("--job", id), *logs]
+    with monkeypatch.context() as patch:
+        patch.setattr("raftstate.admin.export.jobs.apply", cut_off)
+        assert "run it again" in source.attempt(lines, "--replace").err
+    assert queue.job(id).due_at is None
+    source.take(lines, "--replace")
+    assert len(queue.job(id).logs()) == 200
+    queue.work(lambda job: done.append(job.id), until_empty=True)
+    assert done == ["a", "b", "c"]
+
+
+def test_a_thing_that_is_kept_for_ages_can_be_exported_and_imported_again(source: Place) -> None:
+    source.take([{"type": "file", "name": "f", "expires_at": "9998-01-01T00:00:00Z"}])
+    assert source.take(source.export(), "--replace") == {"file": {"replaced": 1}}
+
+
+def test_an_export_says_where_it_met_a_damaged_thing(source: Place) -> None:
+    job = source.store.queue("q").add("x" * 2_000, id="big")
+    source.store.put(job._async._rows.key_in("big", "data"), b"\xc1")
+    done = source.run("export", "-")
+    assert done.code != 0
+    assert "stopped at job 'q' 'big', or at the thing after it" in done.err
+
+
 def test_an_edited_memory_loses_its_embedding(source: Place) -> None:
     source.store.memory("ann", embed=embed).add("likes tea")
     lines = source.export()
@@ -105,6 +144,10 @@ MISTAKES = {
     b'{"type": "job", "queue": "q", "id": "j", "status": "done"}': "a job that has ended needs",
     b'{"type": "job", "queue": "q", "id": "j", "status": "scheduled", "cron": "x"}': "line 3: job 'q' 'j': ",
     b'{"type": "job", "queue": "q", "id": "j", "status": "waiting", "waits": [1]}': "not a valid 'step wait'",
+    b'{"type": "job", "queue": "q", "id": "j", "status": "waiting"}\n'
+    b'{"type": "job row", "of": "j", "key": [{}]}': "line 4: job 'q' 'j': \"key\" must be a list",
+    b'{"type": "memories", "owner": "a"}\n'
+    b'{"type": "memory", "of": "a", "text": "t", "score": NaN}': "line 4: Expected `float`",
     b'{"type": "agent", "name": "a", "state": "b", "states": {"a": {}}}': "its \"states\" lack 'b'",
     b'{"type": "key", "name": "\\u0007keys", "value": ""}': "this key is raftstate's own",
     b'{"type": "thread", "name": "t", "newest": {"": "1"}}': "line 3: thread 't': \"newest\" names",
