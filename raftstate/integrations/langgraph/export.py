@@ -136,7 +136,9 @@ class ThreadLine(Thing, frozen=True, kw_only=True, tag="thread"):
             if found is None or wanted.owner not in (None, found.owner):
                 continue
             heads = {unpack(row.key)[3:]: row.value async for row in scan(store, *rows.span(name, HEAD))}
-            newest = {str(place[0]): id.decode() for place, id in heads.items() if len(place) == 1}
+            newest = {
+                str(place[0]): rows.newest_in(id, name) for place, id in heads.items() if len(place) == 1
+            }
             runs: list[Any] = [unpack(row.key)[-1] async for row in scan(store, *rows.span(name, RUN))]
             await (expiry := ThreadExpiry(store, name)).refresh(None)
             yield cls(

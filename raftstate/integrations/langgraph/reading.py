@@ -19,6 +19,7 @@ from raftstate.integrations.langgraph.rows import (
     Write,
     chunk_name,
     content_of,
+    newest_in,
     read_checkpoint,
     read_writes,
     span,
@@ -109,7 +110,7 @@ class Reader:
         turn = 0 if last is None else last.mod_revision
         if newest is None:
             return ThreadHead(None, turn, 0)
-        return ThreadHead(newest.value.decode(), turn, newest.mod_revision)
+        return ThreadHead(newest_in(newest.value, place.thread), turn, newest.mod_revision)
 
     async def look(self, place: Namespace, checkpoint_id: str | None, through: Store | None = None) -> Look:
         """Read the head of a place. Mostly the checkpoint in memory is still the newest, and is the one that
@@ -227,7 +228,8 @@ class Reader:
             head, has_expired = await asyncio.gather(self.store.get(key), self.has_expired(thread))
             if head is None or has_expired or owner not in (None, head.owner):
                 return None
-            return ThreadSummary(thread, head.value.decode(), made_at(head.value.decode()))
+            newest = newest_in(head.value, thread)
+            return ThreadSummary(thread, newest, made_at(newest))
 
         index, named = thread_index(self.store), names(self.store, KIND)
         if (selection.needs_times or owner is not None) and await index.is_usable():

@@ -157,6 +157,14 @@ def write_checkpoint(link: Link) -> bytes:
     return value
 
 
+def newest_in(head: bytes, thread: str) -> str:
+    """Return the checkpoint's id in the value of a head. Raises DataLossError."""
+    try:
+        return head.decode()
+    except UnicodeDecodeError:
+        raise DataLossError(f"the head of thread {thread!r:.80} is damaged") from None
+
+
 def checkpoint_of(row: Row) -> tuple[Namespace, str]:
     """Return place and id of a checkpoint, which its key tells."""
     _, thread, _, namespace, element = unpack(row.key)

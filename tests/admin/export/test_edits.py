@@ -13,6 +13,7 @@ from raftstate.admin.export.staging import apply
 from raftstate.admin.export.values import from_json, to_json
 from raftstate.cli.models.export import KINDS
 from raftstate.errors import DeadlineError
+from raftstate.models.base.tuples import pack
 from raftstate.models.codec import codec
 from tests.admin.export.conftest import Place
 from tests.admin.export.things import ODD, embed
@@ -97,6 +98,12 @@ def test_an_export_says_where_it_met_a_damaged_thing(source: Place) -> None:
     done = source.run("export", "-")
     assert done.code != 0
     assert "stopped at job 'q' 'big', or at the thing after it" in done.err
+
+
+def test_a_damaged_head_of_a_thread_is_named(source: Place) -> None:
+    source.store.put(pack(("graph", "t", "head", "")), b"\xff")
+    for command in (("export", "-"), ("thread", "show", "t")):
+        assert "the head of thread 't' is damaged" in source.run(*command).err
 
 
 def test_an_edited_memory_loses_its_embedding(source: Place) -> None:
