@@ -260,7 +260,7 @@ async def test_a_cancel_goes_down_the_tree(
     await settle(queue, run)
     if finisher == "upkeep":
         with monkeypatch.context() as patch:
-            patch.setattr(cancelling, "_carry_out", lambda *_: asyncio.sleep(0))
+            patch.setattr(cancelling, "_finish", lambda *_: asyncio.sleep(0))
             await job.cancel()
         assert len(await ids(queue, status="waiting")) == 5
         await store.upkeep()
@@ -268,6 +268,23 @@ async def test_a_cancel_goes_down_the_tree(
         await job.cancel()
     assert sorted([each.status async for each in queue.jobs()]) == ["cancelled"] * 6 + ["done"]
     assert not (await store.range(*queue._rows.span("cancelling"))).kvs
+
+
+async def test_a_repeated_tidy_cancel_reaches_the_jobs_that_an_interrupted_one_has_left(
+    queue: AsyncQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def run(job: AsyncJob) -> None:
+        children = [await job.start("a", queue, job.data - 1)] if job.data else []
+        await (job.join("end", children) if children else job.sleep("long", DAY))
+
+    job = await queue.add(2)
+    await settle(queue, run)
+    with monkeypatch.context() as patch:
+        patch.setattr(cancelling, "_finish", lambda *_: asyncio.sleep(0))
+        await job.cancel(tidy=True)
+    assert len(await ids(queue, status="delayed")) == 2
+    assert await job.cancel(tidy=True)
+    assert await ids(queue, status="delayed") == []
 
 
 async def test_a_tidy_cancel_raises_once_and_lets_steps_undo_the_work(queue: AsyncQueue) -> None:

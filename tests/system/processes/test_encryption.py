@@ -169,7 +169,7 @@ async def test_one_owner_among_ten_thousand_is_forgotten_and_all_others_keep_the
             raftstate.connect_async(cluster.url, timeout=60, keys=keyring()) as other,
         ):
             revisions = await for_all(save, owners)
-            assert (await store.forget(owners[7])).rows == 2
+            assert (await store.forget(owners[7])).rows == 5  # three of them are in the index
             expected = [(None, None) if owner == owners[7] else (owner, b"old") for owner in owners]
             assert await for_all(read, owners, revisions) == expected
 

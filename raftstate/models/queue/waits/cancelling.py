@@ -39,10 +39,12 @@ async def cancel(
     rows: JobRows, job: JobRecord, tidy: bool, keep_s: float, timeout: float | None
 ) -> JobRecord | None:
     """Cancel a job that has not ended. Return it as it is then; None: it has moved, so read it again."""
-    keys = rows.keys_of(job)
+    keys, key = rows.keys_of(job), rows.key("cancelling", id_component(job.id, "job"))
     if tidy and (job.started_ms or job.attempts):  # a job that has never begun has nothing to undo
         if await rows.store.get(keys.tidy, timeout=timeout) is not None:
-            return job  # its present children may be the ones that undo its work
+            # Only finish the earlier cancel: newer children may be the ones that undo its work.
+            await _finish(rows, key, timeout)
+            return job
         after = job.made_ready() if job.status == "waiting" and job.due_ms else job
         change = Change((rows.unmoved(job),)) if after is job else rows.change(job, after)
         change += Change((unmoved(keys.tidy, None),), (Put(keys.tidy, b"", owner=job.sealed_for),))
@@ -50,7 +52,6 @@ async def cancel(
         after = (job.noted("cancelled") if job.status == "running" else job).ended("cancelled", keep_s)
         change = await rows.prepare(job, after, timeout) + rows.taken_from_worker(job)
     start, end = below(keys.of_run("step child"))
-    key = rows.key("cancelling", id_component(job.id, "job"))
     some = await rows.store.range(start, end, limit=1, keys_only=True, skip_count=True, timeout=timeout)
     if some.kvs:
         order = msgspec.msgpack.encode(_Order(job.id, job.generation, tidy, keep_s))
@@ -59,8 +60,8 @@ async def cancel(
         change += Change((where(start, range_end=end).missing(),))
     if not await rows.commit(change, timeout):
         return None
-    if some.kvs and (row := await rows.store.get(key, timeout=timeout)) is not None:
-        await _carry_out(rows, row, timeout)
+    if some.kvs:
+        await _finish(rows, key, timeout)
     return after
 
 
@@ -68,13 +69,15 @@ async def finish_cancels(rows: JobRows, timeout: float | None = None) -> None:
     """Cancel the children that a canceller has left."""
     async for listed in scan(rows.store, *rows.span("cancelling"), keys_only=True, timeout=timeout):
         try:
-            if (row := await rows.store.get(listed.key, timeout=timeout)) is not None:
-                await _carry_out(rows, row, timeout)
+            await _finish(rows, listed.key, timeout)
         except (DataLossError, PermissionDeniedError) as error:
             log.error("queue %r: children of a cancelled job are left: %s", rows.name, error)
 
 
-async def _carry_out(rows: JobRows, row: Row, timeout: float | None) -> None:
+async def _finish(rows: JobRows, key: bytes, timeout: float | None) -> None:
+    """Cancel the children that the row with this key names, if it is still there."""
+    if (row := await rows.store.get(key, timeout=timeout)) is None:
+        return
     order = decode_row(row.value, _Order, "the cancel of a job")
     await _cancel_children(rows, order, row.mod_revision, timeout)
     await rows.commit(Change((unmoved(row.key, row),), (Delete(row.key),)), timeout)
