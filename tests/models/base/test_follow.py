@@ -359,6 +359,7 @@ def test_a_reader_misses_and_repeats_nothing_while_all_nodes_are_killed_in_turn(
 
 @pytest.mark.slow
 @pytest.mark.processes
+@pytest.mark.in_clear
 def test_the_documented_rights_are_enough_to_answer_and_to_follow(tmp_path):
     prefixes = r"\x07conversation", r"\x07log\x00", r"\x07workflow", r"\x07file\x00"
     prefixes += (r"\x07queue\x00\x07q\x00",)

@@ -192,8 +192,11 @@ class Play:
                     await store.crashed.wait()
                 finally:
                     store.crashed.set()
-                    for task in worker._runner._tasks:
-                        task.cancel()
+                    # A job that fails just as it is cancelled would try to record that until the lease ends.
+                    while tasks := worker._runner._tasks.copy():
+                        for task in tasks:
+                            task.cancel()
+                        await asyncio.wait(tasks, timeout=0.01)
 
     async def function(self, job: AsyncJob) -> object:
         path, generation, program = job.data
