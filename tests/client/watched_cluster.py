@@ -17,11 +17,11 @@ from raftstate.errors import (
     LockLostError,
 )
 from raftstate.pb.v1 import watch_pb2
-from raftstate.server.machine.history import changes_from
 from raftstate.server.machine.rows.layout import ChangeKind, KeyChange
 from raftstate.server.machine.types import ItemResult
 from tests.client.fake_cluster import FakeCluster
 from tests.client.fake_watch import FakeWatches, deletion, put
+from tests.server.machine.rig import changes_from
 
 
 class WatchedCluster(FakeCluster):

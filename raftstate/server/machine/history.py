@@ -141,20 +141,6 @@ def rows_at(
         ahead = next(later, None)
 
 
-def changes_from(tables: ReadTables, revision: int, sub: int = 0) -> Iterator[tuple[int, int, KeyChange]]:
-    """Yield (revision, sub, change) of all changes from (revision, sub) on, in order.
-
-    Args:
-        tables: what to read.
-        revision: the compacted one or a later one; may lie in the future.
-        sub: the first change of `revision` to yield. If there is none, begin with the next revision.
-
-    Raises `DataLossError` when one is damaged or missing.
-    """
-    for row_key, row in change_rows(tables, revision, sub):
-        yield (*read_change_key(row_key), read_change(row_key, row))
-
-
 def change_rows(
     tables: ReadTables, revision: int, sub: int, end_revision: int | None = None
 ) -> Iterator[tuple[bytes, bytes]]:

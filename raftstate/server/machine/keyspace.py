@@ -164,8 +164,8 @@ class Keyspace:
         if not first_sub:
             self.revision += 1
         # A range may have 100,000 keys while everything else waits, so every saved call counts.
-        revision, sums, leases = self.revision, self.sums, self.leases
-        changes, milestones, checksums, sum_changes = {}, [], [], self.sum_changes
+        revision, sums, leases, sum_changes = self.revision, self.sums, self.leases, self.sum_changes
+        changes, milestones, checksums = self.changes, self.milestones, self.checksums
         for sub, (key, live) in enumerate(found, first_sub):
             row_key = change_key(revision, sub)
             body = CHANGE_HEADER.pack(_DELETE, len(key), 0, 0, 0, live[0], live[1]) + key
@@ -183,10 +183,7 @@ class Keyspace:
             milestones.append((row_key, CHECKSUM.pack(checksum(body, checksum(row_key))) + body))
             if live[4]:
                 leases.move(key, live[4], 0)
-        self.changes.update(changes)
-        self.live.update(dict.fromkeys([key for key, _ in found]))
-        self.checksums += checksums
-        self.milestones += milestones
+            self.live[key] = None
 
     def delete_range(self, key: bytes, range_end: bytes) -> int | Fault:
         """Delete all keys of a range, as a separate command that wants no pairs. Return their number.
@@ -304,6 +301,11 @@ class Keyspace:
             return self.live[key]
         row = self.tables.get(_INDEX, key)
         return None if row is None else read_index(key, row)
+
+    def has_keys(self, key: bytes, range_end: bytes) -> bool:
+        """Return whether a range has any key."""
+        self.flush()
+        return next(self.tables.scan(_INDEX, *covers(key, range_end)), None) is not None
 
     def check_needs(self, key: bytes, needs: bytes) -> Fault | None:
         """Return the refusal of a put if the key that it needs does not exist, or if it must need one."""

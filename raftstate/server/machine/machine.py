@@ -18,6 +18,7 @@ import msgspec
 from raftstate.errors import FailedPreconditionError, InvariantError
 from raftstate.server.machine import compaction
 from raftstate.server.machine.commands.budget import Budget
+from raftstate.server.machine.commands.checked import CheckedBatches
 from raftstate.server.machine.commands.items import Items
 from raftstate.server.machine.compaction import Sweeper
 from raftstate.server.machine.digest import BUCKETS, SumChanges, next_digest
@@ -62,6 +63,7 @@ _COMPACTED_FACT = Struct("<BQ")
 _COMPACTED = 4
 """Follows the facts of leases."""
 _NO_CONF_STATES: Mapping[int, ConfState] = MappingProxyType({})
+_NO_USERS = Directory()
 _envelope_decoder = msgspec.msgpack.Decoder(Envelope)
 _member_change_decoder = msgspec.msgpack.Decoder(MemberChange)
 _encoder = msgspec.msgpack.Encoder()
@@ -87,6 +89,7 @@ class Machine(Items):
         self, tables: ReadTables, before_move: Callable[[int], None] = lambda _machine_version: None
     ) -> None:
         self.before_move = before_move
+        self.checked = CheckedBatches()
         self._sweeper = Sweeper()
         self._swept_last = False
         self._sum_changes: SumChanges | None = None
@@ -329,7 +332,7 @@ class Machine(Items):
             last_member_id=self.last_member_id,
             last_erase_index=self.last_erase_index,
             revision_ms=self._times.newest.time_ms,
-            has_users=self.users.directory != Directory(),
+            has_users=self.users.directory != _NO_USERS,
             birth=self.birth,
         )
 

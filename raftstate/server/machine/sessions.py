@@ -38,11 +38,6 @@ _RESPONSE_MEMORY_BYTES, _PAIR_MEMORY_BYTES = 128, 192
 """Memory used by a transaction's response, and by each pair in it, beyond their bytes in a row."""
 
 
-def _memory_bytes(answer: Answer) -> int:
-    responses = 0 if answer.txn is None else len(answer.txn.responses)
-    return responses * _RESPONSE_MEMORY_BYTES + len(answer_pairs(answer)) * _PAIR_MEMORY_BYTES
-
-
 def without_pairs(answer: Answer) -> Answer:
     """Return an answer without the pairs of an erased key.
 
@@ -117,28 +112,33 @@ class Session:
 
         The caller sets the results.
         """
-        highest = max((*answers.serials, *(answer.serial for answer in answers.answers)))
-        row_bytes = _counted_bytes(row, answers)
+        highest, row_bytes, has_pairs = _measure(row, answers)
         heappush(self.rows, (highest, row_key, row_bytes))
         self.stored_bytes += row_bytes
-        if any(map(answer_pairs, answers.answers)):
+        if has_pairs:
             self.rows_with_pairs.add(row_key)
 
     def replace(self, row_key: bytes, row: bytes, answers: StoredAnswers) -> None:
         """Count an answer row that replaces one with the same serials."""
         at = next(at for at, (_, own, _) in enumerate(self.rows) if own == row_key)
         highest, _, before_bytes = self.rows[at]
-        row_bytes = _counted_bytes(row, answers)
+        _, row_bytes, has_pairs = _measure(row, answers)
         self.rows[at] = highest, row_key, row_bytes
         self.stored_bytes += row_bytes - before_bytes
-        if not any(map(answer_pairs, answers.answers)):
+        if not has_pairs:
             self.rows_with_pairs.discard(row_key)
 
 
-def _counted_bytes(row: bytes, answers: StoredAnswers) -> int:
-    # Only transactions are counted in memory. All nodes must count alike, so this can't change.
-    done = [answer for answer in answers.answers if answer.txn is not None]
-    return len(row) + sum(map(_memory_bytes, done))
+def _measure(row: bytes, answers: StoredAnswers) -> tuple[int, int, bool]:
+    """Return the highest serial of an answer row, its counted bytes, and whether it has pairs."""
+    highest, row_bytes, has_pairs = max(answers.serials, default=0), len(row), False
+    for answer in answers.answers:
+        highest, pairs = max(highest, answer.serial), len(answer_pairs(answer))
+        has_pairs = has_pairs or pairs > 0
+        # Only transactions are counted in memory. All nodes must count alike, so this can't change.
+        if answer.txn is not None:
+            row_bytes += len(answer.txn.responses) * _RESPONSE_MEMORY_BYTES + pairs * _PAIR_MEMORY_BYTES
+    return highest, row_bytes, has_pairs
 
 
 class Sessions:

@@ -104,6 +104,8 @@ class LocalService(DriverPart):
         self._committed_at_start = driver.committed_index
         """The last index that this node knew to be committed at its start. No read returns an older state."""
         self.freshness = Freshness(clock, driver.read, lambda: driver.applied_index, self._error)
+        self.checked = driver.machine.checked
+        """Spares the machine a second check of the batches that arrive here."""
         self.open_reads = 0
         """The number of open reads, each with a reader slot of the state."""
         self._reads = Workers("raftstate-read")

@@ -16,27 +16,30 @@ from raftstate.server.node.environment import Clock
 
 T = TypeVar("T")
 
-SHORT_RANGE_KEYS = 128
-"""A range of so many keys is read on the event loop, like a full batch of gets. Handing a few keys to the
-thread and back would take longer than reading them.
+SHORT_RANGE_KEYS = 256
+"""A range of so many keys is read on the event loop. On the thread, each row would wait for the interpreter
+while the loop is busy.
 """
+_RANGE_KEYS_MIN = 128
+"""What a shorter range counts as."""
 
 
 class ShortRanges:
-    """Limits the short ranges in one turn of the event loop. Further ones go to the thread."""
+    """Limits the keys of short ranges in one turn of the event loop. Further ranges go to the thread."""
 
-    def __init__(self, clock: Clock, per_turn: int = 8) -> None:
+    def __init__(self, clock: Clock, per_turn: int = 1_024) -> None:
         self._clock = clock
         self._per_turn = per_turn
         self._taken = 0
 
-    def take(self) -> bool:
-        """Return whether one more may be read in this turn."""
-        if self._taken == self._per_turn:
+    def take(self, limit: int) -> bool:
+        """Return whether one more range may be read in this turn. `limit`: its keys at most; 0: unknown."""
+        keys = max(_RANGE_KEYS_MIN, min(limit or SHORT_RANGE_KEYS, SHORT_RANGE_KEYS))
+        if self._taken + keys > self._per_turn:
             return False
         if not self._taken:
             self._clock.call_soon(self._begin_turn)
-        self._taken += 1
+        self._taken += keys
         return True
 
     def _begin_turn(self) -> None:
@@ -138,7 +141,8 @@ class LocalReader:
             revision=revision,
             sort=sort,
         )
-        if not revision and sort is None and not count_only and self._short_ranges.take():
+        is_plain = not revision and sort is None and not count_only
+        if is_plain and self._short_ranges.take(limit if skip_count else 0):
             if skip_count and 0 < limit <= SHORT_RANGE_KEYS:
                 return self._here(lambda: read(skip_count=True))
             count = self._here(lambda: self._reader.count_up_to(start, end, SHORT_RANGE_KEYS + 1))

@@ -114,7 +114,8 @@ def fill_kv(message: common_pb2.KeyValue, kv: KeyValue) -> None:
     message.create_revision = kv.create_revision
     message.mod_revision = kv.mod_revision
     message.version = kv.version
-    message.lease = kv.lease
+    if kv.lease:
+        message.lease = kv.lease
 
 
 def fill_kvs(messages: Pairs, kvs: Iterable[KeyValue]) -> None:
@@ -125,13 +126,11 @@ def fill_kvs(messages: Pairs, kvs: Iterable[KeyValue]) -> None:
 
 def answer_message(answer: Answer) -> pipeline_pb2.Answer:
     """Convert the answer to a command to the wire's form."""
-    message = pipeline_pb2.Answer(
-        serial=answer.serial,
-        revision=answer.revision,
-        error=None if answer.fault is None else refusal_of_fault(answer.fault).error,
-        deleted=answer.deleted,
-    )
-    fill_kvs(message.prev_kvs, answer.prev_kvs)
+    message = pipeline_pb2.Answer(serial=answer.serial, revision=answer.revision, deleted=answer.deleted)
+    if answer.fault is not None:
+        message.error.CopyFrom(refusal_of_fault(answer.fault).error)
+    if answer.prev_kvs:
+        fill_kvs(message.prev_kvs, answer.prev_kvs)
     if answer.txn is not None:
         fill_txn(message.txn, answer.txn)
     if answer.lease is not None:
@@ -153,8 +152,20 @@ def pair_count(done: TxnDone) -> int:
 def fill_txn(message: txn_pb2.TxnResult, done: TxnDone) -> None:
     """Write a transaction's result into an empty message."""
     message.succeeded = done.succeeded
+    # Most responses are alike, and parsing many at once takes a tenth of the time of building each.
+    plain: list[bytes] = []
     for each in done.responses:
-        _fill_operation(message.responses.add(), each)
+        if isinstance(each, PutDone) and each.prev_kv is None:
+            plain.append(_PUT_DONE)
+        elif isinstance(each, DeleteDone) and each.deleted < len(_DELETE_DONE) and not each.prev_kvs:
+            plain.append(_DELETE_DONE[each.deleted])
+        else:
+            if plain:
+                message.MergeFromString(b"".join(plain))
+                plain.clear()
+            _fill_operation(message.responses.add(), each)
+    if plain:
+        message.MergeFromString(b"".join(plain))
 
 
 def _fill_operation(message: txn_pb2.ResponseOp, done: OperationDone) -> None:
@@ -164,11 +175,21 @@ def _fill_operation(message: txn_pb2.ResponseOp, done: OperationDone) -> None:
             fill_kv(message.put.prev_kv, done.prev_kv)
     elif isinstance(done, DeleteDone):
         message.delete.deleted = done.deleted
-        if done.prev_kvs:
-            fill_kvs(message.delete.prev_kvs, done.prev_kvs)
+        fill_kvs(message.delete.prev_kvs, done.prev_kvs)
     else:
         message.range.more, message.range.count = done.more, done.count
         fill_kvs(message.range.kvs, done.kvs)
+
+
+def _serialized(done: OperationDone) -> bytes:
+    """Return the bytes that add one response to a transaction's result."""
+    message = txn_pb2.TxnResult()
+    _fill_operation(message.responses.add(), done)
+    return message.SerializeToString()
+
+
+_PUT_DONE = _serialized(PutDone())
+_DELETE_DONE = _serialized(DeleteDone(0)), _serialized(DeleteDone(1))
 
 
 def fill_lease(message: lease_pb2.LeaseStatus, lease: LeaseStatus) -> None:

@@ -175,6 +175,7 @@ class _Pipeline:
         """Check a batch, apply it, and return its answers, whatever happens."""
         size_bytes = len(raw)
         refused: list[pipeline_pb2.Answer] = []
+        kept: int | None = None
         try:
             check_cluster(batch.cluster_id, self._service.cluster_id)
             check = check_batch(batch, size_bytes=size_bytes)
@@ -193,11 +194,16 @@ class _Pipeline:
                 note_refused(asking.get(), faults, batch)
                 refused = _take_out(batch, faults)
                 raw = batch.SerializeToString()
+            else:
+                kept = self._service.checked.add(raw, batch, check)
             index, revision, result = await self._write(Batch(raw), batch)
         except Exception as error:  # noqa: BLE001 - every command gets an answer, and unexpected errors are logged
             told = refusal_of_error(error, write=True).error
             refused += _refuse_all(batch, told)
             return _Done(size_bytes, 0, self._service.revision, (), (), refused)
+        finally:
+            if kept is not None:
+                self._service.checked.discard(kept)
         answers = refused
         for answer in result.answers:
             pairs = len(answer.prev_kvs) + (0 if answer.txn is None else pair_count(answer.txn))

@@ -18,11 +18,18 @@ from raftstate.pb.v1.pipeline_pb2 import (
 )
 from raftstate.pb.v1.txn_pb2 import Compare, RangeOp, RequestOp, TxnCommand
 from raftstate.server.machine.digest import BUCKET_MASK, BUCKETS, SUM_MASK
-from raftstate.server.machine.history import rows_at
+from raftstate.server.machine.history import change_rows, rows_at
 from raftstate.server.machine.machine import Machine
 from raftstate.server.machine.reader import Reader
 from raftstate.server.machine.rows.hot_rows import META_KEY, meta_row, read_meta
-from raftstate.server.machine.rows.layout import KeyChange, checksum, read_index, read_live_change
+from raftstate.server.machine.rows.layout import (
+    KeyChange,
+    checksum,
+    read_change,
+    read_change_key,
+    read_index,
+    read_live_change,
+)
 from raftstate.server.machine.rows.tables import ReadTables, Table
 from raftstate.server.machine.types import (
     MACHINE_VERSION,
@@ -221,3 +228,9 @@ def scan_at(
     """
     for key, live, change in rows_at(tables, start, end, revision):
         yield live[0], change or read_live_change(tables, key, live)
+
+
+def changes_from(tables, revision: int, sub: int = 0):
+    """Yield (revision, sub, change) of all changes from (revision, sub) on."""
+    for row_key, row in change_rows(tables, revision, sub):
+        yield (*read_change_key(row_key), read_change(row_key, row))

@@ -12,14 +12,14 @@ from chaos.sim.world.memory_tables import MemoryTables
 from raftstate.errors import DataLossError
 from raftstate.server.machine import compaction
 from raftstate.server.machine.compaction import Sweeper, pending
-from raftstate.server.machine.history import changes_from, find_at, key_value, previous_pair
+from raftstate.server.machine.history import find_at, key_value, previous_pair
 from raftstate.server.machine.rows.hot_rows import SWEEP_KEY
 from raftstate.server.machine.rows.layout import change_key, milestone_key, read_change_key
 from raftstate.server.machine.rows.tables import ReadTables, Table
 from raftstate.server.machine.types import KeyValue
 from raftstate.server.storage.state.state import StateStore
 from tests.server.machine.chronicle import AWKWARD_KEYS, Chronicle
-from tests.server.machine.rig import scan_at
+from tests.server.machine.rig import changes_from, scan_at
 
 
 def change_revisions(tables: ReadTables) -> list[int]:

@@ -8,7 +8,6 @@ import pytest
 from chaos.sim.world.memory_tables import MemoryTables
 from raftstate.errors import DataLossError, OutOfRangeError
 from raftstate.server.machine.commands.checks import check
-from raftstate.server.machine.history import changes_from
 from raftstate.server.machine.machine import Machine
 from raftstate.server.machine.rows.hot_rows import read_sums
 from raftstate.server.machine.rows.layout import ChangeKind, change_key, change_row
@@ -20,6 +19,7 @@ from tests.server.machine.rig import (
     MEMBERS,
     Rig,
     batch,
+    changes_from,
     compact,
     delete,
     entry,

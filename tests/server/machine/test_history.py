@@ -11,7 +11,6 @@ from hypothesis import strategies as st
 from chaos.sim.world.memory_tables import MemoryTables
 from raftstate.errors import DataLossError
 from raftstate.server.machine.history import (
-    changes_from,
     check_revision,
     find_at,
     key_value,
@@ -34,7 +33,7 @@ from raftstate.server.machine.rows.layout import (
 from raftstate.server.machine.rows.tables import Table
 from raftstate.server.machine.types import Code, KeyValue
 from tests.server.machine.chronicle import AWKWARD_KEYS, Chronicle
-from tests.server.machine.rig import scan_at
+from tests.server.machine.rig import changes_from, scan_at
 
 
 def found_at(tables: MemoryTables, key: bytes, revision: int) -> KeyValue | None:

@@ -308,7 +308,7 @@ async def test_short_ranges_need_no_thread_and_give_the_same_pages(
     await rig.write(batch)
     submit = Mock(wraps=rig.node._reads.submit)
     monkeypatch.setattr(rig.node._reads, "submit", submit)
-    starts = (b"000", b"001", b"120", b"z" * 600)
+    starts = (b"000", b"001", b"250", b"z" * 600)
     for start, limit, bytes_max, skip_count in product(starts, (0, 3), (200, 1 << 20), (False, True)):
         asked: Any = {"limit": limit, "bytes_max": bytes_max, "skip_count": skip_count}
         submit.reset_mock()
@@ -327,7 +327,7 @@ async def test_many_short_ranges_do_not_hold_the_event_loop(rig: Rig) -> None:
         asyncio.get_running_loop().call_soon(lambda: turned.append(done))
         for done in range(20):  # noqa: B007 - the callback reads it
             await state.range(b"a", None, limit=0, keys_only=False, count_only=False, bytes_max=1 << 20)
-    assert turned == [8]
+    assert turned == [4]
 
 
 async def test_a_lease_is_returned_with_its_remaining_time_and_its_keys(rig: Rig) -> None:

@@ -80,6 +80,7 @@ class FakeNode:
         self.tables = MemoryTables()
         Machine.bootstrap(self.tables, CLUSTER_ID, MEMBERS)
         self._machine = Machine(self.tables)
+        self.checked = self._machine.checked
         self.machine_version, self.birth = self._machine.machine_version, 0
 
     @property

@@ -6,10 +6,11 @@ import asyncio
 from typing import TYPE_CHECKING, NoReturn
 
 from raftstate.errors import ClosedError, InvalidArgumentError, OutOfRangeError, ResourceExhaustedError
-from raftstate.server.machine.history import changes_from, key_value, previous_pair
+from raftstate.server.machine.history import key_value, previous_pair
 from raftstate.server.machine.rows.layout import ChangeKind, KeyChange
 from raftstate.server.machine.types import KeyValue
 from raftstate.server.node.service import WatchEnd, WatchEvent, WatchNews, WatchSpec
+from tests.server.machine.rig import changes_from
 
 if TYPE_CHECKING:
     from tests.server.rpc.fake_node import FakeNode

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Sequence
+from unittest.mock import AsyncMock, Mock
 
 import grpc
 import pytest
 
 from raftstate.errors import IndefiniteError, NoLeaderError
 from raftstate.pb.v1 import common_pb2, kv_pb2, pipeline_pb2, session_pb2, txn_pb2
+from raftstate.server.machine.commands import items
 from raftstate.server.machine.types import Batch, Item
 from raftstate.server.rpc import pipeline
+from tests.server.machine.rig import op_delete, op_put, op_range, txn
 from tests.server.rpc.answers import header
 from tests.server.rpc.conftest import Served
 from tests.server.rpc.errors import error_of
@@ -101,6 +104,40 @@ async def test_a_valid_batch_is_logged_with_its_original_bytes(served: Served) -
     assert pipeline_pb2.BatchReply.FromString(await stream.read()).serials == [1]
     assert served.node.items == [Batch(raw)]
     assert served.node.timeouts_s == [1.0]
+
+
+async def test_a_node_checks_a_batch_once_and_keeps_none_after_its_answer(
+    served: Served, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    again = Mock(wraps=items.check_batch)
+    monkeypatch.setattr(items, "check_batch", again)
+    stream = served.pipeline.Write()
+    assert await exchange(stream, batch([put(1)])) == {1: 2}
+    assert not again.called
+    assert (await exchange(stream, batch([put(2, key=b""), put(3)])))[3] == 3
+    assert again.call_count == 1  # its bytes have changed
+    served.node.on_write = AsyncMock(side_effect=NoLeaderError("no leader"))
+    assert errors_of(await exchange(stream, batch([put(4)])))
+    assert not served.node.checked._by_hash
+
+
+async def test_each_operation_of_a_transaction_gets_its_response_in_order(served: Served) -> None:
+    stream = served.pipeline.Write()
+    await exchange(stream, batch([put(serial, b"%d" % serial) for serial in range(1, 6)]))
+    asked = [
+        op_put(b"a"),
+        op_delete(b"1"),
+        op_put(b"2", prev_kv=True),
+        op_delete(b"missing"),
+        op_delete(b"3", b"5"),
+        op_put(b"b", prev_kv=True),
+        op_range(b"5"),
+        op_put(b"c"),
+    ]
+    responses = (await exchange(stream, batch([txn(6, then=asked)])))[6].txn.responses
+    assert [each.WhichOneof("op") for each in responses] == [each.WhichOneof("op") for each in asked]
+    assert [each.delete.deleted for each in responses] == [0, 1, 0, 0, 2, 0, 0, 0]
+    assert [each.put.prev_kv.key for each in responses] == [b"", b"", b"2", *[b""] * 5]
 
 
 async def test_a_result_with_more_than_a_revision_comes_as_an_answer(served: Served) -> None:

@@ -22,7 +22,6 @@ from raftstate.server.machine.types import (
     Fault,
     KeyValue,
     LongApply,
-    OperationDone,
     PutDone,
     exhausted,
 )
@@ -251,15 +250,15 @@ def answer_pairs(answer: Answer) -> list[KeyValue]:
     """Return all pairs in an answer."""
     if answer.txn is None:
         return answer.prev_kvs
-    return [pair for response in answer.txn.responses for pair in _pairs(response)]
+    pairs: list[KeyValue] = []
+    for response in answer.txn.responses:
+        if not isinstance(response, PutDone):
+            pairs += response.prev_kvs if isinstance(response, DeleteDone) else response.kvs
+        elif response.prev_kv is not None:
+            pairs.append(response.prev_kv)
+    return pairs
 
 
 def names(answer: Answer, keys: Collection[bytes] | None) -> bool:
     """Return whether an answer contains a pair of one of these keys; None: of any key."""
     return any(keys is None or pair.key in keys for pair in answer_pairs(answer))
-
-
-def _pairs(response: OperationDone) -> list[KeyValue]:
-    if isinstance(response, PutDone):
-        return [] if response.prev_kv is None else [response.prev_kv]
-    return response.prev_kvs if isinstance(response, DeleteDone) else response.kvs

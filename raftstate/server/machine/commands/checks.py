@@ -59,12 +59,14 @@ copying this many bytes a few times.
 
 class BatchCheck(msgspec.Struct, frozen=True):
     """The result of the checks. `fault` refuses the whole batch; `faults` refuses single commands, by
-    position. `simple` has the simple transactions, by position, ready to run.
+    position. `simple` has the simple transactions, by position, ready to run. `operations` counts the
+    compares and operations of all transactions.
     """
 
     fault: Fault | None
     faults: dict[int, Fault] = {}
     simple: dict[int, SimpleTxn] = {}
+    operations: int = 0
 
 
 def parse_batch(raw: bytes) -> CommandBatch | Fault:
@@ -147,7 +149,7 @@ def check_batch(
             simple[position] = checked
         elif (wrong := _check_operation(command)) is not None:
             faults.setdefault(position, wrong)
-    return BatchCheck(None, faults, simple)
+    return BatchCheck(None, faults, simple, operations)
 
 
 def check_ttl(ttl_ms: int) -> Fault | None:

@@ -18,6 +18,7 @@ from raftstate.server.machine.commands.batch import (
     stale_fault,
     window_refusal,
 )
+from raftstate.server.machine.commands.checked import CheckedBatches
 from raftstate.server.machine.commands.checks import check_batch, check_ttl, parse_batch
 from raftstate.server.machine.commands.step import Step
 from raftstate.server.machine.commands.version_gate import too_new
@@ -58,6 +59,8 @@ from raftstate.server.machine.types import (
 )
 from raftstate.server.machine.users import OWNER, WRITE, Rights, Users, changed, check_change
 
+_NAME_THEIR_CLUSTER = Register, Cancel, Close, ChangeUsers
+
 
 class Items:
     """The part of a `Machine` that applies single items."""
@@ -69,6 +72,7 @@ class Items:
     lease_clock_ms: int
     last_erase_index: int
     users: Users
+    checked: CheckedBatches
     _sessions: Sessions
     _leases: Leases
 
@@ -82,7 +86,7 @@ class Items:
             None if rights is None else Asking(rights, partial(self._may_write_keys, keyspace, rights))
         )
         asked = plain(item)
-        if isinstance(asked, Register | Cancel | Close | ChangeUsers):
+        if isinstance(asked, _NAME_THEIR_CLUSTER):
             fault = self._check_cluster(asked.cluster_id)
             if fault is not None:
                 return Refused(fault)
@@ -136,10 +140,15 @@ class Items:
     # -- items: each returns its result, or the fault that refuses it as a whole
 
     def _apply_batch(self, keyspace: Keyspace, index: int, position: int, item: Batch) -> BatchResult | Fault:
-        batch = parse_batch(item.raw)
-        if isinstance(batch, Fault):
-            return batch
-        checked = check_batch(batch, keyspace.budget.spend_operations, size_bytes=len(item.raw))
+        if (known := self.checked.take(item.raw)) is not None:
+            batch, checked = known
+            keyspace.budget.spend_operations(checked.operations)
+        else:
+            parsed = parse_batch(item.raw)
+            if isinstance(parsed, Fault):
+                return parsed
+            batch = parsed
+            checked = check_batch(batch, keyspace.budget.spend_operations, size_bytes=len(item.raw))
         fault = self._check_cluster(batch.cluster_id) or checked.fault
         if fault is not None:
             return fault

@@ -1,4 +1,5 @@
-"""The short way for simple transactions, which compare, put and delete single keys. Models send few others.
+"""The short way for simple transactions, which compare, put and delete single keys. They may also compare
+ranges, as long as these are empty. Models send few others.
 
 One pass checks such a transaction and turns it into tuples. Whatever could refuse it is looked at before its
 first write, so it needs no undo. This module refuses nothing itself: it leaves all doubtful cases to `checks`
@@ -23,8 +24,10 @@ HOLDS: tuple[Callable[[Any, Any], bool], ...] = (eq, ne, gt, lt)
 COMPARED = {"mod_revision": 0, "create_revision": 2, "version": 3, "lease": 4, "value": None}
 """The position of each target in an index row. The value is not there."""
 
-_Compare = tuple[bytes, int | None, Callable[[Any, Any], bool], int | bytes]
-"""The key, the position of the target in its index row (None: the value), the relation, and the operand."""
+_Compare = tuple[bytes, bytes, int | None, Callable[[Any, Any], bool], int | bytes]
+"""The key, the end of its range, the position of the target in an index row (None: the value), the relation,
+and the operand.
+"""
 _Write = tuple[bytes, bytes | None, int, bytes]
 """The key, its value (None: delete it), its lease, and the key that it needs."""
 
@@ -58,14 +61,12 @@ def as_simple(txn: TxnCommand) -> SimpleTxn | None:
         return None
     compares: list[_Compare] = []
     for each in asked:
-        key, target, result = each.key, each.WhichOneof("target"), each.result
-        if (
-            target is None
-            or each.range_end
-            or not (0 < len(key) <= KEY_BYTES_MAX and 0 <= result < len(HOLDS))
+        key, range_end, target, result = each.key, each.range_end, each.WhichOneof("target"), each.result
+        if target is None or not (
+            0 < len(key) <= KEY_BYTES_MAX >= len(range_end) and 0 <= result < len(HOLDS)
         ):
             return None
-        compares.append((key, COMPARED[target], HOLDS[result], getattr(each, target)))
+        compares.append((key, range_end, COMPARED[target], HOLDS[result], getattr(each, target)))
     success = _as_branch(on_success) if on_success else _EMPTY
     failure = _as_branch(on_failure) if on_failure else _EMPTY
     return None if success is None or failure is None else SimpleTxn(compares, success, failure)
@@ -118,7 +119,7 @@ def run_simple(keyspace: Keyspace, txn: SimpleTxn) -> TxnDone | None:
             return None
     succeeded = _all_hold(keyspace, txn.compares)
     branch = txn.success if succeeded else txn.failure
-    if branch.reads:
+    if succeeded is None or branch.reads:
         return None
     writes = branch.writes
     for _, _, lease, _ in writes:
@@ -142,9 +143,12 @@ def run_simple(keyspace: Keyspace, txn: SimpleTxn) -> TxnDone | None:
     return TxnDone(succeeded, responses)
 
 
-def _all_hold(keyspace: Keyspace, compares: list[_Compare]) -> bool:
-    for key, position, holds, operand in compares:
-        live = keyspace.find(key)
+def _all_hold(keyspace: Keyspace, compares: list[_Compare]) -> bool | None:
+    """Return whether all compares hold. None: one is about a range with keys, and those count for limits."""
+    for key, range_end, position, holds, operand in compares:
+        if range_end and keyspace.has_keys(key, range_end):
+            return None
+        live = None if range_end else keyspace.find(key)
         if position is not None:
             got: int | bytes = (live or NEVER)[position]
         elif live is None:

@@ -36,7 +36,7 @@ CHANGE_HEADER = Struct("<BHQQQQI")
 DELETION_HEADER = Struct("<BHQQQ12s")
 """`CHANGE_HEADER`, with the previous change as `read_index_links` returns it."""
 _CHANGE_ROW_HEADER = Struct("<QBHQQQQI")
-_CHANGE_KEY_AT = _CHANGE_ROW_HEADER.size
+CHANGE_KEY_AT = _CHANGE_ROW_HEADER.size
 INDEX_BODY = Struct("<QIQQQQ")
 _INDEX_ROW = Struct("<QQIQQQQ")
 _INDEX_LINKS = Struct("<Q12s16xQQ")
@@ -56,7 +56,8 @@ MILESTONE_REVISION_BYTES = 8
 """The last bytes of a milestone's key are the revision. Everything before belongs to the key."""
 _MILESTONES_END = b"\xff" * MILESTONE_REVISION_BYTES
 
-_INDEX = Table.INDEX  # looking up a member of an enum costs as much as unpacking a row
+# Looking up a member of an enum costs as much as unpacking a row.
+_INDEX, _CHANGES = Table.INDEX, Table.CHANGES
 
 IndexRow = tuple[int, int, int, int, int, int]
 """revision, sub, create revision, version, lease, checksum of the change. A plain tuple is faster."""
@@ -192,17 +193,17 @@ def read_head(row_key: bytes, row: bytes) -> tuple[ChangeHead, bytes]:
 
     For walking over many changes: it takes a fifth of the time of `read_change`. Raises `DataLossError`.
     """
-    if len(row) >= _CHANGE_KEY_AT:
+    if len(row) >= CHANGE_KEY_AT:
         head = _CHANGE_ROW_HEADER.unpack_from(row)
         if head[0] == checksum(memoryview(row)[CHECKSUM_BYTES:], checksum(row_key)):
-            return head, row[_CHANGE_KEY_AT : _CHANGE_KEY_AT + head[2]]
+            return head, row[CHANGE_KEY_AT : CHANGE_KEY_AT + head[2]]
     raise _damage(Table.CHANGES, row_key, row)
 
 
 def verified_head(row: bytes) -> tuple[ChangeHead, bytes]:
     """Do the same as `read_head` for a row that was verified before."""
     head = _CHANGE_ROW_HEADER.unpack_from(row)
-    return head, row[_CHANGE_KEY_AT : _CHANGE_KEY_AT + head[2]]
+    return head, row[CHANGE_KEY_AT : CHANGE_KEY_AT + head[2]]
 
 
 def read_live_change(tables: ReadTables, key: bytes, live: IndexRow) -> KeyChange:
@@ -210,8 +211,8 @@ def read_live_change(tables: ReadTables, key: bytes, live: IndexRow) -> KeyChang
 
     Raises `DataLossError` if it is missing, damaged, or not the change that the index row belongs to.
     """
-    (own, kind, _, *numbers), value = read_live_value(tables, key, live)
-    create, version, lease, previous_revision, previous_sub = numbers
+    head, value = read_live_value(tables, key, live)
+    own, kind, _, create, version, lease, previous_revision, previous_sub = head
     return KeyChange(_KINDS[kind], key, value, create, version, lease, previous_revision, previous_sub, own)
 
 
@@ -219,7 +220,7 @@ def read_live_value(tables: ReadTables, key: bytes, live: IndexRow) -> tuple[Cha
     """Do the same as `read_live_change`, but return the head and the value. That is faster."""
     revision, sub, _, _, _, expected = live
     row_key = change_key(revision, sub)
-    row = tables.get(Table.CHANGES, row_key)
+    row = tables.get(_CHANGES, row_key)
     if row is None:
         raise DataLossError(
             f"the index says that {name_key(key)} is at revision {revision}.{sub}, but there is no such "
@@ -231,7 +232,7 @@ def read_live_value(tables: ReadTables, key: bytes, live: IndexRow) -> tuple[Cha
             f"the index says that {name_key(key)} is at revision {revision}.{sub} with checksum "
             f"{expected:016x}, but that change is of {name_key(found_key)} and has checksum {head[0]:016x}"
         )
-    return head, row[_CHANGE_KEY_AT + len(key) :]
+    return head, row[CHANGE_KEY_AT + len(key) :]
 
 
 def index_row(key: bytes, live: IndexRow) -> bytes:
@@ -276,10 +277,10 @@ def milestone_key(key: bytes, revision: int) -> bytes:
         return _LAST_KEY_GROUP.pack(key, len(key), revision)
     if not key:
         return revision.to_bytes(MILESTONE_REVISION_BYTES, "big")
-    last_at = (len(key) - 1) // _KEY_GROUP_BYTES * _KEY_GROUP_BYTES
-    groups = [key[at : at + _KEY_GROUP_BYTES] for at in range(0, last_at, _KEY_GROUP_BYTES)]
-    groups.append(_LAST_KEY_GROUP.pack(key[last_at:], len(key) - last_at, revision))
-    return _MORE_KEY_GROUPS.join(groups)
+    full = b""
+    while len(key) > _KEY_GROUP_BYTES:
+        full, key = full + key[:_KEY_GROUP_BYTES] + _MORE_KEY_GROUPS, key[_KEY_GROUP_BYTES:]
+    return full + _LAST_KEY_GROUP.pack(key, len(key), revision)
 
 
 def milestone_row(row_key: bytes, sub: int, kind: ChangeKind, version: int) -> bytes:

@@ -11,9 +11,16 @@ from dataclasses import dataclass, field
 from typing import Generic, NamedTuple, Protocol, TypeVar
 
 from raftstate.errors import DataLossError
-from raftstate.server.machine.history import changes_from, key_value, previous_pair
+from raftstate.server.machine.history import change_rows, key_value, previous_pair
 from raftstate.server.machine.rows.hot_rows import Meta
-from raftstate.server.machine.rows.layout import ChangeKind, KeyChange
+from raftstate.server.machine.rows.layout import (
+    CHANGE_KEY_AT,
+    ChangeKind,
+    KeyChange,
+    read_change,
+    read_change_key,
+    read_head,
+)
 from raftstate.server.machine.rows.tables import ReadTables
 from raftstate.server.machine.types import KeyValue
 from raftstate.server.node.service import WatchEvent, WatchSpec
@@ -126,17 +133,20 @@ def read_slice(
         return result
     changes = size_bytes = matches = 0
     try:
-        for revision, sub, change in changes_from(tables, *start):
-            if (revision, sub) >= end:
+        for row_key, row in change_rows(tables, *start):
+            _, key = read_head(row_key, row)
+            position = revision, sub = read_change_key(row_key)
+            if position >= end:
                 break
             result.position = (revision, sub + 1)
-            found = _found(tables, meta, (revision, sub), change, find(change.key))
+            matching = find(key)
+            found = _found(tables, meta, position, read_change(row_key, row), matching) if matching else None
             if found is not None:
                 result.found.append(found)
                 matches += len(found.wanted_by)
                 size_bytes += 0 if found.full is None else _previous_bytes(found.full)
             changes += 1
-            size_bytes += len(change.key) + len(change.value)
+            size_bytes += len(row) - CHANGE_KEY_AT
             if changes >= limits.changes or size_bytes >= limits.size_bytes or matches >= limits.matches:
                 return result
         else:
@@ -161,7 +171,7 @@ def read_slice(
 def _found(
     tables: ReadTables, meta: Meta, position: Position, change: KeyChange, matching: list[W]
 ) -> MatchedChange[W] | None:
-    if not matching or change.kind is _ERASED:
+    if change.kind is _ERASED:
         return None
     if change.kind == _DELETE:
         wanted_by = [each for each in matching if not each.kind.no_delete]

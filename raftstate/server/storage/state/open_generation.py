@@ -120,25 +120,27 @@ class WriteTransaction(BufferedWrites[WritableRows]):
         target, transaction = self._target, self._transaction
         try:
             if kind is None:
-                version = self._next_version()
+                version, written_bytes = self._next_version()
                 target._version.link(transaction.id(), version)
-                target._commit(transaction, self._stored.dirtied_bytes)
+                target._commit(transaction, written_bytes)
                 target._version = version
         finally:
             self._buffers = {}
             target._abort(transaction)
 
-    def _next_version(self) -> BufferVersion:
-        """Return what stays in memory after the commit. Flush first if that would be too much."""
-        buffers, flush_bytes = self.freeze(), 0
+    def _next_version(self) -> tuple[BufferVersion, int]:
+        """Return what stays in memory after the commit, and about how many bytes the commit writes. Flush
+        first if too much would stay.
+        """
+        buffers, flush_bytes, written_bytes = self.freeze(), 0, self._stored.dirtied_bytes()
         for table, buffer in buffers.items():
             rows = len(buffer.rows) + len(buffer.removed)  # a deletion may merge two pages
             pages, page_bytes = self._stored.pages_for(table, rows, buffer.size_bytes)
             flush_bytes += pages * page_bytes
-        if buffers and (flush_bytes > FLUSH_BYTES_MAX or not self._target._has_room(self._stored)):
+        if buffers and (flush_bytes > FLUSH_BYTES_MAX or not self._target._has_room(written_bytes)):
             self.flush()
-            return BufferVersion({}, 0)
-        return BufferVersion(buffers, flush_bytes)
+            return BufferVersion({}, 0), self._stored.dirtied_bytes()
+        return BufferVersion(buffers, flush_bytes), written_bytes
 
 
 class OpenGeneration:
@@ -403,23 +405,21 @@ class OpenGeneration:
         map_left_bytes = info["map_size"] - (info["last_pgno"] + 1) * self.page_bytes
         self._room_bytes = min(map_left_bytes, file_system(self.path).free_bytes)
 
-    def _has_room(self, rows: WritableRows) -> bool:
-        """Return whether rows may stay in memory after these are committed."""
-        return self._written_bytes + rows.dirtied_bytes() + BUFFER_ROOM_BYTES <= self._room_bytes
+    def _has_room(self, written_bytes: int) -> bool:
+        """Return whether rows may stay in memory after a commit of so many bytes."""
+        return self._written_bytes + written_bytes + BUFFER_ROOM_BYTES <= self._room_bytes
 
-    def _commit(self, transaction: lmdb.Transaction[bytes], dirtied_bytes: Callable[[], int]) -> None:
-        written = 0
+    def _commit(self, transaction: lmdb.Transaction[bytes], written_bytes: int) -> None:
         try:
             self._require_protection()
-            written = dirtied_bytes()
             began_ns = time.perf_counter_ns()
             transaction.commit()
             self.commit_seconds.observe_ns(time.perf_counter_ns() - began_ns)
         except lmdb.Error as error:
-            raise self._write_failure("committing", error, written) from error
+            raise self._write_failure("committing", error, written_bytes) from error
         finally:
             self._abort(transaction)
-        self._written_bytes += written
+        self._written_bytes += written_bytes
 
     def _abort(self, transaction: lmdb.Transaction[bytes]) -> None:
         transaction.abort()

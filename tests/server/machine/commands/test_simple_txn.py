@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from random import Random
 
+import msgspec
 import pytest
 
 from raftstate.pb.v1.pipeline_pb2 import Command
@@ -12,11 +13,11 @@ from raftstate.pb.v1.txn_pb2 import Compare, RequestOp
 from raftstate.protocol.wrapped_keys import PREFIX, REQUIRED
 from raftstate.server.machine import leases
 from raftstate.server.machine.commands import batch as batch_module
-from raftstate.server.machine.commands import checks
+from raftstate.server.machine.commands import checked, checks
 from raftstate.server.machine.commands.simple_txn import SimpleTxn, as_simple, run_simple
 from raftstate.server.machine.keyspace import Keyspace
 from raftstate.server.machine.limits import KEY_BYTES_MAX, TXN_OPERATIONS_MAX, VALUE_BYTES_MAX
-from raftstate.server.machine.types import Register, SessionId, TxnDone
+from raftstate.server.machine.types import Batch, Envelope, Register, SessionId, TxnDone
 from raftstate.server.raft.types import Entry
 from tests.server.machine.rig import (
     Rig,
@@ -45,7 +46,7 @@ def _key(random: Random) -> bytes:
 def _compare(random: Random) -> Compare:
     target = random.choice(("version", "create_revision", "mod_revision", "lease", "value"))
     operand = b"%d" % random.randrange(3) if target == "value" else random.choice((0, 0, 1, 2, 50))
-    range_end = b"l" if random.random() < 0.03 else b""
+    range_end = random.choice((b"l", b"k5", b"\0", b"x" * 482)) if random.random() < 0.12 else b""
     made = compare(_key(random), random.choice(("==", "!=", ">", "<")), range_end, **{target: operand})
     if random.random() < 0.01:
         made.result = random.choice((-1, 4))  # type: ignore[assignment]
@@ -112,6 +113,31 @@ def test_both_ways_give_the_same_rows_answers_and_digests(seed: int, monkeypatch
     for got, expected in zip(short, run(), strict=True):
         assert got == expected
     assert min(ways[True], ways[False]) > 100
+
+
+@pytest.mark.case(108)
+def test_a_compare_of_a_range_sees_the_writes_before_it_in_the_batch() -> None:
+    def if_empty(serial: int) -> Command:
+        return txn(serial, [compare(b"a", "==", b"c", version=0)], [op_put(b"x")])
+
+    answers = Rig().write(if_empty(1), put(2, b"b"), if_empty(3), delete(4, b"b"), if_empty(5))
+    assert [answers[serial].txn.succeeded for serial in (1, 3, 5)] == [True, False, True]
+
+
+@pytest.mark.case(109)
+def test_a_node_that_has_checked_the_batches_before_ends_like_any_other(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(checked, "xxh3_64_intdigest", len)  # so that hashes collide
+    receiver, other = Rig(), Rig()
+    for each in random_log(3, 300):
+        [item] = msgspec.msgpack.decode(each.data, type=Envelope).items
+        if isinstance(item, Batch):
+            raw = item.raw if each.index % 3 else item.raw.replace(b"k1", b"k2")
+            parsed = checks.parse_batch(raw)
+            receiver.machine.checked.add(raw, parsed, checks.check_batch(parsed))
+        assert receiver.apply(each) == other.apply(each)
+    assert receiver.tables.dump() == other.tables.dump()
 
 
 def test_the_limits_of_a_simple_transaction_are_those_of_any_other() -> None:

@@ -223,7 +223,7 @@ class FailingTransaction:
 )
 def test_failed_commit_stops_the_state_with_a_clear_message(store: StateStore, error: lmdb.Error) -> None:
     with pytest.raises(StorageError, match=f"committing.*{error}; "):
-        store._opened._commit(FailingTransaction(error), lambda: 4096)  # type: ignore[arg-type]
+        store._opened._commit(FailingTransaction(error), 4096)  # type: ignore[arg-type]
     with pytest.raises(StorageError, match=f"takes no writes until the node is started again.*{error}"):
         store.write()
     assert rows_in(store) == empty_model(), "reads must go on"
@@ -242,7 +242,7 @@ def test_full_disk_fails_the_commit_and_not_the_state(
 ) -> None:
     monkeypatch.setattr(open_generation, "file_system", lambda _path: FileSystem(1 << 40, free_bytes))
     with pytest.raises(StorageError, match="the disk is full: free or add space"):
-        store._opened._commit(FailingTransaction(error), lambda: 4096)  # type: ignore[arg-type]
+        store._opened._commit(FailingTransaction(error), 4096)  # type: ignore[arg-type]
     assert (store.failure, store.dirtied_bytes) == (None, 0)
     with store.write() as tables:
         tables.put(Table.HOT, b"a", b"1")

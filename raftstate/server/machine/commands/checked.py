@@ -1,0 +1,35 @@
+"""Keeps the batches that a node has checked on arrival, so that it need not check them again to apply them.
+
+The checks depend only on a batch's bytes. So the machine gets the same result as any other node, which
+checks the bytes in the log itself.
+"""
+
+from __future__ import annotations
+
+from xxhash import xxh3_64_intdigest
+
+from raftstate.pb.v1.pipeline_pb2 import CommandBatch
+from raftstate.server.machine.commands.checks import BatchCheck
+
+
+class CheckedBatches:
+    """The faultless batches whose clients wait at this node. The machine may take one on another thread."""
+
+    def __init__(self) -> None:
+        # Python's own hash of a large batch would take longer than its check.
+        self._by_hash: dict[int, tuple[bytes, CommandBatch, BatchCheck]] = {}
+
+    def add(self, raw: bytes, batch: CommandBatch, check: BatchCheck) -> int:
+        """Keep a batch, which nobody may change from now on. Return the key for `discard`."""
+        key = xxh3_64_intdigest(raw)
+        self._by_hash[key] = raw, batch, check
+        return key
+
+    def discard(self, key: int) -> None:
+        """Drop a batch, because its client has got its answer."""
+        self._by_hash.pop(key, None)
+
+    def take(self, raw: bytes) -> tuple[CommandBatch, BatchCheck] | None:
+        """Remove and return the batch with exactly these bytes, and its check; None: there is none."""
+        found = self._by_hash.pop(xxh3_64_intdigest(raw), None) if self._by_hash else None
+        return found[1:] if found is not None and found[0] == raw else None
