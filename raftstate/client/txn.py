@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
+from operator import attrgetter
 from typing import Any, Self
 
 from raftstate._util.sync_wrapper import Run
 from raftstate.errors import IndefiniteError, InvalidArgumentError
-from raftstate.pb.v1 import pipeline_pb2, txn_pb2
+from raftstate.pb.v1 import pipeline_pb2
 from raftstate.protocol import limits
 from raftstate.protocol.compare import Compare
 from raftstate.protocol.operations import Delete, Get, Put, Range
-from raftstate.protocol.types import Response, TxnResult
+from raftstate.protocol.types import TxnResult
 
 TxnOperation = Put | Get | Range | Delete
 """The operations that a transaction can contain."""
@@ -24,6 +25,7 @@ _ITEM_BYTES = 64
 """An upper bound for the wire's overhead of a transaction, and of each compare and operation in it. It is so
 generous that a full batch stays below the 16,384 of them that a node accepts.
 """
+_size_bytes = attrgetter("size_bytes")
 
 
 class TxnCommand:
@@ -47,7 +49,7 @@ class TxnCommand:
                 f" {len(compares):,} + {len(success):,} + {len(failure):,}; split it",
                 field="operations",
             )
-        self.size_bytes = _TXN_BYTES + sum(item.size_bytes + _ITEM_BYTES for item in items)
+        self.size_bytes = _TXN_BYTES + len(items) * _ITEM_BYTES + sum(map(_size_bytes, items))
         if self.size_bytes > limits.COMMAND_BYTES_MAX:
             raise InvalidArgumentError(
                 f"a transaction has at most {limits.COMMAND_BYTES_MAX:,} bytes, got {self.size_bytes:,};"
@@ -59,10 +61,11 @@ class TxnCommand:
         """See `Operation.fill`."""
         txn = command.txn
         txn.SetInParent()  # a list of one, even if it is empty
+        add_compare, add_operation = txn.compares.add, txn.success.add
         for compare in self.compares:
-            compare.fill(txn.compares.add())
+            compare.fill(add_compare())
         for operation in self.success:
-            operation.fill(txn.success.add())
+            operation.fill(add_operation())
         for operation in self.failure:
             operation.fill(txn.failure.add())
 
@@ -73,14 +76,14 @@ class TxnCommand:
     def result(self, answer: pipeline_pb2.Answer) -> TxnResult:
         """See `Operation.result`."""
         txn, revision = answer.txn, answer.revision
-        branch = self.success if txn.succeeded else self.failure
-        if len(branch) != len(txn.responses):
+        succeeded, answered = txn.succeeded, txn.responses[:]
+        branch = self.success if succeeded else self.failure
+        if len(branch) != len(answered):
             raise IndefiniteError(
-                f"the node answered {len(branch)} operations of a transaction with {len(txn.responses)}"
-                " responses"
+                f"the node answered {len(branch)} operations of a transaction with {len(answered)} responses"
             )
-        responses = tuple(map(_response, branch, txn.responses, (revision,) * len(branch)))
-        return TxnResult(revision, txn.succeeded, responses)
+        responses = [each.response(its, revision) for each, its in zip(branch, answered, strict=True)]
+        return TxnResult(revision, succeeded, tuple(responses))
 
 
 class _Builder:
@@ -185,7 +188,3 @@ def _checked(operations: tuple[TxnOperation, ...]) -> tuple[TxnOperation, ...]:
                 field="operations",
             )
     return operations
-
-
-def _response(operation: TxnOperation, response: txn_pb2.ResponseOp, revision: int) -> Response:
-    return operation.response(response, revision)

@@ -56,9 +56,11 @@ class Compare:
 
     def fill(self, compare: txn_pb2.Compare) -> None:
         """Write it into a wire message."""
-        compare.result = self.result
         compare.key = self.key
-        compare.range_end = self.range_end
+        if self.result:
+            compare.result = self.result
+        if self.range_end:
+            compare.range_end = self.range_end
         setattr(compare, self.target, self.operand)
 
     def holds_for(self, pair: KeyValue | None) -> bool:
@@ -93,6 +95,8 @@ def where(key: Key | None = None, *, range_end: Key | None = None, prefix: Key |
     Raises:
         InvalidArgumentError: a key is out of its limits, or the arguments contradict each other.
     """
+    if key is not None and range_end is None and prefix is None:
+        return Subject(limits.encode_key(key), b"")
     return Subject(*requests.interval_to_compare(key, range_end, prefix))
 
 
@@ -134,11 +138,11 @@ class Subject:
 
     def exists(self) -> Compare:
         """Return a compare that holds if the key exists. For many keys: if at least one does."""
-        return self.version > 0
+        return Compare(self._key, self._range_end, "version", _GREATER, 0)
 
     def missing(self) -> Compare:
         """Return a compare that holds if the key does not exist. For many keys: if none does."""
-        return self.version == 0
+        return Compare(self._key, self._range_end, "version", _EQUAL, 0)
 
 
 class Number:

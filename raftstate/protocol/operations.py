@@ -123,8 +123,9 @@ class Put:
 
     def response(self, response: txn_pb2.ResponseOp, revision: int) -> PutResult:
         """Return its result in a transaction."""
-        put = response.put
-        return PutResult(revision, key_value(put.prev_kv) if put.HasField("prev_kv") else None)
+        if self.prev_kv and (put := response.put).HasField("prev_kv"):
+            return PutResult(revision, key_value(put.prev_kv))
+        return PutResult(revision)
 
 
 @dataclass(init=False, slots=True)
@@ -154,16 +155,21 @@ class Delete(_Command):
         prefix: bool = False,
         prev_kv: bool = False,
     ) -> None:
-        self.key, self.range_end = requests.interval_to_delete(key, range_end, prefix)
-        self.prev_kv = limits.check_flag(prev_kv, "prev_kv")
+        if range_end is None and prefix is False:
+            self.key, self.range_end = limits.encode_key(key), b""
+        else:
+            self.key, self.range_end = requests.interval_to_delete(key, range_end, prefix)
+        self.prev_kv = prev_kv if prev_kv is False else limits.check_flag(prev_kv, "prev_kv")
         self.size_bytes = len(self.key) + len(self.range_end) + _COMMAND_BYTES
 
     def fill(self, command: pipeline_pb2.Command | txn_pb2.RequestOp) -> None:
         """See `Operation.fill`."""
         delete = command.delete
         delete.key = self.key
-        delete.range_end = self.range_end
-        delete.prev_kv = self.prev_kv
+        if self.range_end:
+            delete.range_end = self.range_end
+        if self.prev_kv:
+            delete.prev_kv = True
 
     def result(self, answer: pipeline_pb2.Answer) -> DeleteResult:
         """See `Operation.result`."""
@@ -172,7 +178,8 @@ class Delete(_Command):
     def response(self, response: txn_pb2.ResponseOp, revision: int) -> DeleteResult:
         """Return its result in a transaction."""
         delete = response.delete
-        return DeleteResult(revision, delete.deleted, tuple(map(key_value, delete.prev_kvs)))
+        previous = tuple(map(key_value, delete.prev_kvs)) if self.prev_kv else ()
+        return DeleteResult(revision, delete.deleted, previous)
 
 
 @dataclass(init=False, slots=True)

@@ -43,7 +43,7 @@ def _staleness_ms(header: common_pb2.ResponseHeader) -> float | None:
 
 def range_result(reply: kv_pb2.RangeResponse, *, by_key: bool = True) -> RangeResult:
     """Return the pairs of a range. `by_key`: they are in ascending key order."""
-    kvs = tuple(map(key_value, reply.kvs))
+    kvs = tuple(map(key_value, reply.kvs[:]))  # a loop over the field itself takes longer
     age_ms = _staleness_ms(reply.header)
     return RangeResult(kvs, reply.more, reply.count, reply.header.revision, by_key, staleness_ms=age_ms)
 

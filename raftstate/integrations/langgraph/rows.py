@@ -302,6 +302,7 @@ def written_after(row: Row) -> str:
     return _ascending(unpack(row.key)[-2])
 
 
+@lru_cache(maxsize=256)
 def _short(name: str) -> Element:
     """Return an id as it is stored in rows. Nearly all ids are UUIDs, which take 16 bytes."""
     if _UUID.fullmatch(name):

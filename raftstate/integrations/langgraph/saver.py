@@ -338,7 +338,8 @@ class AsyncRaftSaver(BaseCheckpointSaver):
 
     def _pack(self, value: Any) -> Tree:
         # Encrypted values have different bytes each time, so cutting them into chunks saves nothing.
-        is_encrypted = isinstance(self.serde, EncryptedSerializer)
+        # `isinstance` would take longer than packing, because the class is a protocol.
+        is_encrypted = EncryptedSerializer in type(self.serde).__mro__
         return pack_leaf(value, self.serde) if is_encrypted else pack_tree(value, self.serde)
 
     def _tuple(self, entry: CheckpointEntry, *, begins: bool = False) -> Any:

@@ -46,6 +46,7 @@ from raftstate.models.base import telemetry
 from raftstate.models.base.chain import Link, Loaded, checksum, pack
 from raftstate.models.base.change import Change, unmoved
 from raftstate.models.base.delta import in_thread
+from raftstate.models.base.middleware import send
 from raftstate.models.base.ownership import OwnedThings, Prefix, hash_key
 from raftstate.models.base.store import Store
 from raftstate.models.maintenance.langgraph_expiry import HEAD, KIND, ThreadExpiry, digest, run_keys
@@ -257,6 +258,8 @@ class Threads(Reader):
         also stores the writes that wait for it.
         """
         expected = Expected(place, draft)
+        # Every node checks the reads for a refusal, although only subgraphs are refused often.
+        asks_why = bool(draft.within)
         while True:
             last = None if draft.parent is None else await self._load(place, draft.parent)
             try:
@@ -269,24 +272,31 @@ class Threads(Reader):
                 raise
             stands = expected.compares()
             there, beside = await self._put_chunks(store, place, change, stands)
-            txn = self._listings.storing(store, place, draft.id).txn()
-            txn = txn.when(*stands, *change.compares, *there).then(*change.puts, *beside)
-            txn = txn.then(
+            operations = (
+                *change.puts,
+                *beside,
                 raftstate.Put(place.head_key(), draft.id.encode()),
                 raftstate.Delete(place.ended_key(draft.id)),
                 *expected.turn.change(draft.has_deltas),
                 *self.stamp(place.thread),
             )
+            whole = Change((*stands, *change.compares, *there), operations)
             shared = None if waiter is None else _shared(waiter.written, draft, change, beside, secret)
-            if shared is not None:
-                txn = txn.when(*shared.compares).then(*shared.operations)
-            done = await txn.otherwise(*expected.reads()).commit()
+            done = await send(
+                self._listings.storing(store, place, draft.id),
+                whole if shared is None else whole + shared,
+                None,
+                expected.reads() if asks_why else (),
+            )
             if waiter is not None:
                 waiter.release(is_stored=done.succeeded and shared is not None)
                 waiter = None
             if done.succeeded:
                 self._remember(place, change.made, done.revision, change.chunks)
                 return True
+            if not asks_why:
+                asks_why = True
+                continue
             if await self._is_there(expected, last, done.responses):
                 return False
             await check_free(self.store, change.behind)

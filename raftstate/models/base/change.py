@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
 from typing import Any
+
+import msgspec
 
 from raftstate._util.logs import get_logger
 from raftstate.errors import ConflictError
@@ -20,8 +21,7 @@ disappeared since it was read.
 """
 
 
-@dataclass(frozen=True, slots=True)
-class Change:
+class Change(msgspec.Struct, frozen=True):
     """The compares of a transaction and its operations. `+` combines two changes.
 
     A change is based on current data. If the transaction is refused, ask the model for a new one, as `commit`

@@ -19,8 +19,10 @@ async def send(
     store: Store, change: Change, timeout: float | None, otherwise: Sequence[Any] = ()
 ) -> Committed:
     """Commit a change once, and return the result."""
+    if isinstance(store, MiddlewareStore):  # its transaction would only put the change together again
+        return await store._middleware(change, otherwise, timeout)
     txn = store.txn().when(*change.compares).then(*change.operations)
-    return await txn.otherwise(*otherwise).commit(timeout=timeout)
+    return await (txn.otherwise(*otherwise) if otherwise else txn).commit(timeout=timeout)
 
 
 class MiddlewareStore:

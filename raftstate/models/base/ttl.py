@@ -190,11 +190,14 @@ class Expiry:
 
     def takes_stamp(self, change: Change) -> bool:
         """Return whether a change writes to the thing, and leaves its stamp in place."""
-        return any(isinstance(each, Put) for each in change.operations) and not self.ends(change)
+        return Put in map(type, change.operations) and not self.ends(change)
 
     def ends(self, change: Change) -> bool:
         """Return whether a change is the last step of the thing's delete, which takes the stamp."""
-        return any(_is_range(each) and each.key <= self._key < each.range_end for each in change.operations)
+        for each in change.operations:
+            if isinstance(each, Delete) and each.key <= self._key < each.range_end:
+                return True
+        return False
 
     def _what(self) -> str:
         return f"the time to keep {self._name!r}"

@@ -10,6 +10,7 @@ import asyncio
 import hashlib
 from contextlib import suppress
 from datetime import UTC, datetime
+from functools import lru_cache
 from uuid import UUID
 
 from raftstate.models.base.arguments import plain_owner
@@ -117,6 +118,7 @@ async def _try_forget_runs(store: Store, thread: str, unchanged: Compare, timeou
     return await commit_all(store, changes, unchanged, timeout=timeout)
 
 
+@lru_cache(maxsize=256)
 def ended_key(thread: str, namespace: str, checkpoint_id: str) -> bytes:
     """Return the key whose presence forbids to store anything after a checkpoint.
 
@@ -144,6 +146,7 @@ def made_at(checkpoint_id: str) -> datetime | None:
     return None
 
 
+@lru_cache(maxsize=256)
 def time_in(checkpoint_id: str) -> datetime:
     """Return the time in a UUID of version 6: its first 60 bits without the version, in units of 100 ns."""
     high = UUID(checkpoint_id).int >> 64

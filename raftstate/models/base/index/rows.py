@@ -15,6 +15,7 @@ things. It stands apart from them, because a new row among a thing's own would r
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import lru_cache
 
 import msgspec
 
@@ -25,6 +26,7 @@ from raftstate.models.base.tuples import Element, pack, prefix_range
 
 ENTRY, TIME, OWNER, OUTCOME, CLAIMED, DUE = "entry", "time", "owner", "outcome", "claimed", "due"
 CHECKED = "checked"
+_ENTRIES = pack((ENTRY,))
 
 
 class Entry(msgspec.Struct, array_like=True, frozen=True, tag=1):
@@ -59,10 +61,11 @@ class IndexRows:
     def __init__(self, store: Store, place: str) -> None:
         self._store = store
         self.place = place
+        self._start = pack((place,))
 
     def key(self, *elements: Element) -> bytes:
         """Return a key of the index."""
-        return pack((self.place, *elements))
+        return self._start + pack(elements)
 
     def span(self, *elements: Element) -> tuple[bytes, bytes]:
         """Return [start, end) for the keys that begin with these elements."""
@@ -70,7 +73,7 @@ class IndexRows:
 
     def entry_key(self, name: str) -> bytes:
         """Return the key of a thing's entry."""
-        return self.key(ENTRY, id_of(name))
+        return self._start + _ENTRIES + _packed_id(name)
 
     def of_owner(self, owner: str) -> tuple[Element, ...]:
         """Return the name of an owner's list."""
@@ -89,10 +92,15 @@ class IndexRows:
             rows.append((CLAIMED,))
         if entry.due_ms:
             rows.append((DUE, entry.due_ms))
-        id = id_of(entry.name)
-        return [self.key(*row, id) for row in rows]
+        last = _packed_id(entry.name)
+        return [self._start + pack(row) + last for row in rows]
 
 
 def id_of(name: str) -> Element:
     """Return a thing's name as it appears in the keys of an index. A thread's name may be empty."""
     return name and id_component(name, "workflow")
+
+
+@lru_cache(maxsize=1_024)
+def _packed_id(name: str) -> bytes:
+    return pack((id_of(name),))

@@ -80,7 +80,9 @@ class Indexed(Expiry):
 
     async def _is_indexed(self, timeout: float | None) -> bool:
         """Return whether this client keeps the index."""
-        if self.PLACE not in self._rights and self._store.is_one_commit:
+        if (known := self._rights.get(self.PLACE)) is not None:
+            return known
+        if self._store.is_one_commit:
             # A refusal would come only with the commit of everything, so ask with a delete of nothing.
             try:
                 await send(self._store.outside, Change((), (Delete(self._index.key()),)), timeout)
