@@ -132,6 +132,9 @@ TITLES: dict[int, str] = {
     105: "a transaction that runs without undo can't be refused halfway",
     106: "in overload, writers wait, and the log stays close to the state",
     107: "a sole voter confirms no read before it has applied what is committed",
+    108: "a compare of a range sees the writes that are not flushed yet",
+    109: "a node reuses the check of a batch only for the very same bytes",
+    110: "a worker that has read its next jobs in advance still takes a more urgent one first",
 }
 """A new case gets the next free number, and stands below its topic. No number is used twice."""
 

@@ -15,10 +15,12 @@ from functools import partial
 from raftstate.errors import DeadlineError, IndefiniteError, NoLeaderError, RaftstateError
 from raftstate.models.base.change import Change
 from raftstate.protocol.compare import Compare
+from raftstate.protocol.limits import ALL_KEYS
 from raftstate.protocol.operations import Delete, Put
 
 Commit = Callable[[Change], Awaitable[int]]
 """Applies a change, and returns its revision; 0: it was refused."""
+_Range = tuple[bytes, bytes]
 
 ITEMS_MAX = 120
 """Operations in a shared transaction, and also compares. An etcd takes 126 of each."""
@@ -38,12 +40,15 @@ class _Group:
         self.is_due = False
         self.sending: asyncio.Task[None] | None = None
         self._compared: set[bytes] = set()
+        self._ranges: set[_Range] = set()
+        """The compared ranges."""
         self._written: set[bytes] = set()
         self._compares = self._size_bytes = 0
 
     def admit(self, change: Change) -> bool:
         """Return whether a change fits in. If it does, it counts from now on."""
         compared = {each.key for each in change.compares}
+        ranges = {(each.key, each.range_end) for each in change.compares if each.range_end} - self._ranges
         written = {each.key for each in change.operations}
         compares = self._compares + len(change.compares)
         size_bytes = self._size_bytes + sum(each.size_bytes for each in change.operations)
@@ -52,8 +57,11 @@ class _Group:
             or size_bytes > BYTES_MAX
             or not self._written.isdisjoint(compared | written)
             or not self._compared.isdisjoint(written)
+            or _covers_any(ranges, self._written)
+            or _covers_any(self._ranges, written)
         ):
             return False
+        self._ranges |= ranges
         self._compared |= compared
         self._written |= written
         self._compares, self._size_bytes = compares, size_bytes
@@ -83,7 +91,7 @@ class Merger:
         It leaves with the changes of this turn of the loop. With `may_wait`, it waits for the next change
         without that, for `flush`, or for `WAIT_S`.
         """
-        if not _names_single_keys(change):
+        if not _writes_single_keys(change):
             self.flush()
             return await self._commit(change)
         if not self._open.admit(change):
@@ -150,8 +158,12 @@ class Merger:
                 outcome.set_exception(error)
 
 
-def _names_single_keys(change: Change) -> bool:
-    """Return whether a change only compares, puts and deletes single keys."""
-    return not any(each.range_end for each in change.compares) and all(
+def _covers_any(ranges: set[_Range], keys: set[bytes]) -> bool:
+    return any(start <= key and (key < end or end == ALL_KEYS) for start, end in ranges for key in keys)
+
+
+def _writes_single_keys(change: Change) -> bool:
+    """Return whether a change only puts and deletes single keys."""
+    return all(
         type(each) is Put or (type(each) is Delete and not each.range_end) for each in change.operations
     )

@@ -3,6 +3,9 @@
 Each worker has a share of the waiting jobs, by a hash, and takes another's only a moment later. Otherwise ten
 idle workers would race for each job. Only a worker without anything to claim watches the queue.
 
+To find its share, a worker reads those of all others, too. So in a long queue it keeps the rest of its share
+for the next polls. The claims of such jobs compare that no more urgent one has come since.
+
 Delayed jobs are listed by time. If a worker sees all that are due, it sorts them in by itself. Otherwise it
 moves them to the jobs that may run, so that priorities hold among them.
 """
@@ -14,7 +17,7 @@ import math
 import random
 from collections.abc import Collection
 from contextlib import suppress
-from itertools import groupby, zip_longest
+from itertools import groupby, takewhile, zip_longest
 from zlib import crc32
 
 from raftstate.errors import DataLossError, OutOfRangeError
@@ -25,6 +28,7 @@ from raftstate.models.base.tuples import Element
 from raftstate.models.queue.limits import NO_LIMITS, QueueLimits, Usage, takes_turns
 from raftstate.models.queue.record import WHOLE_QUEUE, JobRecord
 from raftstate.models.queue.rows import JOBS_AT_ONCE, WAITING, JobRows
+from raftstate.protocol.compare import where
 from raftstate.protocol.types import RangeResult
 
 OTHERS_S = 0.05
@@ -34,6 +38,9 @@ OWN_FIRST_S = 1.0
 TIMED_S = 0.25
 """How often a busy worker looks for new delayed jobs and schedules."""
 _ROWS_MAX = 1_000
+_POLLS_AHEAD = 4
+"""For about how many polls a busy worker reads at once. They end after `TIMED_S`."""
+_NOTHING = Change()
 _MOVED_MAX = 5_000
 """How many due jobs a worker moves before it claims some."""
 
@@ -60,6 +67,11 @@ class JobFinder:
         """All that are alive, in order."""
         self.has_more = False
         """Whether the last poll has left jobs behind in a queue without limits, and no wait has followed."""
+        self._ahead: list[JobRecord] = []
+        """The next jobs of this worker's share, as the last read has found them."""
+        self._looks_ahead_from_s = -math.inf
+        self.still_next = _NOTHING
+        """What the claims of the last poll's jobs must compare, because the jobs were read earlier."""
         self._seen_s: dict[bytes, float] = {}
         """Since when the rows of other workers' shares have been there."""
         self._revision = 0
@@ -85,9 +97,15 @@ class JobFinder:
         """
         rows, now_s, limits = self._rows, self._now_s(), self._rows.limits
         self._is_woken, self._left_out = False, {id_component(id, "job") for id in left_out}
-        limit = min(_ROWS_MAX, 2 * count * len(self.workers)) + len(left_out)
-        names = WAITING if rows.limits_revision else WAITING[:1]
         reads_timed = now_s >= min(self._timed_s, self._due_s)
+        is_busy = self.has_more and len(self.workers) > 1 and now_s >= self._looks_ahead_from_s
+        looks_ahead = is_busy and not rows.limits_revision and not left_out
+        if looks_ahead and not reads_timed and len(self._ahead) >= count:
+            return self._take_ahead(count)
+        self._ahead, self.still_next = [], _NOTHING
+        limit = min(_ROWS_MAX, (_POLLS_AHEAD if looks_ahead else 2) * count * len(self.workers))
+        limit += len(left_out)
+        names = WAITING if rows.limits_revision else WAITING[:1]
         timed = [(name, when) for name in names for when in ("cron", "later")] if reads_timed else []
         if reads_timed:
             self._timed_s, self._due_s = now_s + TIMED_S, math.inf
@@ -114,11 +132,27 @@ class JobFinder:
         self.has_more = False
         if limits != NO_LIMITS:
             return await self._within(limits, count, limit, due, ready)
-        jobs = await self._jobs(self._for_this_worker([*due, *ready]))
+        ready = self._for_this_worker([*due, *ready])
+        jobs = await self._jobs(ready)
         self.has_more = len(jobs) > count or pages[0].more
+        if looks_ahead and pages[0].more and not due:
+            own = list(takewhile(lambda row: row.key not in self._seen_s, ready))
+            if len(jobs) == len(ready) and len({job.priority for job in jobs}) == 1:
+                self._ahead = jobs[count : len(own)]
         if due or len(names) > 1:
             jobs.sort(key=lambda job: (job.made_ready() if job.due_ms else job).order)
         return sorted(jobs, key=lambda job: job.order[:2])[:count]
+
+    def _take_ahead(self, count: int) -> list[JobRecord]:
+        jobs, self._ahead = self._ahead[:count], self._ahead[count:]
+        start, _ = self._rows.span("waiting", "now")
+        end = self._rows.key("waiting", "now", -jobs[0].priority)
+        self.still_next = Change((where(start, range_end=end).missing(),))
+        return jobs
+
+    def stop_looking_ahead(self) -> None:
+        """Let each poll read the queue for a while, because a job of the last one was not claimed."""
+        self._ahead, self._looks_ahead_from_s = [], self._now_s() + TIMED_S
 
     async def _read_timed(self, name: str, when: str, limit: int) -> RangeResult:
         """Read the first rows of a list with times. If the first is not due, read only that."""

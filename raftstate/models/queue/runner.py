@@ -264,6 +264,8 @@ class JobRunner:
                 await self._try_ended.wait()
 
     async def _claim_all(self, jobs: list[JobRecord]) -> None:
+        if any(map(outcomes.must_run_alone, jobs)):
+            self._finder.stop_looking_ahead()
         if jobs and outcomes.must_run_alone(jobs[0]):
             if self._tries:  # it takes nothing else meanwhile, or it would never be idle
                 await self._until_try_ends(self._loop.time() + AGAIN_S)
@@ -295,6 +297,9 @@ class JobRunner:
         except (InvalidArgumentError, DataLossError) as error:
             self._leave(job, error.message)
             return
+        if self._finder.still_next.compares:  # this refusal says nothing about the job
+            self._finder.stop_looking_ahead()
+            return
         if len(self._refusals) > 1_000:
             self._refusals.clear()
         self._refusals[seen] += 1
@@ -313,7 +318,7 @@ class JobRunner:
         if (earlier := self._tries.get(job.id)) is not None:  # it is still being stopped or recorded
             earlier.stop()
             await asyncio.wait([earlier.task], timeout=AGAIN_S)
-        limits, beside = rows.limits, rows.same_limits
+        limits, beside = rows.limits, rows.same_limits + self._finder.still_next
         if job.id in self._tries or job.id in self._pool.left_behind or limits.paused:
             return True
         try:

@@ -62,12 +62,19 @@ async def test_changes_of_one_moment_share_a_transaction() -> None:
         (create(b"a", unless=b"x"), create(b"a", unless=b"y")),
         (create(b"b"), Change((), (Delete(b"a", range_end=b"c"),))),
         (create(b"b"), Change((where(b"a", range_end=b"c").missing(),), (Put(b"x", b""),))),
+        (Change((where(b"a", range_end=b"c").missing(),), (Put(b"x", b""),)), create(b"b")),
     ],
 )
 async def test_changes_that_meet_in_a_key_share_no_transaction(first: Change, second: Change) -> None:
     rig = Rig()
     await rig.commit(first, second)
     assert sorted(rig.sent) == sorted(each.operations[0].key for each in (first, second))
+
+
+async def test_changes_that_compare_the_same_range_share_a_transaction() -> None:
+    rig, empty = Rig(), Change((where(b"x", range_end=b"z").missing(),))
+    assert await rig.commit(create(b"a") + empty, create(b"z"), create(b"b") + empty) == [2, 2, 2]
+    assert rig.sent == [b"azb"]
 
 
 async def test_no_change_fails_because_of_another() -> None:

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 import raftstate
 from raftstate.models import AsyncJob
 from raftstate.models.base import merging
+from raftstate.models.queue import finder as finder_module
 from raftstate.models.queue.finder import OTHERS_S, OWN_FIRST_S, JobFinder
 from raftstate.models.queue.record import JobRecord
 from tests.models.queue import queues
@@ -102,6 +104,61 @@ async def test_ends_share_a_commit_with_the_next_claims_and_an_urgent_job_is_amo
     ends = {job.id: job._record.revision for job in jobs}
     assert tokens["a"] == tokens["b"] < ends["a"] == ends["b"] == tokens["urgent"] == tokens["c"]
     assert ends["urgent"] == ends["c"] == tokens["d"] == tokens["e"]
+
+
+@pytest.fixture
+def beside_another_worker(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let a worker look ahead, as it does beside others. All jobs are its own, and no look gets too old."""
+    monkeypatch.setattr(JobFinder, "workers", property(lambda _: [1, 2], lambda *_: None), raising=False)
+    monkeypatch.setattr(JobFinder, "_is_own", lambda *_: True)
+    monkeypatch.setattr(finder_module, "TIMED_S", 3_600)
+
+
+@pytest.mark.usefixtures("beside_another_worker")
+async def test_a_busy_worker_reads_the_queue_once_for_several_claims(
+    store: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    queue, ran = store.queue("q"), []
+    await asyncio.gather(*(queue.add(number) for number in range(40)))
+    page, reads = Mock(wraps=queue._rows.page), []
+    monkeypatch.setattr(queue._rows, "page", page)
+
+    async def note(job: AsyncJob) -> None:
+        ran.append(job.data)
+        reads.append(page.call_count)
+
+    await queue.work(note, tasks=1, until_empty=True)
+    assert ran == [*range(40)]
+    assert reads[24] - reads[0] == 3
+
+
+@pytest.mark.case(110)
+@pytest.mark.usefixtures("beside_another_worker")
+@pytest.mark.parametrize("meanwhile", ["urgent", "cancel", "pause"])
+async def test_a_worker_that_has_looked_ahead_misses_nothing_that_happens_meanwhile(
+    store: raftstate.AsyncClient, meanwhile: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    queue, ran = store.queue("q"), []
+    jobs = await asyncio.gather(*(queue.add(number) for number in range(20)))
+
+    async def note(job: AsyncJob) -> None:
+        ran.append(job.data)
+        if job.data == 2 and meanwhile == "urgent":
+            await queue.add("urgent", priority=1)
+        elif job.data == 2:
+            await (jobs[3].cancel() if meanwhile == "cancel" else queue.pause())
+
+    async with queue.worker(note, tasks=1), asyncio.timeout(60):
+        await jobs[2].result()
+        if meanwhile == "pause":
+            for _ in range(10):  # more round trips than a claim takes
+                await store.put("k", b"")
+            ran.append("resumed")
+            await queue.resume()
+        await jobs[-1].result()
+    between = {"urgent": ["urgent", 3], "cancel": [], "pause": ["resumed", 3]}[meanwhile]
+    assert ran == [0, 1, 2, *between, *range(4, 20)]
+    assert not [each for each in caplog.records if each.levelname == "ERROR"]
 
 
 async def test_of_jobs_that_were_claimed_together_a_cancel_stops_only_one(

@@ -29,7 +29,7 @@ MUTANTS = (
     Mutant(
         103,
         "rows are buffered although there may be no room to flush them",
-        Edit(_GENERATION, " or not self._target._has_room(self._stored)", ""),
+        Edit(_GENERATION, " or not self._target._has_room(written_bytes)", ""),
         caught_by="test_a_full_map_still_allows_the_checkpoint_that_frees_its_pages",
     ),
     Mutant(
@@ -67,5 +67,23 @@ MUTANTS = (
             "if index is not None:",
         ),
         caught_by="test_a_sole_voter_confirms_a_read_at_once_unless_committed_entries_wait",
+    ),
+    Mutant(
+        108,
+        "a simple transaction looks for the keys of a range only in the tables",
+        Edit("raftstate/server/machine/keyspace.py", "self.flush()\n        return next(", "return next("),
+        caught_by="test_a_compare_of_a_range_sees_the_writes_before_it_in_the_batch",
+    ),
+    Mutant(
+        109,
+        "a checked batch is recognised by its hash alone",
+        Edit("raftstate/server/machine/commands/checked.py", " and found[0] == raw", ""),
+        caught_by="test_a_node_that_has_checked_the_batches_before_ends_like_any_other",
+    ),
+    Mutant(
+        110,
+        "the claim of a job that was read in advance compares nothing more",
+        Edit("raftstate/models/queue/runner.py", " + self._finder.still_next", ""),
+        caught_by="test_a_worker_that_has_looked_ahead_misses_nothing_that_happens_meanwhile",
     ),
 )
