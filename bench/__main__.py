@@ -18,8 +18,8 @@
     python -m bench growth
     python -m bench recovery --megabytes 1024
 
-`write` is `compare --workload put` without other systems. Exit codes: 0: measured; 1: a named system is not
-installed or did not start; 2: wrong usage.
+`write` is `compare --workload put` without other systems. Exit codes: 0: measured; 1: a named system is
+unknown, is not installed or did not start; 2: wrong usage.
 """
 
 from __future__ import annotations
@@ -49,6 +49,7 @@ from bench import (
     sessions,
     suite,
 )
+from bench.options import output
 from bench.output import commit, describe_machine, progress, write_json
 from bench.systems import UnavailableError
 
@@ -85,7 +86,7 @@ def parse_arguments(arguments: list[str]) -> argparse.Namespace:
     for name, module in ALONE.items():
         module.add_arguments(commands.add_parser(name, help=module.HELP))
     for command in commands.choices.values():
-        command.add_argument("--json", metavar="FILE|-", help="write the figures there")
+        command.add_argument("--json", type=output, metavar="FILE|-", help="write the figures there")
     return parser.parse_args(arguments)
 
 

@@ -186,15 +186,17 @@ def print_figures(console: Console, args: argparse.Namespace, figures: dict[str,
         pad_edge=False,
         collapse_padding=True,
         caption="ms from the sending of a write until a follower shows it; ack: from its acknowledgement;"
-        " MB/s: written to all disks of the machine",
+        " bound: p99 of the age that reads promised; MB/s: written to all disks of the machine",
     )
-    for column in ("system", "load", "writes/s", "p50", "p99", "max", "ack p99", "MB/s"):
+    for column in ("system", "load", "writes/s", "p50", "p99", "max", "ack p99", "bound", "MB/s"):
         table.add_column(column, justify="left" if column in ("system", "load") else "right")
     for name, loads in figures["systems"].items():
         for load, row in loads.items():
             lag = row["propagation_ms"]
-            cells = (*lag.values(), row["after_acknowledgement_ms"]["p99"], row["disk_mb_per_s"])
-            table.add_row(name, load, f"{row['load_per_s']:,}", *(f"{cell:.1f}" for cell in cells))
+            bound = row.get("bound_ms", {}).get("p99")
+            cells = (*lag.values(), row["after_acknowledgement_ms"]["p99"], bound, row["disk_mb_per_s"])
+            texts = ("" if cell is None else f"{cell:.1f}" for cell in cells)
+            table.add_row(name, load, f"{row['load_per_s']:,}", *texts)
     console.print(table)
     for name, per_s in figures["highest_per_s"].items():
         console.print(f"highest load of {name}: {per_s:,} writes/s")

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 from argparse import ArgumentTypeError
+from pathlib import Path
 
 from bench.load import Keys, UsageError
 
@@ -39,6 +41,20 @@ def positive(text: str) -> float:
     if not 0 < number < float("inf"):
         raise ArgumentTypeError(f"got {text!r}; it must be a number above 0")
     return number
+
+
+def output(text: str) -> str:
+    """Return "-", or a file that can be written. A measurement is too long to learn that only at its end."""
+    if text == "-":
+        return text
+    path = Path(text)
+    if os.path.exists(path):
+        is_writable = not path.is_dir() and os.access(path, os.W_OK)
+    else:
+        is_writable = os.path.isdir(path.parent) and os.access(path.parent, os.W_OK | os.X_OK)
+    if not is_writable:
+        raise ArgumentTypeError(f"got {text!r}; it must be - or a writable file in a folder that exists")
+    return text
 
 
 def _at_least(least: int, text: str) -> int:
