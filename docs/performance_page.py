@@ -35,7 +35,7 @@ CALLS = {
         node, which calls no model. It adds two messages of 256 bytes, and a new thread begins after ten
         turns. The time includes LangGraph's own work.""",
     "checkpoint_1mb": "a checkpoint of 1,000 messages of 1 KB, of which one has changed since the last.",
-    "checkpoint_10mb": "the same with 10,000 messages.",
+    "checkpoint_10mb": "the same with 10,000 messages. The first one is stored whole, and takes longer.",
 }
 JOBS = """
 {callers} callers in one process add {jobs:,} jobs that do nothing. Then {workers} worker processes work them
@@ -48,10 +48,11 @@ LAG = """
 Milliseconds until a follower returned a write's value: from the time when the write was due to be sent, and
 from its acknowledgement. One process times 50 writes a second, and another one makes the load. The times of
 all runs are pooled, and none is left out. The bound is what raftstate's bounded reads promise: an answer has
-every write that was acknowledged longer ago. `python -m bench lag` measures this alone.
+every write that was acknowledged longer ago. In overload, reads wait for that, so they get slower and their
+answers stay fresh. `python -m bench lag` measures this alone.
 """
 LAG_SYSTEMS = {
-    "raftstate": "Loads are shares of raftstate's highest, {highest_per_s[raftstate]:,} writes/s.",
+    "raftstate": "Loads are shares of what 256 writers reach on raftstate, {highest_per_s[raftstate]:,}/s.",
     "etcd-batched": "`etcd-batched` gets the same rates, and puts that are due together share a transaction.",
     "etcd": (
         "`etcd` gets a call for each put, at shares of its own highest load ({highest_per_s[etcd]:,}/s)"

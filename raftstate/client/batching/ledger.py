@@ -60,6 +60,8 @@ RESEND_S_MIN = 0.05
 If a copy were still in flight at the deadline, the certain "not applied" would become "unknown".
 """
 
+LESS_AT_ONCE = "write less at once, or give it more time (timeout=)"
+
 _HEADER_BYTES = 128
 _SERIAL_BYTES = 10
 _TIMEOUT_MS_MAX = (1 << 32) - 1
@@ -443,11 +445,13 @@ class Ledger:
             message = f"no answer came within {write.timeout_s:g} s"
             if write.refusal is not None:
                 message += f"; another copy was refused with: {write.refusal.message}"
+            if not advice and ahead >= BATCH_COMMANDS_MAX:
+                advice = f"{ahead:,} writes are under way; {LESS_AT_ONCE}"
             return DeadlineError(f"{message}; {advice}" if advice else message)
         if write.refusal is not None:
             return _always_refused(write, write.refusal)
         if self.batches_in_flight or self._settled_at > write.deadline - write.timeout_s:
-            advice = advice or "write less at once, or give it more time (timeout=)"
+            advice = advice or LESS_AT_ONCE
             return DeadlineError(
                 f"the write waited {write.timeout_s:g} s behind {ahead:,} others and was not sent; {advice}"
             )

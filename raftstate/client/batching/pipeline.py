@@ -20,7 +20,7 @@ import secrets
 from collections.abc import Iterable
 from typing import Any
 
-from raftstate.client.batching.ledger import Advice, Ledger, Write
+from raftstate.client.batching.ledger import LESS_AT_ONCE, Advice, Ledger, Write
 from raftstate.client.connection.errors import RpcFailure, as_error, error_of_ended, passes
 from raftstate.client.connection.leader import LATE_S, LeaderTracker, backoff_s
 from raftstate.client.connection.methods import CLOSE, REGISTER, WRITE
@@ -84,6 +84,8 @@ class Pipeline:
         """How long the stream's node may give no answer, as a multiple of `STALL_S`."""
         self._asked_leader: asyncio.Task[bool] | None = None
         """A question to the node of a stream without answers: can it still handle writes?"""
+        self._late_leader: str | None = None
+        """A node that has not finished its writes in time, until the next search has ended."""
         self._task: asyncio.Task[None] | None = None
         self._sweep: asyncio.TimerHandle | None = None
         self._sweep_at = float("inf")
@@ -176,7 +178,10 @@ class Pipeline:
 
     async def _write_on_one_stream(self) -> None:
         """Find the leader and write to it until the stream ends. Raises `RpcFailure`, `WrongClusterError`."""
-        address = self._tracker.leader or await self._tracker.locate()
+        try:
+            address = self._tracker.leader or await self._tracker.locate()
+        finally:
+            self._late_leader = None
         if address is None:
             return
         if self._session is None:
@@ -317,6 +322,7 @@ class Pipeline:
         if what is Advice.RENEW:
             self._session = None
         else:
+            self._late_leader = address if error.outcome == common_pb2.OUTCOME_UNKNOWN else None
             self._tracker.note_failure(address, error.message)
             self._tracker.forget(address)
 
@@ -376,9 +382,10 @@ class Pipeline:
 
     def _unsent(self, waited_s: float) -> RaftstateError:
         """Return the error for a write that was never sent."""
-        leader = self._tracker.leader
+        leader = self._tracker.leader or self._late_leader
         if leader is None:
             return self._tracker.no_leader(waited_s, "the write was not sent")
         return DeadlineError(
-            f"the write was not sent within {waited_s:g} s: {leader} leads, but has not answered those before"
+            f"the write was not sent within {waited_s:g} s: {leader} leads, but has not answered those"
+            f" before; {LESS_AT_ONCE}"
         )

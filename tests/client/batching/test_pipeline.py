@@ -433,6 +433,26 @@ async def test_a_silent_leader_is_left_as_soon_as_another_one_is_elected(
     assert cluster.batch_nodes == [0, 0, 1]
 
 
+async def test_a_write_behind_a_late_one_does_not_say_that_there_is_no_leader(
+    cluster: FakeCluster, store: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await store.put("k", b"1")
+    searching = asyncio.Event()
+
+    async def search_slowly() -> None:
+        searching.set()
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(store._connected().tracker, "locate", search_slowly)
+    monkeypatch.setattr(pipeline, "STALL_S", 60)
+    cluster.faults.append(refuse(common_pb2.ERROR_CODE_UNSPECIFIED, common_pb2.OUTCOME_UNKNOWN))
+    late = asyncio.create_task(store.put("k", b"2", timeout=60))
+    await searching.wait()
+    with pytest.raises(raftstate.DeadlineError, match=r"not sent.*write less at once"):
+        await store.put("k", b"3", timeout=0.001)
+    late.cancel()
+
+
 async def test_a_bug_in_the_pipeline_is_reported_at_once(
     cluster: FakeCluster, store: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
