@@ -119,6 +119,8 @@ class Request:
     sent_ns: int = 0
     """When it was proposed here (monotonic)."""
     tally: Tally = field(default_factory=Tally)
+    came_ns: int = 0
+    """When this node took it (monotonic)."""
 
     def answer(self, outcome: Executed | Rejected) -> None:
         """Answer the request, unless it was answered already."""
@@ -180,6 +182,10 @@ class Requests:
         """Whether requests were taken whose deadline is still to be looked at."""
         return bool(self._deadlines)
 
+    def longest_wait_ns(self, now_ns: int) -> int:
+        """Return for how long the oldest held request has waited; 0: there is none."""
+        return next((now_ns - request.came_ns for request in self.held if request.reply is not None), 0)
+
     def submit(
         self, item: Item, commands: int, timeout_ns: int, reply: Reply, *, forwarded: bool = False
     ) -> Request | None:
@@ -205,7 +211,15 @@ class Requests:
         deadline_ns = now_ns + min(timeout_ns, WAIT_NS_MAX)
         hold_until_ns = min(deadline_ns, now_ns + HOLD_NS_MAX)
         request = Request(
-            item, commands, size, deadline_ns, hold_until_ns, reply, forwarded, tally=self.tally
+            item,
+            commands,
+            size,
+            deadline_ns,
+            hold_until_ns,
+            reply,
+            forwarded,
+            tally=self.tally,
+            came_ns=now_ns,
         )
         self.held.append(request)
         self.held_bytes += size

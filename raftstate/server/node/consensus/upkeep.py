@@ -97,6 +97,7 @@ class Upkeep:
         self._machine = driver.machine
         self._lease_clock = driver.lease_clock
         self._propose = driver.requests.propose_own
+        self._longest_wait_ns = driver.requests.longest_wait_ns
         self._draw_number = partial(driver.world.random.getrandbits, 64)
         retention_ns = driver.history_retention_ns
         self._ages = RevisionAges(retention_ns) if retention_ns else None
@@ -195,6 +196,8 @@ class Upkeep:
     def _expiry_clock_ms(self, now_ns: int) -> int | None:
         """Return the time up to which leases and sessions may end now; None: none may."""
         clock_ms = self._lease_clock.step(now_ns)  # this also notices a stall
+        # An end would pass the requests that wait for their turn, and a timely renewal may be among them.
+        clock_ms = max(0, clock_ms - self._longest_wait_ns(now_ns) // 1_000_000)
         if now_ns >= max(self._leads_since_ns, self._lease_clock.stalled_ns) + GRACE_NS:
             return clock_ms
         if self._others() or self._lease_clock.stalled_ns > self._leads_since_ns:

@@ -115,6 +115,30 @@ def test_a_lease_that_is_renewed_in_time_does_not_end() -> None:
     assert ended_ms(cluster) >= asked_ms + 1_000
 
 
+@pytest.mark.parametrize("is_renewed", [True, False])
+def test_in_overload_only_a_renewal_that_has_come_in_time_keeps_a_lease(is_renewed: bool) -> None:
+    cluster = SimCluster(3, 1)
+    leader = cluster.elect()
+    granted(cluster, leader.id)
+    cluster.run_for(TTL_MS / 1_000 - 0.5)
+    leader.driver.requests.proposed_commands_max = 1
+    for node in cluster.nodes.values():
+        node.disk_delay_ms = 100
+
+    def fill_queue() -> None:
+        while len(leader.driver.requests.held) < 20:
+            cluster.put(leader.id, "other")
+
+    fill_queue()
+    renewal = cluster.renew(leader.id, LEASE) if is_renewed else None
+    for _ in range(50):
+        fill_queue()
+        cluster.run_for(0.1)
+    if renewal is not None:
+        done(cluster, renewal)
+    assert has_lease(leader) == is_renewed
+
+
 @pytest.mark.parametrize("offset_s", [3_600, -3_600])
 def test_a_jump_of_the_wall_clock_moves_no_lease(offset_s: int) -> None:
     cluster = SimCluster(3, 2)
