@@ -31,6 +31,7 @@ from langgraph.checkpoint.base import (
 from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 
 from raftstate._connect import connect_async
+from raftstate._util.threads import to_thread
 from raftstate.client import AsyncClient, Client
 from raftstate.errors import ConflictError, FailedPreconditionError, InvalidArgumentError
 from raftstate.integrations._shared.clients import WithClient
@@ -72,7 +73,7 @@ from raftstate.integrations.langgraph.values import (
     size_of,
     unpack_tree,
 )
-from raftstate.models.base.delta import in_thread
+from raftstate.models.base.delta import THREAD_BYTES_MIN, in_thread
 from raftstate.models.base.filters import Selection
 from raftstate.models.base.ttl import Keep, keep_ms_of
 from raftstate.models.maintenance.langgraph_expiry import delete_thread
@@ -217,10 +218,23 @@ class AsyncRaftSaver(BaseCheckpointSaver):
         """
         # The graph goes on meanwhile, and a node may append to a list of its state.
         checkpoint = {**checkpoint, "channel_values": detached(checkpoint["channel_values"])}
-        size_bytes = rough_size(checkpoint["channel_values"])
-        place, draft = await _serializing(size_bytes, self._draft, config, checkpoint, metadata, new_versions)
-        self._check_same(draft, await self._do(self._threads.put(place, draft)))
+        make = partial(copy_context().run, self._draft, config, checkpoint, metadata, new_versions)
+        if rough_size(checkpoint["channel_values"]) < THREAD_BYTES_MIN:
+            place, draft = make()
+            stored = await self._do(self._threads.put(place, draft))
+        else:
+            place = place_of(config)
+            draft, stored = await self._do(self._put_large(place, make))
+        self._check_same(draft, stored)
         return config_of(place, draft.id)
+
+    async def _put_large(
+        self, place: Namespace, make: Callable[[], tuple[Namespace, Draft]]
+    ) -> tuple[Draft, CheckpointEntry | None]:
+        """Serialize a checkpoint on a thread, and store it. A run that begins meanwhile waits for both."""
+        with self._threads.unfinished.storing(place):
+            _, draft = await to_thread(make)
+            return draft, await self._threads.put(place, draft)
 
     async def aput_writes(
         self, config: Config, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = ""

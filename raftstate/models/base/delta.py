@@ -35,7 +35,7 @@ _SMALL_BYTES_MAX = 32 << 10
 
 _PREFIX_BYTES_MIN = 8
 """zstd does not accept a shorter prefix, so both directions then work without one."""
-_THREAD_BYTES_MIN = 64 << 10
+THREAD_BYTES_MIN = 64 << 10
 """Below this size, compressing is faster than handing the work to a thread."""
 
 
@@ -69,4 +69,4 @@ async def in_thread(size_bytes: int, function: Callable[..., R], *args: Any) -> 
     """Call a function that processes this many bytes. Large amounts are processed on a thread, to keep the
     event loop free.
     """
-    return await to_thread(function, *args) if size_bytes >= _THREAD_BYTES_MIN else function(*args)
+    return await to_thread(function, *args) if size_bytes >= THREAD_BYTES_MIN else function(*args)

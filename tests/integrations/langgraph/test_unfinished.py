@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import operator
+import threading
 from contextlib import suppress
 from typing import Annotated, Any
 
@@ -13,6 +14,7 @@ import raftstate
 
 pytest.importorskip("langgraph.graph", reason="pip install '.[langgraph]'")
 
+from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 from langgraph.graph import START, StateGraph
 from typing_extensions import TypedDict
 
@@ -60,6 +62,29 @@ async def test_the_message_after_a_stop_is_answered(
         # A program may make a saver for each request.
         state = await graph_of(AsyncRaftSaver(async_store)).ainvoke({"said": ["second"]}, config)
         assert state["said"][-3:] == ["second", "read", "answer"]
+
+
+async def test_a_run_waits_for_a_large_checkpoint_that_is_still_being_serialized(
+    async_store: raftstate.AsyncClient,
+) -> None:
+    loop_thread, has_begun, may_end = threading.current_thread(), threading.Event(), threading.Event()
+
+    class Held(JsonPlusSerializer):
+        def dumps_typed(self, value: Any) -> tuple[str, bytes]:
+            if threading.current_thread() is not loop_thread:
+                has_begun.set()
+                may_end.wait(60)
+            return super().dumps_typed(value)
+
+    graph, config = graph_of(AsyncRaftSaver(async_store, serde=Held())), {"configurable": {"thread_id": "t"}}
+    first = asyncio.create_task(graph.ainvoke({"said": [{"first"}] * 200}, config, durability="exit"))
+    assert await asyncio.to_thread(has_begun.wait, 60)
+    second = asyncio.create_task(graph.ainvoke({"said": ["second"]}, config))
+    for _ in range(20):  # more round trips than a run takes to begin
+        await async_store.put("k", b"")
+    may_end.set()
+    _, state = await asyncio.gather(first, second)
+    assert state["said"][199:] == [{"first"}, "read", "answer", "second", "read", "answer"]
 
 
 async def test_an_update_after_a_stop_changes_the_last_step(
