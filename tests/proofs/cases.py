@@ -135,6 +135,7 @@ TITLES: dict[int, str] = {
     108: "a compare of a range sees the writes that are not flushed yet",
     109: "a node reuses the check of a batch only for the very same bytes",
     110: "a worker that has read its next jobs in advance still takes a more urgent one first",
+    111: "the short way to read a live value verifies its bytes, too",
 }
 """A new case gets the next free number, and stands below its topic. No number is used twice."""
 

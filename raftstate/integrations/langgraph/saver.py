@@ -218,13 +218,13 @@ class AsyncRaftSaver(BaseCheckpointSaver):
         """
         # The graph goes on meanwhile, and a node may append to a list of its state.
         checkpoint = {**checkpoint, "channel_values": detached(checkpoint["channel_values"])}
-        make = partial(copy_context().run, self._draft, config, checkpoint, metadata, new_versions)
+        make = partial(self._draft, config, checkpoint, metadata, new_versions)
         if rough_size(checkpoint["channel_values"]) < THREAD_BYTES_MIN:
             place, draft = make()
             stored = await self._do(self._threads.put(place, draft))
         else:
             place = place_of(config)
-            draft, stored = await self._do(self._put_large(place, make))
+            draft, stored = await self._do(self._put_large(place, partial(copy_context().run, make)))
         self._check_same(draft, stored)
         return config_of(place, draft.id)
 

@@ -86,4 +86,14 @@ MUTANTS = (
         Edit("raftstate/models/queue/runner.py", " + self._finder.still_next", ""),
         caught_by="test_a_worker_that_has_looked_ahead_misses_nothing_that_happens_meanwhile",
     ),
+    Mutant(
+        111,
+        "the head of a change is trusted without its checksum",
+        Edit(
+            "raftstate/server/machine/rows/layout.py",
+            "if head[0] == checksum(memoryview(row)[CHECKSUM_BYTES:], checksum(row_key)):",
+            "if head:",
+        ),
+        caught_by="test_a_damaged_row_is_found_by_every_read_of_it",
+    ),
 )

@@ -29,6 +29,11 @@ def reads_range(rig: Rig) -> object:
     return rig.reader.range(b"a", b"c")
 
 
+def reads_past(rig: Rig) -> object:
+    rig.write(put(9, b"a"))
+    return rig.reader.get(b"a", revision=2)
+
+
 def overwrites(rig: Rig) -> object:
     return rig.write(put(9, b"a"))
 
@@ -52,7 +57,7 @@ def loads(rig: Rig) -> object:
 A_CHANGE = change_key(2, 0)
 DAMAGE = [
     (Table.INDEX, b"a", [reads_key, reads_range, overwrites, deletes, wants_previous, adds_up]),
-    (Table.CHANGES, A_CHANGE, [reads_key, reads_range, wants_previous, adds_up]),
+    (Table.CHANGES, A_CHANGE, [reads_key, reads_range, reads_past, wants_previous, adds_up]),
     (Table.HOT, META_KEY, [reads_key, loads]),
     (Table.HOT, SUMS_KEY, [loads]),
     (Table.HOT, b"S", [loads]),
@@ -66,6 +71,7 @@ def flipped(row: bytes) -> bytes:
 
 
 @pytest.mark.case(56)
+@pytest.mark.case(111)
 @pytest.mark.parametrize(
     "harm", [flipped, lambda row: row[:5], lambda row: row + b"\x00"], ids=["flip", "cut", "more"]
 )
