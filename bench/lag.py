@@ -35,7 +35,7 @@ from bench.load import percentile, without_garbage_collection
 from bench.load_client import BackgroundLoad, Loaded, background_load
 from bench.options import positive, positive_int
 from bench.output import progress
-from bench.processes import disk_bytes_written
+from bench.processes import disk_bytes_written, stolen_seconds
 from bench.systems import OURS, Followed, UnavailableError, etcd, parse_peers, raftstate
 
 HELP = "measure how soon a follower shows a write, beside etcd"
@@ -43,6 +43,7 @@ BATCHED, RELEASED = "etcd-batched", "release"
 PEERS = (BATCHED, "etcd", RELEASED)
 SHARES = {"idle": 0.0, "load50": 0.5, "load80": 0.8, "overload": 1.5}
 WARM_UP_S = 0.5
+STOLEN_PERCENT_MAX = 2
 
 
 @asynccontextmanager
@@ -78,7 +79,8 @@ class Pool:
     times_ms: dict[str, list[float]] = field(default_factory=lambda: defaultdict(list))
     loads: list[Loaded] = field(default_factory=list)
     disk_bytes: int = 0
-    disk_s: float = 0.0
+    stolen_s: float = 0.0
+    seconds: float = 0.0
 
     def figures(self) -> dict[str, Any]:
         """Return the figures of all runs together."""
@@ -86,7 +88,8 @@ class Pool:
         return {
             "load_per_s": round(sum(each.acknowledged for each in self.loads) / load_s) if load_s else 0,
             "unwritten": sum(each.unwritten for each in self.loads),
-            "disk_mb_per_s": round(self.disk_bytes / self.disk_s / 1e6, 2),
+            "disk_mb_per_s": round(self.disk_bytes / self.seconds / 1e6, 2),
+            "stolen_percent": round(100 * self.stolen_s / self.seconds, 1),
             "writes": len(self.times_ms["propagation_ms"]),
             **{name: _summary(times) for name, times in self.times_ms.items() if times},
         }
@@ -160,11 +163,12 @@ async def _under_load(
         loading = asyncio.create_task(load.write(per_s, WARM_UP_S + seconds))
         try:
             await asyncio.sleep(WARM_UP_S)
-            began, written = time.perf_counter(), disk_bytes_written()
+            began, written, stolen_s = time.perf_counter(), disk_bytes_written(), stolen_seconds()
             for kind, times in (await Probe(store).run(seconds)).items():
                 pool.times_ms[kind] += times
             pool.disk_bytes += disk_bytes_written() - written
-            pool.disk_s += time.perf_counter() - began
+            pool.stolen_s += stolen_seconds() - stolen_s
+            pool.seconds += time.perf_counter() - began
             pool.loads.append(await loading)
         finally:
             loading.cancel()
@@ -198,5 +202,10 @@ def print_figures(console: Console, args: argparse.Namespace, figures: dict[str,
             texts = ("" if cell is None else f"{cell:.1f}" for cell in cells)
             table.add_row(name, load, f"{row['load_per_s']:,}", *texts)
     console.print(table)
+    stolen = max(row["stolen_percent"] for loads in figures["systems"].values() for row in loads.values())
+    if stolen >= STOLEN_PERCENT_MAX:
+        console.print(
+            f"The machine's host took up to {stolen:.0f} % of its CPU time; that raises the lags."
+        )
     for name, per_s in figures["highest_per_s"].items():
         console.print(f"highest load of {name}: {per_s:,} writes/s")

@@ -107,6 +107,13 @@ def disk_bytes_written() -> int:
     return 512 * sum(int(stat.split()[6]) for stat in stats)
 
 
+def stolen_seconds() -> float:
+    """Return how long an average core of this virtual machine has waited while its host ran others."""
+    with Path("/proc/stat").open() as lines:
+        ticks = int(next(lines).split()[8])
+    return ticks / os.sysconf("SC_CLK_TCK") / (os.cpu_count() or 1)
+
+
 def anonymous_bytes(pid: int) -> int:
     """Return the size of a process's own memory, without mapped files such as the node's state.
 

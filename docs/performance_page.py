@@ -49,7 +49,8 @@ Milliseconds until a follower returned a write's value: from the time when the w
 from its acknowledgement. One process times 50 writes a second, and another one makes the load. The times of
 all runs are pooled, and none is left out. The bound is what raftstate's bounded reads promise: an answer has
 every write that was acknowledged longer ago. In overload, reads wait for that, so they get slower and their
-answers stay fresh. `python -m bench lag` measures this alone.
+answers stay fresh. The machine is virtual, and "stolen" is the time that its host gave to others. That raises
+the lags. `python -m bench lag` measures this alone.
 """
 LAG_SYSTEMS = {
     "raftstate": "Loads are shares of what 256 writers reach on raftstate, {highest_per_s[raftstate]:,}/s.",
@@ -214,13 +215,14 @@ def _lag(figures: dict[str, Any]) -> Iterator[str]:
     yield "## How far followers are behind"
     yield prose(LAG)
     yield table(
-        ("load", "system", "writes/s", *columns),
+        ("load", "system", "writes/s", *columns, "stolen CPU, %"),
         [
             (
                 LOADS[load],
                 name,
                 f"{row['load_per_s']:,}",
                 *(f"{row[kind][figure]:.1f}" if kind in row else "" for kind, figure in columns.values()),
+                f"{row['stolen_percent']:.1f}",
             )
             for load, name, row in rows
         ],

@@ -78,5 +78,6 @@ def test_lag_returns_the_delays_of_each_system_under_each_load() -> None:
         lag = row["propagation_ms"]
         assert 0 < lag["p50"] <= lag["p99"] <= lag["max"]
         assert 0 <= row["after_acknowledgement_ms"]["max"] < lag["max"]
+        assert 0 <= row["stolen_percent"] < 100
     assert ours["idle"]["bound_ms"]["p50"] > 0
     assert ours["idle"]["load_per_s"] == 0 < ours["load50"]["load_per_s"]
