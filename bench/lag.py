@@ -204,8 +204,6 @@ def print_figures(console: Console, args: argparse.Namespace, figures: dict[str,
     console.print(table)
     stolen = max(row["stolen_percent"] for loads in figures["systems"].values() for row in loads.values())
     if stolen >= STOLEN_PERCENT_MAX:
-        console.print(
-            f"The machine's host took up to {stolen:.0f} % of its CPU time; that raises the lags."
-        )
+        console.print(f"The machine's host took up to {stolen:.0f} % of its CPU time; that raises the lags.")
     for name, per_s in figures["highest_per_s"].items():
         console.print(f"highest load of {name}: {per_s:,} writes/s")
