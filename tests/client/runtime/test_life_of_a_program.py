@@ -106,19 +106,23 @@ def use_threads():
 
 def work():
     threading.main_thread().join()
-    for use in (lambda: asyncio.run(use_asyncio()), use_threads):
-        try:
-            print(use())
-        except raftstate.FailedPreconditionError as error:
-            print(error)
+    try:
+        print(USE)
+    except raftstate.FailedPreconditionError as error:
+        print(error)
 
 threading.Thread(target=work).start()
 """
 
 
-async def test_a_store_can_be_opened_after_the_last_line_or_the_error_says_what_to_do(url: str) -> None:
-    for told in await run(FIRST_USE_AFTER_THE_LAST_LINE, url):
-        assert told == "None" or (sys.version_info >= (3, 12) and "connect before" in told)
+# Each use has a process of its own. If one event loop follows another at once, grpcio may log that the first
+# one is closed, because it has had calls that were cancelled at the end.
+@pytest.mark.parametrize("use", ["asyncio.run(use_asyncio())", "use_threads()"])
+async def test_a_store_can_be_opened_after_the_last_line_or_the_error_says_what_to_do(
+    url: str, use: str
+) -> None:
+    [told] = await run(FIRST_USE_AFTER_THE_LAST_LINE.replace("USE", use), url)
+    assert told == "None" or (sys.version_info >= (3, 12) and "connect before" in told)
 
 
 REGISTERED_TOO_EARLY = """
