@@ -285,7 +285,7 @@ class Masked:
     """A cipher for tests, that gives other bytes each time, as real ones do."""
 
     def encrypt(self, data: bytes) -> tuple[str, bytes]:
-        key = os.urandom(1)
+        key = bytes([1 + os.urandom(1)[0] % 255])  # 0 would leave the data in clear
         return "masked", key + bytes(byte ^ key[0] for byte in data)
 
     def decrypt(self, name: str, data: bytes) -> bytes:
