@@ -258,7 +258,7 @@ class Threads(Reader):
         also stores the writes that wait for it.
         """
         expected = Expected(place, draft)
-        # Every node checks the reads for a refusal, although only subgraphs are refused often.
+        # Reads that explain a refusal cost every node time, and only subgraphs are refused often.
         asks_why = bool(draft.within)
         while True:
             last = None if draft.parent is None else await self._load(place, draft.parent)

@@ -39,7 +39,7 @@ TIMED_S = 0.25
 """How often a busy worker looks for new delayed jobs and schedules."""
 _ROWS_MAX = 1_000
 _POLLS_AHEAD = 4
-"""For about how many polls a busy worker reads at once. They end after `TIMED_S`."""
+"""A busy worker reads the jobs for about this many polls at once. It reads again after `TIMED_S`."""
 _NOTHING = Change()
 _MOVED_MAX = 5_000
 """How many due jobs a worker moves before it claims some."""

@@ -21,7 +21,7 @@ SHORT_RANGE_KEYS = 256
 while the loop is busy.
 """
 _RANGE_KEYS_MIN = 128
-"""What a shorter range counts as."""
+"""A shorter range counts as this many keys, because each read has a fixed cost."""
 
 
 class ShortRanges:

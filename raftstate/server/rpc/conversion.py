@@ -152,7 +152,7 @@ def pair_count(done: TxnDone) -> int:
 def fill_txn(message: txn_pb2.TxnResult, done: TxnDone) -> None:
     """Write a transaction's result into an empty message."""
     message.succeeded = done.succeeded
-    # Most responses are alike, and parsing many at once takes a tenth of the time of building each.
+    # Most responses are alike. Parsing many at once saves making two objects for each.
     plain: list[bytes] = []
     for each in done.responses:
         if isinstance(each, PutDone) and each.prev_kv is None:
