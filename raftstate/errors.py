@@ -14,6 +14,7 @@
     │   ├── StepFailedError             a step of a workflow or job has failed for good
     │   ├── JobFailedError              a job was cancelled, or is dead and its exception can't be made again
     │   ├── JobCancelledError           tells a job's function to undo its work and end
+    │   ├── NonRetryableError           a job's function or a step raises it to fail without retries
     │   ├── UnauthenticatedError        the cluster has users, and no valid token was given
     │   ├── PermissionDeniedError       the user lacks a right; the message names it
     │   ├── WrongClusterError           the node belongs to another cluster
@@ -21,6 +22,8 @@
     │   ├── UnimplementedError          the cluster, or an engine in its place, does not know this command
     │   ├── DataLossError               damaged bytes were found (and not served)
     │   ├── DeadlineError               a read, or a request that was never sent, timed out
+    │   │   ├── WaitTimeoutError        the store answers, but the awaited thing did not happen in time
+    │   │   └── StepTimeoutError        a step's function took longer than its timeout
     │   └── ClosedError                 the client, or the node, was closed
     ├── IndefiniteError                 a write was sent, and whether it was applied can't be known
     └── for those who run nodes
@@ -106,6 +109,10 @@ class JobCancelledError(RaftstateError):
     """A job was cancelled with `tidy=True`. Its function gets this once, and may still run steps."""
 
 
+class NonRetryableError(RaftstateError):
+    """Raise this in a step or a job's function to fail at once. Neither the step nor the job is retried."""
+
+
 class WrongClusterError(RaftstateError):
     """The node belongs to another cluster than the client or the data directory. Or a PostgreSQL has lost
     commits that the client has seen.
@@ -134,6 +141,14 @@ class DataLossError(RaftstateError):
 
 class DeadlineError(RaftstateError, TimeoutError):
     """A read, or a request that was never sent, timed out."""
+
+
+class WaitTimeoutError(DeadlineError):
+    """The store answers, but the awaited thing did not happen in time: a message, a result or a free lock."""
+
+
+class StepTimeoutError(DeadlineError):
+    """A step's function took longer than its timeout. It may have done its work nevertheless."""
 
 
 class ClosedError(RaftstateError):
