@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from raftstate.client import *
     from raftstate.encryption.keyring import Keyring
     from raftstate.models import Checkpoint, Conversation, Job, Queue, Restored, Workflow, WorkflowRun
+    from raftstate.models.base.steps.running import idempotency_key
 
     __version__: str
 
@@ -109,6 +110,7 @@ __all__ = [
     "__version__",
     "connect",
     "connect_async",
+    "idempotency_key",
     "where",
 ]
 
@@ -126,6 +128,8 @@ def __getattr__(name: str) -> object:
         value = getattr(importlib.import_module("raftstate._connect"), name)
     elif name == "Keyring":
         value = importlib.import_module("raftstate.encryption.keyring").Keyring
+    elif name == "idempotency_key":
+        value = importlib.import_module("raftstate.models.base.steps.running").idempotency_key
     elif name in _OF_MODELS:
         value = getattr(importlib.import_module("raftstate.models"), name)
     elif name in __all__:

@@ -18,7 +18,8 @@ from raftstate.models.base.tuples import Element
 from raftstate.models.codec import codec
 from raftstate.models.queue.log import line_of
 from raftstate.models.queue.waits.caught import Caught
-from raftstate.models.queue.waits.record import ChildOutcome, JobLink, WaitRecord
+from raftstate.models.queue.waits.raised import Causes
+from raftstate.models.queue.waits.record import ChildOutcome, JobLink, Parent, StepPause, WaitRecord
 from raftstate.models.queue.waits.timeline import Entry
 
 EMPTY = Data(b"")
@@ -29,6 +30,10 @@ _TYPES: dict[Element, Any] = {
     "step child": JobLink,
     "step outcome": ChildOutcome,
     "step caught": Caught,
+    "step causes": Causes,
+    "step pause": StepPause,
+    "step children": JobLink,
+    "under": Parent,
     "step failed": tuple[str, str],
     "message count": int,
     "timeline": Entry,

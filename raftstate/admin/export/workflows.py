@@ -37,7 +37,7 @@ from raftstate.models.base.failures import Failure
 from raftstate.models.base.log.log import ENTRY_BYTES_MAX
 from raftstate.models.base.names import names
 from raftstate.models.base.scan import scan
-from raftstate.models.base.steps.runner import Kept
+from raftstate.models.base.steps.kept import Kept
 from raftstate.models.base.store import Store
 from raftstate.models.base.tuples import pack, prefix_range
 from raftstate.models.codec import codec

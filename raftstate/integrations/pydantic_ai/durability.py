@@ -38,8 +38,8 @@ from raftstate.errors import FailedPreconditionError, InvalidArgumentError
 from raftstate.integrations._shared.retry import RetryingStore
 from raftstate.integrations.pydantic_ai.events import JobWaiter, Waiter, wait_name
 from raftstate.models import AsyncJob, AsyncWorkflowRun
-from raftstate.models.base.steps.runner import StepRunner, last_step, step_depth
-from raftstate.models.queue.rows import JobRows
+from raftstate.models.base.steps.runner import StepRunner, last_step
+from raftstate.models.base.steps.running import open_steps
 from raftstate.models.workflow.run import with_store
 
 _counts: WeakKeyDictionary[object, Counter[str]] = WeakKeyDictionary()
@@ -58,8 +58,6 @@ class _Journal:
 
     def __init__(self, run: AsyncWorkflowRun | AsyncJob, compare_prompts: bool) -> None:
         if isinstance(run, AsyncJob):
-            if not isinstance((rows := run._run.rows).store, RetryingStore):
-                run._run.rows = JobRows(RetryingStore(rows.store), rows.name)
             generation = run._run.record.generation
             self.run, self.claim = run._steps, run._run
             self._name = f"{run.queue}/{run.id}" + (f"/{generation}" if generation else "")
@@ -69,7 +67,7 @@ class _Journal:
         self.given = run
         """The workflow or the job."""
         self._compare_prompts = compare_prompts
-        self.depth = step_depth.get()
+        self.depth = len(open_steps.get())
         self._counts = _counts.setdefault(self.claim, Counter())
         self._scopes: dict[str, str] = {}
         self._failed: dict[str, str] = {}
@@ -210,7 +208,7 @@ def _active_journal() -> _Journal | None:
     need no steps of their own.
     """
     journal = _journal.get()
-    return journal if journal is not None and journal.depth == step_depth.get() else None
+    return journal if journal is not None and journal.depth == len(open_steps.get()) else None
 
 
 @contextmanager

@@ -27,7 +27,7 @@ from raftstate.errors import FailedPreconditionError, InvalidArgumentError
 from raftstate.integrations._shared.clients import for_asyncio
 from raftstate.models import AsyncJob, AsyncQueue, AsyncWorkflowRun
 from raftstate.models.base.records import now_ms
-from raftstate.models.base.steps.runner import Kept
+from raftstate.models.base.steps.kept import Kept
 from raftstate.models.base.store import Store
 from raftstate.models.codec import codec
 from raftstate.models.workflow.expiry import owned_workflow

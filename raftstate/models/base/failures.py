@@ -8,6 +8,7 @@ import traceback
 from contextlib import suppress
 from pathlib import Path
 from types import TracebackType
+from typing import Any
 
 import msgspec
 
@@ -22,7 +23,7 @@ class Failure(msgspec.Struct, frozen=True, omit_defaults=True):
     """Why a try has failed.
 
     `module`, `name`: the class of the exception; empty: there was none. `arguments`: empty if they can't be
-    kept. `is_final`: the job must not run again.
+    kept. `is_final`: the job must not run again. `details`: the data of a dead job's exception.
     """
 
     text: str
@@ -31,6 +32,7 @@ class Failure(msgspec.Struct, frozen=True, omit_defaults=True):
     name: str = ""
     arguments: bytes = b""
     is_final: bool = False
+    details: bytes = b""
 
 
 def failure_of(error: BaseException) -> Failure:
@@ -76,14 +78,20 @@ def add_note(error: Exception, note: str) -> None:
     vars(error)["__notes__"] = [*getattr(error, "__notes__", ()), note]
 
 
+def loaded_class(module: str, name: str) -> type[Any] | None:
+    """Return a class by its qualified name; None: this process has not imported it."""
+    # Nothing is imported, so whoever can write to a queue can't make its readers run other code.
+    kind: object = sys.modules.get(module)
+    for part in name.split("."):
+        kind = getattr(kind, "__dict__", {}).get(part)
+    return kind if isinstance(kind, type) else None
+
+
 def made_again(failure: Failure) -> Exception | None:
     """Return a stored exception; None: this process can't make it again."""
-    # Nothing is imported, so whoever can write to a queue can't make its readers run other code.
-    kind: object = sys.modules.get(failure.module)
-    for name in failure.name.split("."):
-        kind = getattr(kind, "__dict__", {}).get(name)
+    kind = loaded_class(failure.module, failure.name)
     # A coroutine can't raise StopIteration.
-    if isinstance(kind, type) and issubclass(kind, Exception) and not issubclass(kind, StopIteration):
+    if kind is not None and issubclass(kind, Exception) and not issubclass(kind, StopIteration):
         with suppress(Exception):  # its constructor wants other arguments; the caller gets JobFailedError
             error = kind(*codec.decode(failure.arguments))
             if failure_of(error).text == failure.text:

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-from collections.abc import AsyncGenerator, Generator
+from collections.abc import AsyncGenerator, Callable, Generator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, suppress
 from types import TracebackType
 from typing import Any, Self, TypeVar
@@ -59,6 +59,8 @@ class _Worker:
 
 
 _workers: dict[asyncio.Task[Any] | None, _Worker] = {}
+listeners: set[Callable[[], None]] = set()
+"""Are called at SIGTERM, in its handler, before any block ends. They may belong to other threads."""
 
 
 def _on_sigterm(number: int, _frame: object) -> None:
@@ -66,6 +68,8 @@ def _on_sigterm(number: int, _frame: object) -> None:
     if not workers:  # the last one has just ended, or this process was just forked
         signal.signal(number, signal.SIG_DFL)
         signal.raise_signal(number)
+    for listener in list(listeners):
+        listener()
     tasks = [worker for worker in workers if worker.is_running_task]
     for worker in tasks:
         asyncio.get_running_loop().call_soon_threadsafe(worker.cancel)
@@ -85,6 +89,7 @@ def _reset() -> None:
 def _begin_child() -> None:
     """Let SIGTERM end a forked process as usual, since it has none of its parent's claims."""
     _workers.clear()
+    listeners.clear()
     _reset()
 
 

@@ -30,7 +30,7 @@ from raftstate.models.queue.failures import encoded_result, raised
 from raftstate.models.queue.forks import ForksEnd, flush
 from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.pool import Calls, observed
-from raftstate.models.queue.processes import LENGTH, Order, Request, Setup, framed
+from raftstate.models.queue.processes import LENGTH, Last, Order, Request, Setup, framed
 from raftstate.models.queue.rows import JobRows
 from raftstate.models.queue.sync import Job
 from raftstate.models.queue.waits.record import Ending
@@ -73,7 +73,7 @@ class _Parent:
 
 
 class _ParentStore(MiddlewareStore):
-    """The parent's store, as far as the methods of one job use it."""
+    """The parent's store and worker, as far as the methods of one job use it."""
 
     def __init__(self, parent: _Parent) -> None:
         self._parent = parent
@@ -94,6 +94,14 @@ class _ParentStore(MiddlewareStore):
 
     async def _send(self, change: Change, otherwise: Sequence[Any], timeout: float | None) -> Any:
         return self._ask(Request("send", (change, timeout, otherwise), {}))
+
+    @property
+    def is_stopping(self) -> bool:
+        return bool(self._ask(Request("worker", ("is_stopping",), {})))
+
+    @property
+    def has_lost_lease(self) -> bool:
+        return bool(self._ask(Request("worker", ("has_lost_lease",), {})))
 
     def _ask(self, request: Request) -> Any:
         with self._parent.lock:
@@ -178,27 +186,39 @@ def _load(setup: Setup, runner: asyncio.Runner) -> Calls:
     return calls
 
 
-def _do(order: Order, calls: Calls, parent: _Parent, runner: asyncio.Runner) -> bytes | Failure | Ending:
+def _do(
+    order: Order, calls: Calls, parent: _Parent, runner: asyncio.Runner
+) -> bytes | Failure | Ending | Last:
     store = _ParentStore(parent)
     job = store.job = parent.job = AsyncJob(
         JobRows(store, order.rules.name), order.rules, order.record, order.data
     )
-    job.token = order.token
+    job.token, job._run.worker = order.token, store
     acting_for.set(order.record.sealed_for)
     is_async = inspect.iscoroutinefunction(calls.on_end if order.has_ended else calls.function)
+    run = job._run
     try:
         given = job if is_async else Job(job, _run_here)
         with ForksEnd(), observed(job, order.has_ended):
             result = calls.for_job(given, order.has_ended)
             if inspect.iscoroutine(result):
                 result = _awaited(runner, _as_task_of(job, result))
-            return job._run.outcome(encoded_result(result))
+            outcome = encoded_result(result)
     except BaseException as error:  # noqa: BLE001 - it is recorded
-        return job._run.outcome(raised(job._run.left_with(error)))
-    finally:
-        with parent.lock:
-            parent.job = None
-        flush()
+        outcome = raised(run.left_with(error))
+    has_step = run.has_calls and (runner.run if is_async else _run_here)(_finish(job))
+    with parent.lock:
+        parent.job = None
+    flush()
+    return Last(run.outcome(outcome)) if has_step else run.outcome(outcome)
+
+
+async def _finish(job: AsyncJob) -> bool:
+    """End a run whose function has ended. Return whether a step had to be given up."""
+    await job._run.finish(job._rules.timeout_s is not None)
+    has_step = bool(job._run.calls.steps.attempts)
+    await job._run.close()
+    return has_step
 
 
 async def _as_task_of(job: AsyncJob, function: Coroutine[Any, Any, T]) -> T:

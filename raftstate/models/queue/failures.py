@@ -2,14 +2,26 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 import msgspec
 
-from raftstate.errors import InvalidArgumentError, JobCancelledError, JobFailedError
-from raftstate.models.base.failures import Failure, add_note, failure_of, from_the_function, made_again
+from raftstate.errors import DataLossError, InvalidArgumentError, JobCancelledError, JobFailedError
+from raftstate.models.base.failures import (
+    Failure,
+    add_note,
+    failure_of,
+    from_the_function,
+    loaded_class,
+    made_again,
+)
+from raftstate.models.base.steps.kept import is_final
 from raftstate.models.codec import codec
+from raftstate.models.queue.waits.caught import Caught
 
 RESULT_BYTES_MAX = 1_000_000
 """A result must fit into a transaction of any store."""
+_DETAILS_BYTES_MAX = 100_000
 
 
 def encoded_result(result: object) -> bytes | Failure:
@@ -34,12 +46,32 @@ def raised(error: BaseException) -> Failure:
         # `result` can't raise these again, and their own text, such as "2", says too little.
         told = JobFailedError(f"the function raised {error!r}")
         told.__cause__, error = error.with_traceback(from_the_function(error.__traceback__)), told
-    return failure_of(error)
+    if not isinstance(error, Exception):
+        return failure_of(error)
+    caught = Caught.of(error)
+    details = msgspec.msgpack.encode(msgspec.structs.replace(caught, failure=Failure("")))
+    is_small = len(details) <= _DETAILS_BYTES_MAX
+    return msgspec.structs.replace(caught.failure, is_final=is_final(error), details=details * is_small)
 
 
 def exception_of(failure: Failure, what: str) -> Exception:
-    """Return the worker's exception if this process can make it again, and else a `JobFailedError`."""
-    error = made_again(failure) or JobFailedError(f"{what} has failed for good: {failure.text}")
+    """Return the worker's exception if this process has its class, and else a `JobFailedError`.
+
+    If the class's constructor can't make it again, it is of both classes.
+    """
+    error, message = made_again(failure), f"{what} has failed for good: {failure.text}"
+    with suppress(DataLossError):  # an earlier release or an import has left the details out
+        caught = codec.decode_row(failure.details, Caught, "the error of a job")
+        caught = msgspec.structs.replace(caught, failure=failure)
+        if error is not None:
+            caught.completed(error)
+        elif loaded_class(failure.module, failure.name) is not None:
+            error = caught.completed(caught.without_constructor(is_of_child=True))
+            for name, value in vars(JobFailedError(message)).items():
+                vars(error).setdefault(name, value)
+            add_note(error, message)
+    if error is None:
+        error = JobFailedError(message)
     if failure.traceback:
         add_note(error, f"The worker of {what} told:\n{failure.traceback.rstrip()}")
     return error

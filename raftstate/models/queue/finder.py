@@ -82,6 +82,8 @@ class JobFinder:
         """When the next delayed job or schedule is due, as far as known."""
         self._poll_s = math.inf
         """When to look again, even if nothing is added."""
+        self.schedules_s = -math.inf
+        """When a worker without room must look at the schedules."""
         self._left_out: set[Element] = set()
         self._next_key = b""
         """Where the next turn of the keys begins."""
@@ -109,6 +111,7 @@ class JobFinder:
         timed = [(name, when) for name in names for when in ("cron", "later")] if reads_timed else []
         if reads_timed:
             self._timed_s, self._due_s = now_s + TIMED_S, math.inf
+            self.schedules_s = now_s + 2 * TIMED_S
         pages = await asyncio.gather(
             *(rows.page(*rows.span(name, "now"), limit) for name in names),
             *(self._read_timed(*each, limit) for each in timed),
@@ -142,6 +145,14 @@ class JobFinder:
         if due or len(names) > 1:
             jobs.sort(key=lambda job: (job.made_ready() if job.due_ms else job).order)
         return sorted(jobs, key=lambda job: job.order[:2])[:count]
+
+    async def due_schedules(self, left_out: Collection[str]) -> list[JobRecord]:
+        """Return the schedules that are due. A worker without room can add their jobs, too."""
+        rows, self.schedules_s = self._rows, self._now_s() + TIMED_S
+        names = WAITING if rows.limits_revision else WAITING[:1]
+        pages = [await self._read_timed(name, "cron", _ROWS_MAX) for name in names]
+        due = await self._jobs([row for page in pages for row in page.kvs if self._note_due(row.key)])
+        return [each for each in due if each.id not in left_out]
 
     def _take_ahead(self, count: int) -> list[JobRecord]:
         jobs, self._ahead = self._ahead[:count], self._ahead[count:]

@@ -15,13 +15,13 @@ from raftstate.errors import (
     FailedPreconditionError,
     JobFailedError,
     OutOfRangeError,
+    PermissionDeniedError,
 )
 from raftstate.models.base import telemetry
 from raftstate.models.base.arguments import check_seconds, check_whole
 from raftstate.models.base.change import Change
 from raftstate.models.base.filters import time_of
 from raftstate.models.base.follow import AsyncFollower
-from raftstate.models.base.records import now_ms
 from raftstate.models.base.scan import scan
 from raftstate.models.codec import codec
 from raftstate.models.queue.adding import encoded_data
@@ -29,12 +29,13 @@ from raftstate.models.queue.failures import exception_of
 from raftstate.models.queue.follow import follow
 from raftstate.models.queue.log import LogLine, line_of
 from raftstate.models.queue.record import ENDED, Attempt, JobRecord, Rules, Status, queued_us
-from raftstate.models.queue.rows import JobRows
+from raftstate.models.queue.rows import JobRows, log
 from raftstate.models.queue.waits import cancelling, inbox
 from raftstate.models.queue.waits.calls import WorkerCalls
 from raftstate.models.queue.waits.keys import below, check_name
 from raftstate.models.queue.waits.parents import link_in
 from raftstate.models.queue.waits.record import NEVER_MS, JobLink, Wait
+from raftstate.models.queue.waits.retrying import remedy_for
 from raftstate.models.queue.waits.timeline import JobEvent, timeline
 from raftstate.protocol.limits import check_flag
 from raftstate.protocol.operations import Delete
@@ -44,7 +45,7 @@ class AsyncJob(WorkerCalls):
     """A job. Its attributes are as of the moment when it was read; see `refresh`.
 
     Only the worker that runs it may call `log`, `progress`, `step`, `sleep`, `receive`, `start`, `join` and
-    `again`. They raise `ConflictError` once the job has been taken from that worker.
+    `again`. They wait out an outage of the store. They raise `ConflictError` after a cancel or a timeout.
     """
 
     def __init__(self, rows: JobRows, rules: Rules, record: JobRecord, data: bytes) -> None:
@@ -293,6 +294,10 @@ class AsyncJob(WorkerCalls):
     async def retry(self, *, timeout: float | None = None) -> bool:
         """Let a job that has ended run again, with all its tries. It keeps its steps, its log and its
         `attempts`, and goes to the end of its group. Return False if it has not ended.
+
+        This clears the stored error or timeout that the job has died of, and retries the children that have
+        caused it. An error stays if `keep_errors=` has stored it, or if the job has run another step after
+        it. A warning in the log `raftstate.queue` then says so.
         """
         return await self._retry(lambda job: job.status in ENDED, timeout)
 
@@ -306,20 +311,35 @@ class AsyncJob(WorkerCalls):
             keys = self._rows.keys_of(job)
             # A job that died while it undid its work goes on with that.
             marks = () if job.status == "dead" else (Delete(keys.tidy), Delete(keys.of_run("step cancelled")))
-            if await self._rows.move(job, again, Change((), marks), timeout):
+            remedy = await remedy_for(self._rows, job, timeout)
+            # The children go first, or a worker could let this job die of them again.
+            obstacles = [*remedy.obstacles, *[await self._retry_child(it, timeout) for it in remedy.children]]
+            if await self._rows.move(job, again, Change((), marks) + remedy.change, timeout):
                 self._record = again
+                for obstacle in filter(None, obstacles):
+                    log.warning("%s will fail again: %s. Add a new job in its place", self._what, obstacle)
                 return True
         return False
+
+    async def _retry_child(self, link: JobLink, timeout: float | None) -> str | None:
+        """Retry a child if it is still dead. Return why this job will fail of it again; None: it won't."""
+        rows = self._rows.of_queue(link.queue)
+        try:
+            if (record := await rows.get(link.id, timeout=timeout)) is None or record.parent is None:
+                return f"its child {link.name!r:.80} was deleted or replaced, or has expired"
+            child = AsyncJob(rows, self._rules._replace(name=link.queue), record, b"")
+            await child._retry(lambda job: job.status == "dead", timeout)
+        except (PermissionDeniedError, OutOfRangeError) as error:
+            return f"its child {link.name!r:.80} can't be retried: {error}"
+        return f"its child {link.name!r:.80} was cancelled" if child.status == "cancelled" else None
 
     async def wake(self, *, timeout: float | None = None) -> bool:
         """End a job's delay, its sleep, the timeout of its wait, or its wait for a retry. Return False if it
         has none.
         """
-        while (job := await self._read(timeout)).status == "waiting" and now_ms() < job.due_ms < NEVER_MS:
-            ready, first = job.made_ready(), min(job.waits, key=lambda each: each.until_ms, default=None)
-            beside = None if first is None else inbox.end_of(self._rows, job, first, None)
-            if await self._rows.move(job, ready, beside, timeout):
-                self._record = ready
+        while woken := await inbox.wake(self._rows, await self._read(timeout), timeout):
+            if isinstance(woken, JobRecord):
+                self._record = woken
                 return True
         return False
 

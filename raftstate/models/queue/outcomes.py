@@ -36,9 +36,10 @@ def after(rules: Rules, job: JobRecord, outcome: bytes | Failure) -> JobRecord:
     """Return a job as it goes on after a try has returned or failed: done, again later, or dead."""
     if isinstance(outcome, bytes):
         return replace(job.ended("done", rules.keep_s), result=outcome, failure=None)
-    job, counted = job.noted("failed", outcome), job.tries - job.excused
+    counted = job.tries - job.excused
     if outcome.is_final or counted > rules.retries:
-        return job.ended("dead", rules.keep_dead_s)
+        return job.noted("failed", outcome).ended("dead", rules.keep_dead_s)
+    job = job.noted("failed", replace(outcome, details=b""))  # the record is written again at each try
     pause_s = min(rules.wait_s * 2.0 ** min(counted - 1, 60), max(rules.wait_s, _PAUSE_S_MAX))
     # Jobs that have failed together should not all come back together.
     due_ms = now_ms() + int(pause_s * random.uniform(1_000, 1_250)) if pause_s else 0
@@ -53,7 +54,12 @@ def with_retries_back(job: JobRecord) -> JobRecord:
 def suspended(job: JobRecord) -> JobRecord:
     """Return a job as it may run again after a wait or `again`, with all its tries."""
     job = replace(job, status="waiting", worker=0, slot=0, key_slot=0, tries=0, excused=0, failure=None)
-    return replace(job, due_ms=0, was_due_ms=0, queued_us=queued_us())
+    return replace(job, due_ms=0, was_due_ms=0, queued_us=queued_us(), resumes_after=None, timed_wait=None)
+
+
+def requeued(job: JobRecord) -> JobRecord:
+    """Return a running job as it goes back to the queue without losing a try."""
+    return replace(job, status="waiting", worker=0, tries=job.tries - 1)
 
 
 def lost(rules: Rules, job: JobRecord) -> JobRecord:

@@ -61,6 +61,10 @@ class Pool(ABC):
         self.has_on_end = calls.on_end is not None
         self.left_behind: list[str] = []
         """The ids of jobs whose calls were cancelled, and still run."""
+        self.left_at_s: dict[str, float] = {}
+        """Since when each of these has kept its job from running here, on the loop's clock."""
+        self.is_stopping = False
+        """Whether no new job or step may begin. A signal's handler sets it."""
         self.error: Exception | None = None
         """Why the pool can't go on."""
         self.on_change: Callable[[], None] = lambda: None

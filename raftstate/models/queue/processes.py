@@ -26,7 +26,6 @@ from raftstate._util.inherited import leave_to_parent
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError, RaftstateError
 from raftstate.models.base.failures import Failure
 from raftstate.models.base.middleware import send
-from raftstate.models.base.store import Store
 from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.pool import STOP_S, Calls, Late, Pool, cannot_start
 from raftstate.models.queue.record import JobRecord, Rules
@@ -57,11 +56,17 @@ class Order(NamedTuple):
 
 
 class Request(NamedTuple):
-    """A child's call to the store: "get", "range" or "send"."""
+    """A child's call to the store: "get", "range" or "send". Or "worker", for one of its attributes."""
 
     method: str
     args: tuple[Any, ...]
     named: dict[str, Any]
+
+
+class Last(NamedTuple):
+    """The outcome of a child in which a step still runs. Only a kill can end that."""
+
+    outcome: bytes | Failure | Ending
 
 
 def framed(message: object) -> bytes:
@@ -119,7 +124,7 @@ class _Child:
         self.is_gone = False
         self.outcome: asyncio.Future[bytes | Failure | Ending] = asyncio.get_running_loop().create_future()
         """That of its start, and then of its present order."""
-        self.store: Store | None = None
+        self.job: AsyncJob | None = None
 
     async def serve(self, setup: Setup) -> None:
         """Answer the child, until it closes its socket."""
@@ -131,15 +136,22 @@ class _Child:
                 message = pickle.loads(await self._reader.readexactly(length))
                 if isinstance(message, Request):
                     self.send(await self._answer(message))
-                elif not self.outcome.done():
+                    continue
+                if isinstance(message, Last):
+                    self.is_gone, message = True, message.outcome
+                    self.kill()
+                if not self.outcome.done():
                     self.outcome.set_result(message)
 
     async def _answer(self, request: Request) -> object:
-        assert self.store is not None
+        assert self.job is not None
+        if request.method == "worker":
+            return getattr(self.job._run.worker, request.args[0])
+        store = self.job._rows.store
         try:
             if request.method == "send":
-                return await send(self.store, *request.args)
-            return await getattr(self.store, request.method)(*request.args, **request.named)
+                return await send(store, *request.args)
+            return await getattr(store, request.method)(*request.args, **request.named)
         except RaftstateError as error:
             return error
 
@@ -268,7 +280,7 @@ class ProcessPool(Pool):
         await self.ready()
         child = self._idle.pop()
         child.calls += not has_ended
-        child.store, child.outcome = job._rows.store, asyncio.get_running_loop().create_future()
+        child.job, child.outcome = job, asyncio.get_running_loop().create_future()
         child.send(Order(job._rules, job._record, job._data, job.token, has_ended))
         try:
             outcome = await child.outcome

@@ -273,7 +273,15 @@ class AsyncQueue:
             job async for job in self.jobs(status=status, owner=owner, timeout=timeout) if job.cron is None
         ]
         jobs.sort(key=lambda job: job._record.queued_us)
-        return await _change_all(jobs, lambda job: job._retry(partial(_fits, status, owner), timeout))
+        ids = {job.id for job in jobs}
+
+        async def retry(job: AsyncJob) -> bool:
+            is_retried = await job._retry(partial(_fits, status, owner), timeout)
+            parent = job.parent  # its retry may have taken this job along
+            is_below = parent is not None and parent.queue == self.name and parent.id in ids
+            return is_retried or (is_below and job.status != status)
+
+        return await _change_all(jobs, retry)
 
     async def cancel_all(
         self,

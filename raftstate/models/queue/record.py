@@ -16,7 +16,7 @@ from raftstate.models.base.filters import time_of
 from raftstate.models.base.records import ListRow, Record, id_component, now_ms
 from raftstate.models.base.store import Store, is_moving, load_keys
 from raftstate.models.base.tuples import Element, pack
-from raftstate.models.queue.waits.record import Parent, WaitRecord
+from raftstate.models.queue.waits.record import NEVER_MS, Parent, WaitRecord
 from raftstate.protocol.sealed import Owner
 
 Status = Literal["scheduled", "waiting", "running", "done", "dead", "cancelled"]
@@ -108,6 +108,12 @@ class JobRecord(Record, frozen=True, omit_defaults=True):
     """How often it has called `again`."""
     trace: str = ""
     """The context of the span that has added it; see `telemetry.carried`."""
+    resumes_after: tuple[str, ...] | None = None
+    """The waits that were open when its last run was left. None: that run has failed, or there was none."""
+    timed_wait: str | None = None
+    """The wait that `wake` ends, while a message on another topic replays the job."""
+    keep_s: float | None = None
+    """The `keep` of its last worker; see `retention`."""
 
     @property
     def is_under_way(self) -> bool:
@@ -146,18 +152,46 @@ class JobRecord(Record, frozen=True, omit_defaults=True):
         attempts = self._with_attempt(
             outcome, now_ms(), failure.text[:_ATTEMPT_ERROR_MAX] if failure else None
         )
-        return replace(self, attempts=attempts, failure=failure or self.failure)
+        return replace(
+            self, attempts=attempts, failure=failure or self.failure, resumes_after=None, timed_wait=None
+        )
 
     def ended(self, status: Status, keep_s: float) -> JobRecord:
         """Return the job as it ends now."""
         now = now_ms()
         until_ms = now + int(keep_s * 1e3)
-        return replace(self, status=status, worker=0, turn=0, waits=(), ended_ms=now, until_ms=until_ms)
+        return replace(
+            self,
+            status=status,
+            worker=0,
+            turn=0,
+            waits=(),
+            ended_ms=now,
+            until_ms=until_ms,
+            resumes_after=None,
+            timed_wait=None,
+        )
+
+    def unparked(self) -> JobRecord:
+        """Return the job without its waits, as its function is to run again."""
+        if not self.waits:
+            return self
+        first = min(self.waits, key=lambda each: each.until_ms)
+        timed = first.name if self.due_ms < first.until_ms < NEVER_MS else None
+        return replace(
+            self, waits=(), resumes_after=tuple(each.name for each in self.waits), timed_wait=timed
+        )
+
+    def follows(self, running: JobRecord) -> bool:
+        """Return whether this is the same job, after this try has failed or was lost, and before the next."""
+        same = self.created_ms, self.generation, self.started_ms
+        is_same = same == (running.created_ms, running.generation, running.started_ms)
+        return is_same and self.status in ("waiting", "dead")
 
     def made_ready(self) -> JobRecord:
         """Return a delayed job as it joins those that may run. A retry keeps its place among them."""
         queued = self.queued_us if self.tries else min(self.due_ms, now_ms()) * 1_000
-        return replace(self, due_ms=0, was_due_ms=min(self.due_ms, now_ms()), queued_us=queued, waits=())
+        return replace(self.unparked(), due_ms=0, was_due_ms=min(self.due_ms, now_ms()), queued_us=queued)
 
 
 def lists_of(job: JobRecord) -> tuple[ListRow, ...]:

@@ -3,20 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable
+from contextlib import suppress
 from functools import partial
 
 from msgspec.structs import replace
 
 from raftstate.errors import DataLossError, InvalidArgumentError
-from raftstate.models.base.change import Change
+from raftstate.models.base.change import Change, unmoved
 from raftstate.models.base.failures import Failure
 from raftstate.models.base.merging import Merger
+from raftstate.models.base.outages import OUTAGES
 from raftstate.models.queue import adding, outcomes
 from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.pool import Pool
 from raftstate.models.queue.record import ENDED, JobRecord, Rules
 from raftstate.models.queue.rows import INLINE_BYTES_MAX, JobRows, log
-from raftstate.models.queue.waits.record import Again, Ending, Parked, Tidied
+from raftstate.models.queue.waits.inbox import tell_unread
+from raftstate.models.queue.waits.record import Again, Ending, Parked, Requeued, Tidied
 from raftstate.protocol.operations import Delete
 
 
@@ -39,8 +42,10 @@ class Recorder:
         return job
 
     async def record_ending(self, job: JobRecord, ending: Ending, data: bytes) -> None:
-        """Park a job, let it begin anew, or end it as cancelled; unless it was taken from this worker."""
-        if isinstance(ending, Tidied):
+        """Park a job, give it back, let it begin anew, or end it as cancelled; unless it was taken."""
+        if isinstance(ending, Requeued):
+            await self._rows.move(job, replace(outcomes.requeued(job), resumes_after=ending.waits))
+        elif isinstance(ending, Tidied):
             await self.record(job, job.noted("cancelled").ended("cancelled", self._rules.keep_s), data)
         else:
             await self._or_dead(job, self._suspend(job, ending), data)
@@ -56,7 +61,7 @@ class Recorder:
             return
         parked = replace(ready, waits=ending.waits, due_ms=min(each.until_ms for each in ending.waits))
         if not await rows.commit(rows.change(job, parked) + Change(ending.unchanged)):
-            await rows.move(job, ready)  # something has come since the function looked
+            await rows.move(job, replace(parked.unparked(), due_ms=0))  # something has come since it looked
 
     async def record(self, job: JobRecord, after: JobRecord, data: bytes, may_wait: bool = False) -> None:
         """Make a job as it was claimed into `after`, unless it was taken from this worker.
@@ -80,11 +85,15 @@ class Recorder:
             )
 
     async def _record(self, job: JobRecord, after: JobRecord, data: bytes, may_wait: bool = False) -> None:
-        is_recorded = await self._rows.move(
-            job, after, commit=partial(self._merger.commit, may_wait=may_wait)
-        )
+        rows, commit = self._rows, partial(self._merger.commit, may_wait=may_wait)
+        # Most jobs never get a message. A compare tells that for less than a read.
+        no_message = Change((unmoved(rows.key_in(job.id, "message count"), None),))
+        if not job.is_restricted and await commit(await rows.prepare(job, after) + no_message):
+            await self._call_on_end(after, data)
+            return
+        is_recorded = await rows.move(job, after, commit=commit)
         if not is_recorded:  # an earlier write may have lost only its answer
-            now = await self._rows.stored(job.id)
+            now = await rows.stored(job.id)
             is_recorded = now is not None and replace(now, revision=after.revision) == after
         if is_recorded:
             await self.tell_end(after, data)
@@ -101,6 +110,12 @@ class Recorder:
                 return
 
     async def tell_end(self, job: JobRecord, data: bytes) -> None:
-        """Call `on_end`, if the job has ended."""
+        """If the job has ended, log the messages that it has not read, and call `on_end`."""
+        if job.status in ENDED:
+            with suppress(*OUTAGES):  # the job is recorded, and its timeline shows these messages, too
+                await tell_unread(self._rows, job)
+        await self._call_on_end(job, data)
+
+    async def _call_on_end(self, job: JobRecord, data: bytes) -> None:
         if job.status in ENDED and self._pool.has_on_end:
             await self._pool.tell_end(AsyncJob(self._rows, self._rules, job, data), self._rules.timeout_s)

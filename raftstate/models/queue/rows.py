@@ -25,6 +25,7 @@ The other rows:
     ("workers", worker)                       a worker is alive; the row ends with its lease
     ("workers", "look")                       is written to tell the workers that a job was taken from one
     ("workers", "limits")                     the limits. Without this row, the queue has no restricted jobs
+    ("keep", worker)                          how long a worker keeps ended jobs; see `retention`
     ("starts", key)                           the recent starts under a rate
     ("group", group)                          the turn of the next job, and the owner of the group's jobs
     ("of", id, ...)                           a job's large data, log and progress; also see `waits.keys`
@@ -67,6 +68,7 @@ from raftstate.models.queue.record import (
     owner_hashes,
     queued_us,
 )
+from raftstate.models.queue.waits.descendants import hand_over
 from raftstate.models.queue.waits.keys import JobKeys
 from raftstate.models.queue.waits.parents import tell_parent, withdraw_outcome
 from raftstate.models.queue.waits.record import NEVER_MS
@@ -124,6 +126,16 @@ class JobRows(Records[JobRecord]):
     def keys_of(self, job: _OfGeneration) -> JobKeys:
         """Return the keys of a job's steps, waits and messages."""
         return JobKeys(self.key_in(job.id), job.generation)
+
+    def on(self, store: Store) -> JobRows:
+        """Return the same queue in a store that wraps this one."""
+        rows = JobRows(store, self.name)
+        rows.limits, rows.limits_revision, rows.same_limits = (
+            self.limits,
+            self.limits_revision,
+            self.same_limits,
+        )
+        return rows
 
     def of_queue(self, name: Element) -> JobRows:
         """Return the rows of a queue in the same store."""
@@ -264,6 +276,8 @@ class JobRows(Records[JobRecord]):
             change += await withdraw_outcome(self, new, timeout)
         if old is not None and new is None:
             start, end = self.span("of", id_component(old.id, "job"))
+            if old.parent is not None:
+                change += await hand_over(self, old, timeout)
             await self.thin_out(old, timeout)
             change += Change((), (Delete(start, range_end=end),))
         return self.change(old, new) + change

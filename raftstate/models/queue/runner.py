@@ -12,6 +12,7 @@ No row of a queue ends a worker. A job or a schedule that this worker can't take
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import socket
 from collections import Counter
@@ -24,19 +25,15 @@ from msgspec.structs import replace
 
 from raftstate.errors import (
     DataLossError,
-    DeadlineError,
-    IndefiniteError,
     InvalidArgumentError,
     LeaseNotFoundError,
-    NoLeaderError,
     OutOfRangeError,
     RaftstateError,
-    ResourceExhaustedError,
-    SessionExpiredError,
 )
 from raftstate.models.base.change import Change
 from raftstate.models.base.failures import Failure, failure_of
 from raftstate.models.base.merging import Merger
+from raftstate.models.base.outages import AGAIN_S, through_outages
 from raftstate.models.base.records import id_component, now_ms
 from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Lease, Row
@@ -48,6 +45,7 @@ from raftstate.models.queue.limits import admit, is_counted
 from raftstate.models.queue.pool import Pool
 from raftstate.models.queue.record import JobRecord, Rules, lists_of
 from raftstate.models.queue.recorder import Recorder
+from raftstate.models.queue.retention import announce_keep, chosen_keep_s
 from raftstate.models.queue.rows import RUNNING, JobRows, log
 from raftstate.models.queue.waits.cancelling import finish_cancels
 from raftstate.models.queue.waits.record import Ending
@@ -56,9 +54,6 @@ from raftstate.protocol.operations import Put
 
 T = TypeVar("T")
 
-OUTAGES = NoLeaderError, DeadlineError, IndefiniteError, ResourceExhaustedError, SessionExpiredError
-"""Errors after which a worker tries again. All others end it."""
-AGAIN_S = 0.2
 _EMPTY_S = 0.1
 """How often a worker that ends with its queue checks whether the queue is empty."""
 _FORGOTTEN_S = 0.5
@@ -138,10 +133,18 @@ class JobRunner:
         self._tasks: set[asyncio.Task[None]] = set()
         self._taking: asyncio.Task[None] | None = None
         self._is_out = False
+        self._keep_s = chosen_keep_s(rules)
+        self.has_lost_lease = False
+        """Whether the lease may have ended."""
         self._looks = 0
         """How often it has begun to look for jobs that were taken from it."""
         self.over: asyncio.Future[Exception | None] = self._loop.create_future()
         """Gets the error after which the runner can't continue; None: the queue is empty."""
+
+    @property
+    def is_stopping(self) -> bool:
+        """See `Pool.is_stopping`."""
+        return self._pool.is_stopping
 
     async def begin(self, until_empty: bool) -> None:
         """Join the queue's workers, and begin to take jobs. Call `end` afterwards, even if this fails."""
@@ -159,7 +162,8 @@ class JobRunner:
         self._spawn(self._monitor_lease(self._taking))
 
     async def _sign(self) -> None:
-        await self._rows.commit(Change((), (Put(self._key, self._name.encode(), lease=self._id),)))
+        alive = Change((), (Put(self._key, self._name.encode(), lease=self._id),))
+        await self._rows.commit(alive + announce_keep(self._rows, self._rules, self._id))
 
     def _wake(self) -> None:
         self._try_ended.set()
@@ -206,49 +210,51 @@ class JobRunner:
 
     async def _retrying(self, work: Callable[[], Awaitable[T]]) -> T:
         """Do some work, and retry it during an outage of the store."""
-        task = asyncio.current_task()
-        assert task is not None
-        cancels = task.cancelling()
-        while True:
-            try:
-                result = await work()
-            except OUTAGES as error:
-                # If a read fails just as its `gather` is cancelled, its error takes the cancel's place.
-                if task.cancelling() > cancels:
-                    raise asyncio.CancelledError from error
-                if not self._is_out:
-                    log.warning("queue %r: waiting for the store: %s", self._rules.name, error)
-                self._is_out = True
-                await asyncio.sleep(AGAIN_S)
-            else:
-                self._is_out = False
-                return result
+        result = await through_outages(work, self._log_outage)
+        self._is_out = False
+        return result
+
+    def _log_outage(self, error: RaftstateError) -> None:
+        if not self._is_out:
+            log.warning("queue %r: waiting for the store: %s", self._rules.name, error)
+        self._is_out = True
 
     # ---- taking jobs
 
     async def _take_jobs(self, until_empty: bool) -> None:
         """Claim jobs whenever there is room. After an outage, this begins again."""
         check_s = 0.0
-        while True:
+        while not self._pool.is_stopping:
             if self._loop.time() >= check_s:
                 check_s = self._loop.time() + self._ttl_s
                 await self._requeue()
             if self._pool.error is not None:
                 raise self._pool.error
-            if (room := self._room()) <= 0:
-                await self._until_try_ends(check_s)
-                continue
             now_s = self._loop.time()
             self._set_aside = {id: until_s for id, until_s in self._set_aside.items() if until_s > now_s}
-            jobs = await self._finder.poll(room, [*self._set_aside, *self._pool.left_behind])
+            if (room := self._room()) <= 0:
+                if now_s < self._finder.schedules_s:
+                    await self._until_try_ends(min(check_s, self._finder.schedules_s))
+                else:
+                    for schedule in await self._finder.due_schedules(self._set_aside):
+                        await self._take(schedule)
+                continue
+            hung = {id: until_s for id in self._pool.left_behind if (until_s := self._hangs_at_s(id)) > now_s}
+            jobs = await self._finder.poll(room, [*self._set_aside, *hung])
             if not jobs and until_empty and not self._tries and await self._rows.is_empty():
                 if not self.over.done():
                     self.over.set_result(None)
                 return
             if not jobs:
                 self._merger.flush()
-                jobs = await self._finder.wait(self._loop.time() + _EMPTY_S if until_empty else check_s)
+                until_s = self._loop.time() + _EMPTY_S if until_empty else check_s
+                jobs = await self._finder.wait(min((until_s, *hung.values())))
             await self._claim_all(jobs)
+
+    def _hangs_at_s(self, id: str) -> float:
+        """Return when a job stops waiting for the thread of its earlier try: never, without a timeout."""
+        timeout_s = self._rules.timeout_s
+        return math.inf if timeout_s is None else self._pool.left_at_s[id] + max(timeout_s, self._ttl_s)
 
     def _room(self) -> int:
         size, tries = self._pool.size, self._tries
@@ -319,8 +325,10 @@ class JobRunner:
             earlier.stop()
             await asyncio.wait([earlier.task], timeout=AGAIN_S)
         limits, beside = rows.limits, rows.same_limits + self._finder.still_next
-        if job.id in self._tries or job.id in self._pool.left_behind or limits.paused:
+        if job.id in self._tries or limits.paused or self._pool.is_stopping:
             return True
+        if job.id in self._pool.left_behind:
+            return self._loop.time() < self._hangs_at_s(job.id) or await self._fail_hung(job)
         try:
             if (data := await rows.data_of(job)) is None:
                 raise DataLossError("the row with the job's data is missing")
@@ -330,7 +338,7 @@ class JobRunner:
                 outcomes.log_failure(self._rules, dead)
             return is_moved
         mine = replace(
-            job,
+            job.unparked(),
             status="running",
             worker=self._id,
             worker_name=self._name,
@@ -339,7 +347,7 @@ class JobRunner:
             is_shared=self._pool.size > 1 and not outcomes.must_run_alone(job),
             slot=0,
             key_slot=0,
-            waits=(),
+            keep_s=self._keep_s,
         )
         if is_counted(limits):
             if (admitted := await admit(rows, limits, mine)) is None:
@@ -349,12 +357,26 @@ class JobRunner:
         if (revision := await self._move_while_alive(job, mine, beside)) and self._has_lease():
             mine = replace(mine, revision=revision)
             each = self._tries[job.id] = _Attempt(AsyncJob(rows, self._rules, mine, data))
-            each.job.token = revision
+            each.job.token, each.job._run.worker = revision, self
             each.task = self._spawn(self._run(each, mine))
             each.task.add_done_callback(lambda _: self._forget(job.id))
             if self._looks != looks:  # that look did not know of this job
                 self._spawn(self._retrying(lambda: self._stop_if_taken(each)))
         return bool(revision)
+
+    async def _fail_hung(self, job: JobRecord) -> bool:
+        """Count a try against a job that no other worker has taken. It must not run beside its thread."""
+        why = Failure("the thread of an earlier try still runs, and no other worker has taken the job")
+        after = outcomes.after(self._rules, replace(job.unparked(), tries=job.tries + 1), why)
+        self._pool.left_at_s[job.id] = self._loop.time()
+        if is_moved := await self._rows.move(job, after):
+            await self._tell_failure(after)
+        return is_moved
+
+    async def _tell_failure(self, job: JobRecord) -> None:
+        outcomes.log_failure(self._rules, job)
+        if job.status == "dead" and (data := await self._rows.data_of(job)):
+            self._pool.in_background(self._recorder.tell_end(job, data))
 
     def _has_lease(self) -> bool:
         """Return False if the lease may have ended, as after a pause of this process."""
@@ -382,8 +404,7 @@ class JobRunner:
         running = {*self._tries, *self._fatal}  # as of before the read, which then sees how all others ended
         for job in await self._rows.of(await self._claims(self._id)):
             if job.id not in running:
-                back = replace(job, status="waiting", worker=0, tries=job.tries - 1)
-                await self._move_while_alive(job, back, Change())
+                await self._move_while_alive(job, outcomes.requeued(job), Change())
 
     async def _claims(self, *worker: int) -> list[Row]:
         """Return the rows that list the running jobs of a worker, or of all."""
@@ -411,14 +432,23 @@ class JobRunner:
             with suppress(TimeoutError):
                 async with limit:
                     outcome = await self._pool.call(each.job, record_late)
+                    if limit.expired():
+                        outcome = None if isinstance(outcome, Failure) else outcome
+                    elif run.has_calls:
+                        await run.finish(self._rules.timeout_s is not None)
         except SystemExit:  # it comes from a signal's handler, so it must go on
             self._fatal.add(job.id)
             raise
-        if run.is_stopped:
+        except asyncio.CancelledError:
+            if each.may_interrupt:  # it is not stopped, but its worker has ended
+                raise
+        was_stopped, each.job.is_stopped, each.may_interrupt = run.is_stopped, True, False
+        if run.has_calls:
+            await run.close()
+        if was_stopped:
             return  # it may have left its work half done
-        if outcome is None or (limit.expired() and isinstance(outcome, Failure)):
+        if outcome is None:
             outcome = Failure(f"it took longer than {self._rules.timeout_s} s")
-        each.job.is_stopped, each.may_interrupt = True, False
         outcome = run.outcome(outcome)
         if isinstance(outcome, Ending):
             await self._retrying(partial(self._recorder.record_ending, job, outcome, each.job._data))
@@ -453,6 +483,7 @@ class JobRunner:
         listed = [rows.elements(row.key)[1] async for row in scan(rows.store, *rows.span("workers"))]
         workers = [worker for worker in listed if isinstance(worker, int)]
         if self._id not in workers:
+            self.has_lost_lease = True
             raise LeaseNotFoundError(
                 f"it was not renewed within {self._ttl_s:g} s: the process stood still, a job has blocked its"
                 " event loop, or the store was out of reach"
@@ -476,9 +507,7 @@ class JobRunner:
         if await rows.store.get(rows.key("workers", job.worker)) is None:
             after = outcomes.lost(self._rules, await self._recorder.as_counted(job))
             if await rows.move(job, after):  # all workers try
-                outcomes.log_failure(self._rules, after)
-                if after.status == "dead" and self._pool.has_on_end and (data := await rows.data_of(job)):
-                    self._pool.in_background(self._recorder.tell_end(after, data))
+                await self._tell_failure(after)
 
     async def _stop_forgotten(self) -> None:
         while True:
@@ -493,6 +522,7 @@ class JobRunner:
         whole cluster is out, nobody takes them.
         """
         error = await self._lease.wait_ended()
+        self.has_lost_lease = True
         taking.cancel()
         for each in self._tries.values():
             if outcomes.holds_others_back(each.job._record):

@@ -6,13 +6,14 @@ import contextvars
 import inspect
 from collections.abc import Callable, Iterable, Iterator
 from datetime import datetime, timedelta
-from typing import Any, ParamSpec, TypeVar
+from typing import Any, ParamSpec
 
 from raftstate._util.sync_wrapper import Run, SyncIterator, SyncWrapper, blocking, opening
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.base.arguments import check_whole
 from raftstate.models.base.follow import Follower
 from raftstate.models.base.sigterm import SyncBlock
+from raftstate.models.base.steps.options import ErrorClasses, RetryOn, RetryWait
 from raftstate.models.base.steps.sync import run_step
 from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.pool import Calls
@@ -25,7 +26,6 @@ from raftstate.models.queue.waits.record import JobLink, Wait, WaitingFor
 from raftstate.models.queue.worker import AsyncWorker
 
 P = ParamSpec("P")
-T = TypeVar("T")
 
 
 class Job(SyncWrapper[AsyncJob]):
@@ -85,13 +85,20 @@ class Job(SyncWrapper[AsyncJob]):
         self,
         *,
         retries: int = 0,
-        wait: float | timedelta = 1.0,
+        wait: RetryWait = 1.0,
         timeout: float | timedelta | None = None,
-        keep_errors: type[Exception] | tuple[type[Exception], ...] = (),
+        keep_errors: ErrorClasses = (),
+        retry_on: RetryOn = Exception,
+        suspend_after: float | timedelta | None = None,
     ) -> Job:
-        """Return this job with other options for its steps; see `WorkflowRun.with_options`."""
+        """Return this job with other options for its steps; see `AsyncJob.with_options`."""
         changed = self._async.with_options(
-            retries=retries, wait=wait, timeout=timeout, keep_errors=keep_errors
+            retries=retries,
+            wait=wait,
+            timeout=timeout,
+            keep_errors=keep_errors,
+            retry_on=retry_on,
+            suspend_after=suspend_after,
         )
         return Job(changed, self._run)
 
@@ -120,7 +127,7 @@ class Job(SyncWrapper[AsyncJob]):
             given = children  # it is refused
         return self._run(self._async.join(name, given, first=first, timeout=timeout))
 
-    def step(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    def step(self, name: str, function: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> Any:
         """Call a function once for this job, on the calling thread; see `AsyncJob.step`."""
         _require_plain(function)
         return run_step(self._async._steps, self._run, name, function, *args, **kwargs)
@@ -132,6 +139,10 @@ class Worker(SyncBlock[AsyncWorker]):
     def wait(self) -> None:
         """See `AsyncWorker.wait`."""
         self._run(self._async.wait())
+
+    def stop(self) -> None:
+        """See `AsyncWorker.stop`."""
+        self._async.stop()
 
 
 class Queue(SyncWrapper[AsyncQueue]):

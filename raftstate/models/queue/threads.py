@@ -111,6 +111,7 @@ class ThreadPool(Pool):
             outcome = await asyncio.shield(running)
         except asyncio.CancelledError:
             self.left_behind.append(job.id)
+            self.left_at_s[job.id] = asyncio.get_running_loop().time()
             self._places -= 1
             running.add_done_callback(partial(self._came_back, thread, job.id, late))
             if self._places + len(self.left_behind) < _THREADS_PER_PLACE * self.size:
@@ -121,11 +122,17 @@ class ThreadPool(Pool):
         return outcome
 
     def _for_job(self, job: AsyncJob, has_ended: bool) -> object:
-        with observed(job, has_ended):
-            return self._calls.for_job(self._for_threads(job), has_ended)
+        try:
+            with observed(job, has_ended):
+                return self._calls.for_job(self._for_threads(job), has_ended)
+        except Exception as error:
+            job._run.left_with(error)
+            raise
 
     def _came_back(self, thread: _Thread, id: str, late: Late | None, running: _Outcome) -> None:
         self.left_behind.remove(id)
+        if id not in self.left_behind:
+            del self.left_at_s[id]
         if self._is_closed or self._places >= self.size:
             self._end(thread)
         else:

@@ -3,22 +3,26 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from types import TracebackType
 from typing import Self
 
 from raftstate.errors import FailedPreconditionError, LeaseNotFoundError
-from raftstate.models.base.sigterm import Sigterm
+from raftstate.models.base.outages import AGAIN_S, OUTAGES
+from raftstate.models.base.sigterm import Sigterm, listeners
 from raftstate.models.queue.pool import Pool
 from raftstate.models.queue.rows import log
-from raftstate.models.queue.runner import AGAIN_S, OUTAGES, JobRunner
+from raftstate.models.queue.runner import JobRunner
 
 
 class AsyncWorker:
     """Runs jobs in the background, within `async with`. `AsyncQueue.worker` makes it.
 
-    It outlasts outages of the store. Leaving the block, also at SIGTERM, ends it tidily: it takes no more
-    jobs, gives those that run some time, and puts the rest back without counting their try.
+    It outlasts outages of the store. Leaving the block ends it tidily: it takes no more jobs, gives those
+    that run some time, and puts the rest back without counting their try. SIGTERM, Ctrl-C and a cancel also
+    `stop` it, so that no new step begins.
 
     Args:
         name: the queue's name.
@@ -48,12 +52,14 @@ class AsyncWorker:
         self._runner: JobRunner | None = None
         self._task: asyncio.Task[None] | None = None
         self._is_told = False
+        self._stopped_s: float | None = None
 
     async def __aenter__(self) -> Self:
         if self._runner is not None:
             raise FailedPreconditionError("this worker has begun before; make a new one")
         runner = self._runner = self._new_runner()
         self._sigterm.begin(asyncio.current_task())
+        listeners.add(self.stop)
         try:
             # No retries: a wrong URL or a missing right should show at once.
             await self._prepare()
@@ -64,7 +70,21 @@ class AsyncWorker:
                 await self._end(runner, 0)
                 raise
         self._task = asyncio.create_task(self._work(runner), name="raftstate-worker")
+        if self._stopped_s is not None:
+            self._task.cancel()
         return self
+
+    def stop(self) -> None:
+        """Take no more jobs, and let no new step begin. Steps that run have `grace` seconds to finish.
+
+        `wait` then returns; leave the block to end the worker. SIGTERM does this to all workers of a process.
+        Call it yourself if your program has its own handler. Any thread or signal handler may call it.
+        """
+        if self._stopped_s is None:
+            self._stopped_s, self._pool.is_stopping = time.monotonic(), True
+            if (task := self._task) is not None:
+                with suppress(RuntimeError):  # its loop is closed, so it has ended
+                    task.get_loop().call_soon_threadsafe(task.cancel)
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -73,9 +93,12 @@ class AsyncWorker:
             if self._task is None or self._runner is None:
                 return
             task, self._task = self._task, None
+            if kind is not None and not issubclass(kind, Exception):
+                self.stop()
             task.cancel()
             await asyncio.wait([task])
-            await self._end(self._runner, self._grace_s)
+            used_s = 0 if self._stopped_s is None else time.monotonic() - self._stopped_s
+            await self._end(self._runner, max(0, self._grace_s - used_s))
             failure = None if task.cancelled() else task.exception()
             if failure is not None and error is None and not self._is_told:
                 raise failure
@@ -84,11 +107,12 @@ class AsyncWorker:
         try:
             await runner.end(grace_s)
         finally:
+            listeners.discard(self.stop)
             await self._pool.close()
 
     async def wait(self) -> None:
-        """Wait until the worker ends by itself: with `until_empty`, or by an error that waiting can't fix,
-        such as a missing right. That error is raised.
+        """Wait until the worker ends by itself: with `until_empty`, by `stop`, or by an error that waiting
+        can't fix, such as a missing right. That error is raised.
         """
         if (task := self._task) is None:
             raise FailedPreconditionError("this worker does not run; use it in a `with` block")

@@ -16,13 +16,16 @@ from datetime import timedelta
 from types import TracebackType
 from typing import Self
 
-from raftstate.errors import FailedPreconditionError
-from raftstate.models.base.arguments import duration_s, name_component
+from raftstate.errors import ConflictError, FailedPreconditionError
+from raftstate.models.base.arguments import duration_s, name_component, plain_name
 from raftstate.models.base.change import Change, commit
 from raftstate.models.base.claim import Claim, FencedStore
 from raftstate.models.base.failures import Failure
 from raftstate.models.base.sigterm import Sigterm
-from raftstate.models.base.steps.runner import Kept, Options, StepRunner, last_step
+from raftstate.models.base.steps.kept import Kept
+from raftstate.models.base.steps.options import ErrorClasses, Options, RetryOn, RetryWait
+from raftstate.models.base.steps.runner import StepRunner, last_step
+from raftstate.models.base.steps.running import RunningSteps
 from raftstate.models.base.steps.stored import StoredRows
 from raftstate.models.base.store import Store
 from raftstate.models.base.tuples import pack, prefix_range
@@ -36,8 +39,8 @@ from raftstate.models.workflow.steps import (
     kept_in,
     put_attempt,
     put_step,
+    record_of,
     step_key,
-    step_record,
     step_row,
     whole_step,
 )
@@ -87,7 +90,8 @@ class AsyncWorkflowRun(AsyncWorkflow, StepRunner):
         self._claim = Claim(store, key, f"workflow {name!r}", as_seconds(ttl))
         self._timeout_s = None if timeout is None else duration_s(timeout, "timeout")
         self._sigterm = Sigterm()
-        StepRunner.__init__(self, f"workflow {name!r}")
+        what = f"workflow {name!r}"
+        StepRunner.__init__(self, what, RunningSteps(what, ("workflow", plain_name(name))))
         self._strict = strict
         self._stored = StoredRows(
             prefix_range(("workflow", name_component(name), "step")), is_only_writer=False
@@ -134,6 +138,9 @@ class AsyncWorkflowRun(AsyncWorkflow, StepRunner):
     ) -> None:
         async with self._sigterm.closing_task():
             try:
+                if error is None or isinstance(error, Exception):  # a cancel or Ctrl-C must not wait
+                    await self._running.finish(self._has_claim)
+                await self._running.flush()
                 if error is None and self._waiting:
                     await commit(self._rows.store, self._prepare_waiting)
             except BaseException as refusal:
@@ -193,10 +200,11 @@ class AsyncWorkflowRun(AsyncWorkflow, StepRunner):
         self,
         *,
         retries: int = 0,
-        wait: float | timedelta = 1.0,
+        wait: RetryWait = 1.0,
         timeout: float | timedelta | None = None,
-        keep_errors: type[Exception] | tuple[type[Exception], ...] = (),
+        keep_errors: ErrorClasses = (),
         with_checkpoint: bool = False,
+        retry_on: RetryOn = Exception,
     ) -> Self:
         """Return this run with other options for its steps.
 
@@ -205,17 +213,23 @@ class AsyncWorkflowRun(AsyncWorkflow, StepRunner):
 
         Args:
             retries: how often to repeat a step that raised.
-            wait: seconds before the first retry. Each further wait is twice as long, up to a minute.
-            timeout: seconds for each attempt. A longer one is cancelled and fails with `DeadlineError`. A
+            wait: seconds before the first retry. Each further wait is twice as long, up to a minute. Or a
+                function that gets the error and the attempt's number, from 1, and returns the wait; if it
+                returns None, the default applies.
+            timeout: seconds for each attempt. A longer one is cancelled and fails with `StepTimeoutError`. A
                 plain function can't be stopped, so call it with `asyncio.to_thread`.
             keep_errors: exceptions that count as the step's final result. They are stored, and the step is
                 never repeated: from then on it raises `StepFailedError`, in every run.
             with_checkpoint: store results together with the next `checkpoint`, in one transaction, instead of
                 at once. Without a next checkpoint, the end of the claim's block stores them, unless it ends
                 with an exception: then the steps run again. Use this for a few small results.
+            retry_on: the errors to retry: a class, a tuple of classes, or a function that gets the error and
+                returns whether to retry it. `NonRetryableError` is never retried.
         """
         changed = copy.copy(self)
-        changed.options = Options.of(retries, wait, timeout, keep_errors, with_checkpoint)
+        changed.options = Options.of(
+            retries, wait, timeout, keep_errors, retry_on, with_checkpoint=with_checkpoint
+        )
         return changed
 
     def _check_name(self, name: str) -> None:
@@ -223,6 +237,17 @@ class AsyncWorkflowRun(AsyncWorkflow, StepRunner):
 
     def _require_claim(self) -> None:
         self._claim.held()
+
+    def _has_claim(self) -> bool:
+        try:
+            self._claim.held()
+        except ConflictError:
+            return False
+        return True
+
+    async def _before_attempt(self) -> None:
+        if self._running.is_closed:
+            raise ConflictError(f"the block that has claimed {self._what} has ended, so no more steps begin")
 
     async def _find_result(self, name: str) -> Kept | None:
         row = await self._stored.get(self._rows.store, step_key(self._rows, name))
@@ -233,13 +258,14 @@ class AsyncWorkflowRun(AsyncWorkflow, StepRunner):
             await self._check_order(name)
         return None
 
-    async def _store_result(self, kept: Kept, seconds: float | None) -> Kept:
-        record = await step_record(self.name, self._now(), kept, seconds)
-        if self.options.with_checkpoint and kept.error is None:
-            self._waiting[step_key(self._rows, kept.name)] = step_row(record, record.payload)
+    async def _store_result(
+        self, name: str, encoded: bytes, error: str | None, seconds: float | None
+    ) -> None:
+        record = await record_of(self.name, self._now(), name, encoded, error, seconds)
+        if self.options.with_checkpoint and error is None:
+            self._waiting[step_key(self._rows, name)] = step_row(record, record.payload)
         else:
             await put_step(self._rows, record, None)
-        return kept_in(record)
 
     async def _store_attempt(self, name: str, number: int, seconds: float, failure: Failure) -> None:
         await put_attempt(self._rows, name, number, self._now(), seconds, failure)

@@ -22,7 +22,7 @@ from raftstate.models.base.chain import checksum
 from raftstate.models.base.failures import Failure
 from raftstate.models.base.filters import time_of
 from raftstate.models.base.scan import scan
-from raftstate.models.base.steps.runner import Kept
+from raftstate.models.base.steps.kept import Kept
 from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import pack, prefix_range
 from raftstate.models.codec import codec
@@ -109,15 +109,23 @@ async def step_record(
     workflow: str, done_at: datetime, kept: Kept, seconds: float | None = None
 ) -> StepRecord:
     """Return the record of a step."""
-    result = codec.encode(kept.value, "result")
+    return await record_of(
+        workflow, done_at, kept.name, codec.encode(kept.value, "result"), kept.error, seconds
+    )
+
+
+async def record_of(
+    workflow: str, done_at: datetime, name: str, result: bytes, error: str | None, seconds: float | None
+) -> StepRecord:
+    """Return the record of a step whose result is encoded."""
     return StepRecord(
         workflow=workflow,
-        name=kept.name,
+        name=name,
         done_at=real_datetime(done_at),
         size=len(result),
         checksum=checksum(result),
         payload=await delta.in_thread(len(result), delta.compress, result),
-        error=kept.error,
+        error=error,
         seconds=seconds,
     )
 

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from datetime import timedelta
-from typing import ParamSpec, TypeVar
+from typing import Any, ParamSpec
 
 from raftstate._util.sync_wrapper import Run, SyncWrapper, blocking, opening
 from raftstate.models.base.follow import Follower
 from raftstate.models.base.sigterm import SyncBlock
+from raftstate.models.base.steps.options import ErrorClasses, RetryOn, RetryWait
 from raftstate.models.base.steps.sync import run_step
 from raftstate.models.workflow.autosave import Autosave
 from raftstate.models.workflow.events import Events
@@ -16,7 +17,6 @@ from raftstate.models.workflow.run import AsyncWorkflowRun
 from raftstate.models.workflow.workflow import CLAIM_S, AsyncWorkflow
 
 P = ParamSpec("P")
-T = TypeVar("T")
 
 
 class Workflow(SyncWrapper[AsyncWorkflow]):
@@ -90,16 +90,17 @@ class WorkflowRun(SyncBlock[AsyncWorkflowRun], Workflow):
         self,
         *,
         retries: int = 0,
-        wait: float | timedelta = 1.0,
+        wait: RetryWait = 1.0,
         timeout: float | timedelta | None = None,
-        keep_errors: type[Exception] | tuple[type[Exception], ...] = (),
+        keep_errors: ErrorClasses = (),
         with_checkpoint: bool = False,
+        retry_on: RetryOn = Exception,
     ) -> WorkflowRun:
         """Return this run with other options for its steps; see `AsyncWorkflowRun.with_options`.
 
         With a timeout, each function runs on a thread of its own. A function that takes longer can't be
-        stopped. So `DeadlineError` is raised at once, and the function is not called again while the old call
-        may still be running.
+        stopped. So `StepTimeoutError` is raised at once, and the function is not called again while the old
+        call may still be running.
         """
         changed = self._async.with_options(
             retries=retries,
@@ -107,9 +108,10 @@ class WorkflowRun(SyncBlock[AsyncWorkflowRun], Workflow):
             timeout=timeout,
             keep_errors=keep_errors,
             with_checkpoint=with_checkpoint,
+            retry_on=retry_on,
         )
         return WorkflowRun(changed, self._run)
 
-    def step(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    def step(self, name: str, function: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> Any:
         """Run a step once and return its stored result; see `AsyncWorkflowRun.step`."""
         return run_step(self._async, self._run, name, function, *args, **kwargs)

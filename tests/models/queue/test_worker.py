@@ -180,7 +180,7 @@ async def test_the_jobs_of_a_worker_without_its_lease_go_on_or_die(
 async def test_jobs_are_done_once_although_answers_are_lost_and_the_store_is_out(
     store: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftstate.models.queue.runner.AGAIN_S", 0)
+    monkeypatch.setattr("raftstate.models.base.outages.AGAIN_S", 0)
     queue, ran, execute = store.queue("q", retries=0), [], store._execute
     jobs = [await queue.add(number, group=str(number % 2)) for number in range(8)]
     faults = [None, *["lost", None, "out", None, None, None, "lost"] * 6]

@@ -13,7 +13,7 @@ import pytest
 import raftstate
 from raftstate.models import AsyncWorkflow
 from raftstate.models.base import scan
-from raftstate.models.base.steps.runner import Kept
+from raftstate.models.base.steps.kept import Kept
 from raftstate.models.base.tuples import pack
 from raftstate.models.workflow.deletion import finish_delete
 from raftstate.models.workflow.rows import CheckpointRows

@@ -300,7 +300,7 @@ class Play:
 async def test_jobs_that_wait_do_what_their_twins_do(
     url: str, seeds: range, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftstate.models.queue.runner.AGAIN_S", 0.005)
+    monkeypatch.setattr("raftstate.models.base.outages.AGAIN_S", 0.005)
     faults: Counter[str] = Counter()
     async with raftstate.connect_async(url, timeout=60) as store:
         for seed in seeds:

@@ -4,104 +4,45 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import logging
 import time
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
-from datetime import timedelta
 from functools import partial
-from typing import Any, NamedTuple, ParamSpec, TypeVar, overload
+from typing import Any, ParamSpec
 
-from raftstate.errors import (
-    ConflictError,
-    DeadlineError,
-    InvalidArgumentError,
-    JobCancelledError,
-    RaftstateError,
-    StepFailedError,
-)
+from raftstate.errors import ConflictError, InvalidArgumentError, JobCancelledError, RaftstateError
 from raftstate.models.base import telemetry
-from raftstate.models.base.arguments import check_whole, duration_s, plain_name
+from raftstate.models.base.arguments import plain_name
 from raftstate.models.base.failures import Failure, failure_of
 from raftstate.models.base.steps.blocks import KeepingError
+from raftstate.models.base.steps.kept import UNSTORABLE, Kept
+from raftstate.models.base.steps.options import Options
+from raftstate.models.base.steps.running import OpenStep, RunningSteps, log, open_steps
+from raftstate.models.codec import codec
 
 P = ParamSpec("P")
-T = TypeVar("T")
 
-log = logging.getLogger("raftstate.models.steps")
-
-_PAUSE_S_MAX = 60.0
-"""The longest wait between attempts."""
-
-step_depth: ContextVar[int] = ContextVar("raftstate_step_depth", default=0)
-"""How many nested steps the current code runs in."""
 last_step: ContextVar[str] = ContextVar("raftstate_last_step", default="")
 """The last step that the current task has done, or else the last one of the task that started it. Steps of
 the task that holds the claim are not recorded.
 """
 
 
-class Kept(NamedTuple):
-    """The stored result of a step, or the message of its error."""
-
-    name: str
-    value: Any
-    error: str | None
-
-    def result(self) -> Any:
-        """Return the result. Raises StepFailedError if it is an error."""
-        if self.error is not None:
-            raise self.failure()
-        return self.value
-
-    def failure(self) -> StepFailedError:
-        """Return the exception for a step whose stored result is an error."""
-        return StepFailedError(f"step {self.name!r} has failed for good: {self.error}: {self.value}")
-
-
-class Options(NamedTuple):
-    """The options for steps; see `AsyncWorkflowRun.with_options`."""
-
-    retries: int = 0
-    wait_s: float = 1.0
-    timeout_s: float | None = None
-    keep_errors: type[Exception] | tuple[type[Exception], ...] = ()
-    with_checkpoint: bool = False
-
-    @classmethod
-    def of(
-        cls,
-        retries: int,
-        wait: float | timedelta,
-        timeout: float | timedelta | None,
-        keep_errors: type[Exception] | tuple[type[Exception], ...],
-        with_checkpoint: bool = False,
-    ) -> Options:
-        """Return the options for the arguments of `with_options`. Raises InvalidArgumentError."""
-        check_whole(retries, "retries", 0)
-        timeout_s = None if timeout is None else duration_s(timeout, "timeout")
-        return cls(retries, duration_s(wait, "wait"), timeout_s, keep_errors, with_checkpoint)
-
-    def pause_s(self, attempt: int, error: Exception) -> float | None:
-        """Return the wait before the next attempt; None: no more attempts."""
-        if attempt > self.retries or isinstance(error, self.keep_errors):
-            return None
-        return min(self.wait_s * 2.0 ** (attempt - 1), _PAUSE_S_MAX)
-
-    def overdue(self, name: str) -> DeadlineError:
-        """Return the error for a step that took too long."""
-        return DeadlineError(f"step {name!r} took longer than {self.timeout_s:g} s")
-
-
 class StepRunner:
     """The steps of one run. A subclass has the rows and the claim; its copies share the names that are used.
 
-    `what`: the name of the workflow or job in messages.
+    Args:
+        what: the name of the workflow or job in messages.
+        running: the steps that are under way.
     """
 
-    def __init__(self, what: str) -> None:
+    _TO_REPEAT = "give the step another name"
+    """How a user makes a step run again whose result could not be stored."""
+
+    def __init__(self, what: str, running: RunningSteps) -> None:
         self._what = what
+        self._running = running
         self.options = Options()
         """The options for steps."""
         self.task: asyncio.Task[Any] | None = None
@@ -121,31 +62,43 @@ class StepRunner:
     async def _find_result(self, name: str) -> Kept | None:
         raise NotImplementedError
 
-    async def _store_result(self, kept: Kept, seconds: float | None) -> Kept:
-        """Store a result, and return it as it will be restored."""
+    async def _store_result(
+        self, name: str, encoded: bytes, error: str | None, seconds: float | None
+    ) -> None:
+        """Store a result, or the message of an error with its class. Raises InvalidArgumentError."""
         raise NotImplementedError
 
     async def _store_attempt(self, name: str, number: int, seconds: float, failure: Failure) -> None:
         raise NotImplementedError
 
-    def _calling(self) -> AbstractContextManager[None]:
+    async def _before_attempt(self) -> None:
+        """Raise if no step may begin any more. Steps within others don't ask."""
+        raise NotImplementedError
+
+    def _calling(self, name: str) -> AbstractContextManager[None]:
         """Return the block around each call of `step`, on the caller's thread."""
         return nullcontext()
 
+    async def _resume_attempts(self, name: str) -> int:
+        """Return how many attempts earlier runs have made. Wait for the rest of the pause after the last."""
+        return 0
+
+    async def _pause(self, name: str, attempt: int, pause_s: float) -> None:
+        """Wait after a failed attempt."""
+        await asyncio.sleep(pause_s)
+
+    def _result_of(self, kept: Kept) -> Any:
+        return kept.result()
+
     # ---- a step
 
-    @overload
-    async def step(
-        self, name: str, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs
-    ) -> T: ...
-    @overload
-    async def step(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
-    async def step(self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    async def step(self, name: str, function: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> Any:
         """Run a step once: call `function(*args, **kwargs)`, store the result and return it. If the result is
         already stored, return that.
 
         If the function raises, only the failed attempt is stored (unless `with_options` says more), and the
-        step runs again the next time. It also runs again if the worker dies before the result is stored.
+        step runs again the next time. It also runs again if the worker dies before the result is stored; see
+        `raftstate.idempotency_key`.
 
         Args:
             name: the step's name, unique within the workflow or job.
@@ -153,44 +106,61 @@ class StepRunner:
                 it with `asyncio.to_thread`.
 
         Returns:
-            The result as restored from the store, as plain data; see "Plain data" in the manual.
+            The result as restored from the store, as plain data; see "Plain data" in the manual. So a
+            dataclass comes back as a dict, whatever the function declares.
 
         Raises:
             ConflictError: another worker has the workflow or job. The result was not stored.
-            InvalidArgumentError: this run has already done a step with that name, `function` is not callable,
-                or the result can't be saved.
+            InvalidArgumentError: this run has already done a step with that name, or `function` is not
+                callable. Or the result can't be saved; then the step does not run again.
             StepFailedError: the step has failed for good; see `with_options`.
         """
         name = plain_name(name)
-        with KeepingError(self._calling()):
-            kept = await self.begin_step(name, function)
-            if kept is None:
-                with KeepingError(self._running(name)), KeepingError(telemetry.stepping(name, function)):
-                    result = await self._attempt(name, partial(function, *args, **kwargs))
-                    kept = await self.end_step(name, result)
-        if asyncio.current_task() is not self.task:
-            last_step.set(name)
-        return kept.result()
+        with KeepingError(self._calling(name)):
+            found = await self._begin(name, function)
+            if not isinstance(found, Kept):
+                with KeepingError(self._attempting(name)), KeepingError(telemetry.stepping(name, function)):
+                    result = await self._attempt(name, found, partial(function, *args, **kwargs))
+                    found = await self.end_step(name, result)
+            if asyncio.current_task() is not self.task:
+                last_step.set(name)
+            return self._result_of(found)
 
-    def _running(self, name: str) -> AbstractContextManager[None]:
-        """Return the block around the attempts of a step that has no result, on the caller's thread."""
-        return KeepingError(self._one_deeper(name))
+    async def _begin(self, name: str, function: object) -> Kept | int:
+        """Return the stored result. Otherwise begin an attempt, and return how many came before it."""
+        if (kept := await self.begin_step(name, function)) is not None:
+            return kept
+        try:
+            made = await self._resume_attempts(name)
+            await self._begin_attempt(name)
+        except BaseException:
+            self.forget_step(name)
+            raise
+        return made
+
+    async def _begin_attempt(self, name: str) -> None:
+        if not self._running.is_in_step(other_than=name):
+            await self._before_attempt()
+        self._require_claim()  # don't start work whose result can't be stored
+        self._running.attempts[name] = self.options.timeout_s is not None
+        self._attempt_begun[name] = time.monotonic()
 
     @contextmanager
-    def _one_deeper(self, name: str) -> Iterator[None]:
-        depth = step_depth.set(step_depth.get() + 1)
+    def _attempting(self, name: str) -> Iterator[None]:
+        """Return the block around the attempts of a step that has no result, on the caller's thread."""
+        outer = open_steps.set((*open_steps.get(), OpenStep(self._running, name)))
         try:
             yield
         except BaseException:
             self.forget_step(name)
             raise
         finally:
-            step_depth.reset(depth)
+            open_steps.reset(outer)
+            self._running.attempts.pop(name, None)
             self._attempt_begun.pop(name, None)
 
-    async def _attempt(self, name: str, function: Callable[[], Any]) -> Any:
-        """Call a function, with retries, and return its result."""
-        attempt = 0
+    async def _attempt(self, name: str, attempt: int, function: Callable[[], Any]) -> Any:
+        """Call a function, with retries, and return its result. `attempt`: how many came before."""
         while True:
             attempt += 1
             limit = asyncio.timeout(self.options.timeout_s)
@@ -199,23 +169,33 @@ class StepRunner:
                     result = function()
                     return await result if inspect.isawaitable(result) else result
             except Exception as error:  # noqa: BLE001 - raised again after the last attempt
-                failure = self.options.overdue(name) if limit.expired() else error
-                await asyncio.sleep(await self.next_attempt(name, attempt, failure))
+                await self._retry(name, attempt, self.options.overdue(name) if limit.expired() else error)
+
+    async def _retry(self, name: str, attempt: int, error: Exception) -> None:
+        """Wait, and begin the next attempt of a failed step. Raise the error if there is no retry."""
+        pause_s = await self.next_attempt(name, attempt, error)
+        self._running.attempts.pop(name, None)
+        await self._pause(name, attempt, pause_s)
+        await self._begin_attempt(name)
 
     async def next_attempt(self, name: str, attempt: int, error: Exception) -> float:
         """Return how long to wait before retrying a failed step. Raise the error if there is no retry."""
         if isinstance(error, JobCancelledError):  # from a step within this one
             raise error
+        if isinstance(error, self.options.keep_errors):
+            message, kind = str(error).encode(errors="backslashreplace").decode(), type(error).__qualname__
+
+            async def note_and_store(seconds: float | None) -> Kept:
+                await self._note_attempt(name, attempt, error)
+                return await self._store_error(name, message, kind, seconds)
+
+            kept = await self._running.store(name, partial(note_and_store, self._took_s(name)))
+            raise kept.failure() from error
         await self._note_attempt(name, attempt, error)
-        pause_s = self.options.pause_s(attempt, error)
-        if pause_s is not None:
-            self._require_claim()  # don't start work whose result can't be stored
-            self._attempt_begun[name] = time.monotonic() + pause_s
-            return pause_s
-        if not isinstance(error, self.options.keep_errors):
+        if (pause_s := self.options.pause_s(attempt, error)) is None:
             raise error
-        kept = await self._store_result(Kept(name, str(error), type(error).__qualname__), self._took_s(name))
-        raise kept.failure() from error
+        self._require_claim()
+        return pause_s
 
     async def _note_attempt(self, name: str, attempt: int, error: Exception) -> None:
         """Store a failed attempt. The caller must get the step's own error, whatever the store says."""
@@ -257,7 +237,7 @@ class StepRunner:
             )
         self._use_name(name)
         try:
-            if (kept := await self._find_result(name)) is None:
+            if (kept := await self._running.store_again(name) or await self._find_result(name)) is None:
                 self._require_claim()  # don't start work whose result can't be stored
         except BaseException:
             self.forget_step(name)
@@ -266,4 +246,35 @@ class StepRunner:
 
     async def end_step(self, name: str, result: object) -> Kept:
         """Store the result of a step, and return it as it will be restored."""
-        return await self._store_result(Kept(plain_name(name), result, None), self._took_s(name))
+        name = plain_name(name)
+        try:
+            encoded = codec.encode(result, "result")  # at once, before another task can change it
+        except InvalidArgumentError as error:
+            storing = partial(self._store_refusal, name, error, self._took_s(name))
+        else:
+            storing = partial(self._store_encoded, name, encoded, self._took_s(name))
+        kept = await self._running.store(name, storing)
+        if kept.error is not None:
+            raise kept.failure()
+        return kept
+
+    async def _store_encoded(self, name: str, encoded: bytes, seconds: float | None) -> Kept:
+        try:
+            await self._store_result(name, encoded, None, seconds)
+        except InvalidArgumentError as error:  # too large for the store
+            return await self._store_refusal(name, error, seconds)
+        return Kept(name, codec.decode(encoded), None)
+
+    async def _store_refusal(self, name: str, error: InvalidArgumentError, seconds: float | None) -> Kept:
+        """Store that a step has done its work, although its result can't be stored."""
+        if self.options.with_checkpoint:  # such a step runs again unless a checkpoint follows
+            raise error
+        message = (
+            f"{error.message.rstrip('.')}. Step {name!r:.200} has done its work, so it does not run again. To"
+            f" repeat it, correct its function and {self._TO_REPEAT}"
+        )
+        return await self._store_error(name, message, UNSTORABLE, seconds)
+
+    async def _store_error(self, name: str, message: str, kind: str, seconds: float | None) -> Kept:
+        await self._store_result(name, codec.encode(message, "result"), kind, seconds)
+        return Kept(name, message, kind)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextvars
 import inspect
 import threading
-import time
 from collections.abc import Callable, Coroutine
 from functools import partial
 from queue import Empty, SimpleQueue
@@ -16,6 +15,7 @@ from raftstate.errors import InvalidArgumentError
 from raftstate.models.base import telemetry
 from raftstate.models.base.arguments import plain_name
 from raftstate.models.base.steps.blocks import KeepingError
+from raftstate.models.base.steps.kept import Kept
 from raftstate.models.base.steps.runner import StepRunner
 
 P = ParamSpec("P")
@@ -23,15 +23,15 @@ T = TypeVar("T")
 
 
 def run_step(
-    steps: StepRunner, run: Run, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
-) -> T:
+    steps: StepRunner, run: Run, name: str, function: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs
+) -> Any:
     """Run a step once and return its stored result; see `StepRunner.step`."""
     name, run = plain_name(name), partial(_keeping_stop_iteration, run)
-    with KeepingError(steps._calling()):
-        kept = run(steps.begin_step(name, function))
-        if kept is None:
-            with KeepingError(steps._running(name)), KeepingError(telemetry.stepping(name, function)):
-                result = _attempt(steps, run, name, partial(function, *args, **kwargs))
+    with KeepingError(steps._calling(name)):
+        found = run(steps._begin(name, function))
+        if not isinstance(found, Kept):
+            with KeepingError(steps._attempting(name)), KeepingError(telemetry.stepping(name, function)):
+                result = _attempt(steps, run, name, found, partial(function, *args, **kwargs))
                 if inspect.iscoroutine(result):
                     result.close()  # nobody awaits it
                     raise InvalidArgumentError(
@@ -39,9 +39,8 @@ def run_step(
                         " `raftstate.connect_async` take those. Here it must be a plain function",
                         field="function",
                     )
-                kept = run(steps.end_step(name, result))
-    value: T = kept.result()
-    return value
+                found = run(steps.end_step(name, result))
+        return steps._result_of(found)
 
 
 def _keeping_stop_iteration(run: Run, coroutine: Coroutine[Any, Any, T], /) -> T:
@@ -55,9 +54,9 @@ def _keeping_stop_iteration(run: Run, coroutine: Coroutine[Any, Any, T], /) -> T
     raise cause
 
 
-def _attempt(steps: StepRunner, run: Run, name: str, function: Callable[[], Any]) -> Any:
-    """Call a function, with retries, and return its result."""
-    limit_s, attempt = steps.options.timeout_s, 0
+def _attempt(steps: StepRunner, run: Run, name: str, attempt: int, function: Callable[[], Any]) -> Any:
+    """Call a function, with retries, and return its result. `attempt`: how many came before."""
+    limit_s = steps.options.timeout_s
     while True:
         attempt += 1
         outcome = _outcome(function) if limit_s is None else _outcome_within(limit_s, function)
@@ -67,18 +66,20 @@ def _attempt(steps: StepRunner, run: Run, name: str, function: Callable[[], Any]
             raise overdue
         if outcome.error is None:
             return outcome.result
-        time.sleep(run(steps.next_attempt(name, attempt, outcome.error)))
+        if not isinstance(outcome.error, Exception):
+            raise outcome.error
+        run(steps._retry(name, attempt, outcome.error))
 
 
 class _Outcome(NamedTuple):
     result: Any
-    error: Exception | None
+    error: BaseException | None
 
 
 def _outcome(function: Callable[[], Any]) -> _Outcome:
     try:
         return _Outcome(function(), None)
-    except Exception as error:  # noqa: BLE001 - raised again after the last attempt
+    except BaseException as error:  # noqa: BLE001 - raised again on the caller's thread
         return _Outcome(None, error)
 
 

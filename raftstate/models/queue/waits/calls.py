@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Callable, Iterable
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Any, NoReturn, ParamSpec, Protocol, Self, TypeVar, overload
+from typing import Any, NoReturn, ParamSpec, Protocol, Self
 
 from msgspec.structs import replace
 
-from raftstate.errors import DeadlineError, InvalidArgumentError
+from raftstate.errors import InvalidArgumentError, WaitTimeoutError
 from raftstate.models.base.arguments import plain_name
 from raftstate.models.base.records import now_ms
-from raftstate.models.base.steps.runner import Options
+from raftstate.models.base.steps.options import ErrorClasses, Options, RetryOn, RetryWait
 from raftstate.models.codec import codec
 from raftstate.models.queue import adding
 from raftstate.models.queue.log import encode_line
@@ -24,12 +24,11 @@ from raftstate.models.queue.waits.keys import check_name
 from raftstate.models.queue.waits.record import NEVER_MS, Again, Tidied, WaitKind, WaitRecord
 from raftstate.models.queue.waits.run import JobRun
 from raftstate.models.queue.waits.steps import JobSteps
-from raftstate.models.queue.waits.waiting import nothing, oldest_message, wait
-from raftstate.protocol.limits import check_flag
+from raftstate.models.queue.waits.waiting import Looking, nothing, oldest_message, wait
+from raftstate.protocol.limits import as_seconds, check_flag
 from raftstate.protocol.operations import Put
 
 P = ParamSpec("P")
-T = TypeVar("T")
 
 Time = float | timedelta | datetime
 """Seconds from now, or a moment with a time zone."""
@@ -51,12 +50,18 @@ class Named(Protocol):
     name: str
 
 
+def _time_left(time: Any) -> Any:
+    """Return 0 for a time below that. `deadline - now` gets there in a replay, or with a late worker."""
+    seconds = as_seconds(time)
+    return 0 if isinstance(seconds, int | float) and seconds < 0 else time
+
+
 def _new_wait(kind: WaitKind, name: str, time: Time | None, field: str) -> WaitRecord:
     name, now = plain_name(name), now_ms()
     if time is None and kind != "sleep":
         return WaitRecord(kind, name, now, NEVER_MS)
     if not isinstance(time, datetime):
-        return WaitRecord(kind, name, now, now + int(adding.seconds(time, field) * 1_000))  # type: ignore[arg-type]
+        return WaitRecord(kind, name, now, now + int(adding.seconds(_time_left(time), field) * 1_000))
     if time.utcoffset() is None:
         raise InvalidArgumentError(
             f"{field} needs a time zone, as in datetime.now(UTC); got {time}", field=field
@@ -83,16 +88,22 @@ class WorkerCalls:
         return self._own_steps[0]
 
     async def log(self, message: str, *, level: str = "info", type: str = "") -> None:
-        """Add a line to the job's log. `level` and `type` are yours to choose."""
+        """Add a line to the job's log. `level` and `type` are yours to choose.
+
+        The replay after a wait does not write its lines again. A retry after a failure does.
+        """
         run = self._run
         key = self._rows.key_in(run.record.id, "log", run.token, next(run.numbers))
-        await run.write(Put(key, encode_line(message, level, type, self._record.tries)))
+        await self._report(Put(key, encode_line(message, level, type, self._record.tries)))
 
     async def progress(self, value: object) -> None:
         """Store how far the job has come: plain data, such as 0.4. See `last_progress`."""
-        await self._run.write(
-            Put(self._rows.key_in(self._record.id, "progress"), codec.encode(value, "value"))
-        )
+        await self._report(Put(self._rows.key_in(self._record.id, "progress"), codec.encode(value, "value")))
+
+    async def _report(self, row: Put) -> None:
+        self._run.require_claim()
+        if not self._run.is_replaying:
+            await self._run.write(row)
 
     # ---- steps
 
@@ -100,43 +111,47 @@ class WorkerCalls:
         self,
         *,
         retries: int = 0,
-        wait: float | timedelta = 1.0,
+        wait: RetryWait = 1.0,
         timeout: float | timedelta | None = None,
-        keep_errors: type[Exception] | tuple[type[Exception], ...] = (),
+        keep_errors: ErrorClasses = (),
+        retry_on: RetryOn = Exception,
+        suspend_after: float | timedelta | None = None,
     ) -> Self:
         """Return this job with other options for its steps; see `AsyncWorkflowRun.with_options`.
 
-        The job keeps its worker between the attempts of a step.
+        Args:
+            retries, wait, timeout, keep_errors, retry_on: as for a workflow's steps.
+            suspend_after: a wait between attempts that is at least this long frees the worker, as `sleep`
+                does. The waits then double up to an hour. None: the job keeps its worker.
         """
         changed, steps = copy.copy(self), copy.copy(self._steps)
-        steps.options = Options.of(retries, wait, timeout, keep_errors)
+        steps.options = Options.of(retries, wait, timeout, keep_errors, retry_on, suspend_after=suspend_after)
         changed._own_steps = [steps]
         return changed
 
-    @overload
-    async def step(
-        self, name: str, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs
-    ) -> T: ...
-    @overload
-    async def step(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
-    async def step(self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    async def step(self, name: str, function: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> Any:
         """Call a function once for this job, and return its result. Later runs get the stored result.
 
-        If the worker dies before the result is stored, the next run calls the function again. So it does
-        after an error, unless the job has caught that and gone on to a wait: then it gets the error again.
+        If the worker dies before the result is stored, the next run calls the function again; see
+        `raftstate.idempotency_key`. So it does after an error, unless the job has caught that and gone on to
+        a wait: then it gets the error again.
 
         Args:
             name: the step's name. A run may use it once, for a step, a wait or a child.
             function: a coroutine function or a plain one. It must return plain data.
             args: its arguments.
             kwargs: its keyword arguments.
+
+        Returns:
+            The result as plain data, also in the first run. So a dataclass comes back as a dict.
         """
         return await self._steps.step(name, function, *args, **kwargs)
 
     async def begin_step(self, name: str) -> list[Any]:
         """Return a list with the stored result of a step; empty: it is still to be done."""
         with self._run.calling():
-            kept = await self._steps.begin_step(name, self.end_step)
+            if (kept := await self._steps.begin_step(name, self.end_step)) is None:
+                await self._run.end_replay()
         return [] if kept is None else [kept.result()]
 
     async def end_step(self, name: str, result: object) -> Any:
@@ -157,9 +172,15 @@ class WorkerCalls:
 
         Args:
             name: the wait's name.
-            time: seconds, a `timedelta`, or a `datetime` with a time zone.
+            time: seconds, a `timedelta`, or a `datetime` with a time zone. A time that is over counts as 0.
         """
-        await wait(self._steps, _new_wait("sleep", name, time, "time"), nothing)
+        await self._wait(_new_wait("sleep", name, time, "time"), nothing)
+
+    async def _wait(self, new: WaitRecord, look: Looking) -> WaitRecord:
+        with self._steps.named_call(new.name, "wait"):
+            caught = self._run.caught
+            await self._run.replay(new.name)
+            return await wait(self._run, new, look, caught)
 
     async def receive(
         self,
@@ -180,7 +201,7 @@ class WorkerCalls:
             question: for a person who is to answer: plain data of up to 10 kB. See `waiting_for`.
 
         Raises:
-            DeadlineError: no message came in time, and there is no `default`.
+            WaitTimeoutError: no message came in time, and there is no `default`.
         """
         check_name(name, "wait")
         topic = plain_name(name if topic is None else topic)
@@ -192,11 +213,13 @@ class WorkerCalls:
                 field="question",
             )
         new = replace(_new_wait("message", name, timeout, "timeout"), topic=topic, question=asked)
-        ended = await wait(self._steps, new, partial(oldest_message, self._run, topic))
+        ended = await self._wait(new, partial(oldest_message, self._run, topic))
         if ended.value is not None:
             return codec.decode(ended.value)
         if default is NO_DEFAULT:
-            raise DeadlineError(f"{self._run.what} has got no message {topic!r:.80} in time")
+            error = WaitTimeoutError(f"{self._run.what} has got no message {topic!r:.80} in time")
+            self._run.note_error(new.name, error)
+            raise error
         return default
 
     async def start(
@@ -219,10 +242,10 @@ class WorkerCalls:
             delay, priority, group, key: see `AsyncQueue.add`. The group must not be that of this job.
         """
         its = queue if isinstance(queue, str) else getattr(queue, "name", queue)
-        rows = self._run.rows.of_queue(adding.queue_name(its))
-        new, encoded = adding.new_job(data, None, delay, priority, group, key)
-        rows, child = await of_children.start(self._steps, plain_name(name), rows, new, encoded)
-        return type(self)(rows, self._rules._replace(name=str(rows.name)), child, encoded)
+        named = adding.queue_name(its)
+        new, encoded = adding.new_job(data, None, _time_left(delay), priority, group, key)
+        named, child = await of_children.start(self._steps, plain_name(name), named, new, encoded)
+        return type(self)(self._rows.of_queue(named), self._rules._replace(name=named), child, encoded)
 
     async def join(
         self, name: str, children: Iterable[WorkerCalls], *, first: bool = False, timeout: Time | None = None
@@ -237,7 +260,7 @@ class WorkerCalls:
 
         Raises:
             Exception: what `result` raises for the first child in the list that has no result.
-            DeadlineError: they have not ended in time, and go on.
+            WaitTimeoutError: they have not ended in time, and go on.
         """
         check_flag(first, "first")
         listed = list(children) if isinstance(children, Iterable) else [None]
@@ -260,5 +283,5 @@ class WorkerCalls:
         with self._steps.named_call("again()", "wait"):
             await run.replay("again()")
             await run.check_cancel("again()")
-        await run.until_quiet()
+            await run.until_quiet()
         run.suspend(Tidied() if run.is_cancelled else Again(encoded))

@@ -9,17 +9,21 @@ a worker of the queue or `upkeep` finds the row, and does the rest.
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 
 import msgspec
 
 from raftstate.errors import DataLossError, PermissionDeniedError
 from raftstate.models.base.change import Change, unmoved
+from raftstate.models.base.outages import OUTAGES
 from raftstate.models.base.records import id_component
 from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Row
 from raftstate.models.codec.codec import decode_row
 from raftstate.models.queue.record import JobRecord
+from raftstate.models.queue.retention import keep_of
 from raftstate.models.queue.rows import JobRows, log
+from raftstate.models.queue.waits.inbox import tell_unread
 from raftstate.models.queue.waits.keys import below
 from raftstate.models.queue.waits.parents import link_in
 from raftstate.protocol.compare import where
@@ -49,9 +53,10 @@ async def cancel(
         change = Change((rows.unmoved(job),)) if after is job else rows.change(job, after)
         change += Change((unmoved(keys.tidy, None),), (Put(keys.tidy, b"", owner=job.sealed_for),))
     else:
-        after = (job.noted("cancelled") if job.status == "running" else job).ended("cancelled", keep_s)
+        its_keep_s = await keep_of(rows, job, keep_s, timeout)
+        after = (job.noted("cancelled") if job.status == "running" else job).ended("cancelled", its_keep_s)
         change = await rows.prepare(job, after, timeout) + rows.taken_from_worker(job)
-    start, end = below(keys.of_run("step child"))
+    start, end = keys.children
     some = await rows.store.range(start, end, limit=1, keys_only=True, skip_count=True, timeout=timeout)
     if some.kvs:
         order = msgspec.msgpack.encode(_Order(job.id, job.generation, tidy, keep_s))
@@ -62,6 +67,9 @@ async def cancel(
         return None
     if some.kvs:
         await _finish(rows, key, timeout)
+    if not after.is_under_way:
+        with suppress(*OUTAGES):  # the job is cancelled, and its timeline shows these messages, too
+            await tell_unread(rows, after, timeout)
     return after
 
 
@@ -97,7 +105,14 @@ async def _cancel_children(rows: JobRows, order: _Order, before: int, timeout: f
                 break
         return None
 
-    span = below(rows.keys_of(order).of_run("step child"))
-    found = [row async for row in scan(rows.store, *span, timeout=timeout) if row.create_revision <= before]
-    for at in range(0, len(found), _AT_ONCE):
-        await asyncio.gather(*map(cancel_child, found[at : at + _AT_ONCE]))
+    keys, seen = rows.keys_of(order), set[bytes]()
+    own, further = below(keys.of_run("step child")), below(keys.of_run("step children"))
+    found = [row async for row in scan(rows.store, *own, timeout=timeout) if row.create_revision <= before]
+    while True:
+        for at in range(0, len(found), _AT_ONCE):
+            await asyncio.gather(*map(cancel_child, found[at : at + _AT_ONCE]))
+        # These come last, because a job that expires meanwhile hands its children over.
+        found = [row async for row in scan(rows.store, *further, timeout=timeout) if row.key not in seen]
+        if not found:
+            return
+        seen.update(row.key for row in found)

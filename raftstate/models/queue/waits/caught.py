@@ -1,61 +1,153 @@
-"""Errors that a job's function has caught. A later run gets each as the same class, and so takes the same
-branch.
+"""Errors that a job's function has caught. A later run gets each as the same class, with the same data, and
+so takes the same branch.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import cache
+from typing import Any, cast
 
 import msgspec
 
-from raftstate.errors import InvalidArgumentError
-from raftstate.models.base.failures import Failure, add_note, failure_of, made_again
+from raftstate.errors import InvalidArgumentError, JobFailedError
+from raftstate.models.base.failures import Failure, add_note, failure_of, loaded_class, made_again
 from raftstate.models.codec import codec
+from raftstate.models.queue.waits.http_parts import Headers, HttpPart, StoredHttp, headers_in
 
-_ATTRIBUTE_BYTES_MAX, _ATTRIBUTES_MAX = 1_000, 20
+_ATTRIBUTE_BYTES_MAX, _ALL_BYTES_MAX, _ATTRIBUTES_MAX = 8_000, 24_000, 30
+_MEMBERS_MAX, _DEPTH_MAX = 8, 2
+_BUILT_IN = "errno", "strerror", "filename", "filename2", "name", "path"
+"""Attributes of Python's own exceptions, which `vars` does not show."""
+_AS_THEY_ARE = type(None), bool, int, float, str, bytes, list, dict
 
 
-class Caught(msgspec.Struct, frozen=True):
-    """An exception. `classes`: its class and its bases. `attributes`: those that are small plain data."""
+class Caught(msgspec.Struct, frozen=True, omit_defaults=True):
+    """An exception."""
 
     failure: Failure
     classes: list[str]
+    """Its class and its bases."""
     attributes: dict[str, bytes]
+    """Those that are small data."""
+    types: dict[str, str] = {}
+    """The classes of the attributes that are no plain data, such as an enum or a Decimal."""
+    http: dict[str, HttpPart] = {}
+    headers: dict[str, dict[str, str]] = {}
+    members: list[Caught] = []
+    """The exceptions of a group."""
+    cause: Caught | None = None
+    order: int = 0
+    """Errors come back in this order; 0: an earlier release has stored it."""
+    is_held: bool = False
+    """No wait has stored it, but a worker that was stopping. It is for the next run only."""
 
     @classmethod
-    def of(cls, error: Exception) -> Caught:
+    def of(cls, error: Exception, depth: int = 0) -> Caught:
         """Return what is stored of an exception."""
-        attributes: dict[str, bytes] = {}
-        for name, value in vars(error).items():
-            with suppress(InvalidArgumentError):  # it is no plain data
-                encoded = codec.encode(value)
-                if len(encoded) <= _ATTRIBUTE_BYTES_MAX and len(attributes) < _ATTRIBUTES_MAX:
-                    attributes[name] = encoded
-        return cls(failure_of(error), [_path(each) for each in type(error).__mro__], attributes)
+        caught = cls(failure_of(error), [_path(each) for each in type(error).__mro__], {}, {}, {}, {})
+        built_in = {name: getattr(error, name, None) for name in _BUILT_IN if _is_built_in(error, name)}
+        named = {name: value for name, value in built_in.items() if value is not None} | vars(error)
+        for name, value in list(named.items())[:_ATTRIBUTES_MAX]:
+            caught._add(name, value)
+        if depth:  # the outermost traceback shows them all
+            caught = msgspec.structs.replace(
+                caught, failure=msgspec.structs.replace(caught.failure, traceback="")
+            )
+        if depth == _DEPTH_MAX:
+            return caught
+        members = error.exceptions[:_MEMBERS_MAX] if isinstance(error, ExceptionGroup) and not depth else ()
+        cause = cls.of(error.__cause__, depth + 1) if isinstance(error.__cause__, Exception) else None
+        return msgspec.structs.replace(
+            caught, members=[cls.of(each, _DEPTH_MAX) for each in members], cause=cause
+        )
+
+    def _add(self, name: str, value: object) -> None:
+        is_plain = type(value) in _AS_THEY_ARE
+        if not is_plain and (part := HttpPart.of(value)) is not None and not _has_fields(value):
+            if len(self.http) < 3:
+                self.http[name] = part
+        elif not is_plain and name in ("headers", "hdrs") and (headers := headers_in(value)) is not None:
+            self.headers[name] = headers
+        else:
+            with suppress(InvalidArgumentError):  # it is no data
+                encoded = codec.encode(value, as_fields=True)
+                room = _ALL_BYTES_MAX - sum(map(len, self.attributes.values()))
+                if len(encoded) <= min(room, _ATTRIBUTE_BYTES_MAX):
+                    self.attributes[name] = encoded
+                    self.types.update({} if is_plain else {name: _path(type(value))})
 
     def exception(self) -> Exception:
         """Return the exception. If this process has not imported its class, it has the nearest base."""
-        error = made_again(self.failure) or self._without_constructor()
-        vars(error).update({name: codec.decode(value) for name, value in self.attributes.items()})
+        is_of_child = _path(JobFailedError) in self.classes
+        error = made_again(self.failure)
+        if error is None or is_of_child != isinstance(error, JobFailedError):
+            error = self.without_constructor(is_of_child)
+        return self.completed(error)
+
+    def completed(self, error: Exception) -> Exception:
+        """Give an exception the stored attributes, and return it."""
+        values: dict[str, Any] = {name: self._value(name) for name in self.attributes}
+        values |= {name: StoredHttp(part) for name, part in self.http.items()}
+        values |= {name: Headers(pairs) for name, pairs in self.headers.items()}
+        for name, value in values.items():
+            if _is_built_in(error, name):
+                object.__setattr__(error, name, value)
+            else:
+                vars(error)[name] = value
+        if self.cause is not None:
+            object.__setattr__(error, "__cause__", self.cause.exception())
+        return error
+
+    def _value(self, name: str) -> Any:
+        module, _, qualified = self.types.get(name, ":").partition(":")
+        if (kind := loaded_class(module, qualified)) is not None:
+            with suppress(InvalidArgumentError):  # the class has changed, so plain data are all there is
+                return codec.decode(self.attributes[name], kind)
+        return codec.decode(self.attributes[name])
+
+    def without_constructor(self, is_of_child: bool) -> Exception:
+        """Return the exception without its attributes. `is_of_child`: make it a `JobFailedError`, too."""
+        # A class that a function defines exists once for each call. The newest comes last.
+        known = {_path(each): each for each in _with_subclasses(Exception) if "_is_mixed" not in vars(each)}
+        text = self.failure.text.partition(": ")[2]
+        for kind in (known[path] for path in self.classes if path in known):
+            with suppress(TypeError):  # it wants other arguments, or can't be mixed; so a base is next
+                made = _also_job_failed(kind) if is_of_child else kind
+                if issubclass(made, ExceptionGroup):
+                    members = [each.exception() for each in self.members] or [Exception(text)]
+                    return made(text.rpartition(" (")[0], members)
+                error = made.__new__(made)
+                arguments = codec.decode(self.failure.arguments) if self.failure.arguments else (text,)
+                Exception.__init__(error, *arguments)  # a frozen dataclass refuses to set `args`
+                return error
+        return Exception(text)
+
+    def replayed(self) -> Exception:
+        """Return the exception as a later run gets it."""
+        error = self.exception()
         add_note(error, f"An earlier run of the job got this error:\n{self.failure.traceback.rstrip()}")
         return error
 
-    def _without_constructor(self) -> Exception:
-        # A class that a function defines exists once for each call. The newest comes last.
-        known = {_path(each): each for each in _with_subclasses(Exception)}
-        text = self.failure.text.partition(": ")[2]
-        for kind in (known[path] for path in self.classes if path in known):
-            if issubclass(kind, ExceptionGroup):
-                with suppress(TypeError):  # a subclass wants other arguments, so a base is next
-                    return kind(text, [Exception(text)])
-            else:
-                with suppress(TypeError):
-                    error = kind.__new__(kind)
-                    arguments = codec.decode(self.failure.arguments) if self.failure.arguments else (text,)
-                    Exception.__init__(error, *arguments)  # a frozen dataclass refuses to set `args`
-                    return error
-        return Exception(text)
+
+def _is_built_in(error: Exception, name: str) -> bool:
+    return name in _BUILT_IN and isinstance(error, OSError | ImportError) and hasattr(type(error), name)
+
+
+def _has_fields(value: object) -> bool:
+    """Return whether this is a program's own data, even if it has a status."""
+    return any(hasattr(value, name) for name in ("__dataclass_fields__", "__struct_fields__", "model_dump"))
+
+
+@cache
+def _also_job_failed(kind: Any) -> type[Exception]:
+    """Return a subclass for both handlers: earlier releases raise JobFailedError in place of this class."""
+    if issubclass(kind, JobFailedError):
+        return cast(type[Exception], kind)
+    names = {"__module__": kind.__module__, "__qualname__": kind.__qualname__, "_is_mixed": True}
+    bases = (JobFailedError,) if issubclass(JobFailedError, kind) else (kind, JobFailedError)
+    return type(kind.__name__, bases, names)
 
 
 def _path(kind: type) -> str:

@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from raftstate.errors import DeadlineError, InvalidArgumentError, JobFailedError
+from raftstate.errors import InvalidArgumentError, JobFailedError, WaitTimeoutError
 from raftstate.models.base import telemetry
 from raftstate.models.base.change import Change, unmoved
 from raftstate.models.base.scan import scan
@@ -35,10 +35,11 @@ _READ_ALONE_MAX = 16
 
 
 async def start(
-    steps: JobSteps, name: str, rows: JobRows, child: JobRecord, data: bytes
-) -> tuple[JobRows, JobRecord]:
+    steps: JobSteps, name: str, queue: str, child: JobRecord, data: bytes
+) -> tuple[str, JobRecord]:
     """Add a child unless an earlier run has. Return its queue, and the child as it was added."""
     run, job = steps.run, steps.run.record
+    rows = run.rows.of_queue(queue)
     with steps.named_call(name, "child"):
         parent = Parent(str(run.rows.name), job.id, job.generation, name)
         # One owner has the whole tree. A forget deletes a key, and could tell no parent of another owner.
@@ -47,6 +48,7 @@ async def start(
         await run.replay(name)
         key = run.keys.named("step child", name)
         while (row := await run.stored(key)) is None:
+            await run.end_replay()
             change = await run.check_cancel(name)
             await _refuse_held_group(run, rows, child)
             child, change = await adding.restricted(rows, child, None), change + rows.same_limits
@@ -56,10 +58,10 @@ async def start(
                 child = adding.traced(child, job.trace)
                 change += await rows.prepare(None, child) + rows.put_data(child, data)
                 if await run.commit(change + Change((unmoved(key, None),), puts)):
-                    return rows, child
+                    return queue, child
             await rows.read_limits()
     link = link_in(row)
-    return rows.of_queue(link.queue), replace(child, id=link.id)
+    return link.queue, replace(child, id=link.id)
 
 
 async def _refuse_held_group(run: JobRun, rows: JobRows, child: JobRecord) -> None:
@@ -81,27 +83,28 @@ async def _refuse_held_group(run: JobRun, rows: JobRows, child: JobRecord) -> No
 async def join(steps: JobSteps, new: WaitRecord, children: Sequence[JobRecord], first: bool) -> Any:
     """Return the results of all children, or that of the first; see `AsyncJob.join`."""
     run = steps.run
-    names = [_name_of(run, child) for child in children]
+    names = tuple(_name_of(run, child) for child in children)
     if first and not names:
         raise InvalidArgumentError("first=True needs at least one child", field="children")
     outcomes: dict[str, Row] = {}
-    while True:
-        ended = await wait(steps, new, partial(_first if first else _all, run, names, outcomes))
-        if ended.value is None:
-            raise DeadlineError(f"the children of {run.what} have not ended in time for {new.name!r:.80}")
-        winner = codec.decode(ended.value)
-        wanted = names if winner is None else [winner]
-        with run.calling():
+    look = partial(_first if first else _all, run, names, outcomes)
+    with steps.named_call(new.name, "wait"):
+        caught = run.caught
+        await run.replay(new.name, names)
+        while (ended := await wait(run, new, look, caught)).value is not None:
+            winner = codec.decode(ended.value)
+            wanted = names if winner is None else (winner,)
             await _read_outcomes(run, wanted, outcomes)
             if all(name in outcomes for name in wanted):
                 break
             # A child was retried since an earlier run has completed this join. So the wait begins again.
             await run.write(Put(run.keys.named("step wait", new.name), msgspec.msgpack.encode(new)))
-            steps.forget_step(new.name)
     try:
+        if ended.value is None:
+            raise WaitTimeoutError(f"the children of {run.what} have not ended in time for {new.name!r:.80}")
         results = [_result(run, name, outcomes[name]) for name in wanted]
     except Exception as error:
-        run.note_error(new.name, error)  # the child may be retried, and end in another way
+        run.note_error(new.name, error, names)  # the child may be retried, and end in another way
         raise
     return results if winner is None else results[0]
 
@@ -116,7 +119,7 @@ def _name_of(run: JobRun, child: JobRecord) -> str:
     return parent.name
 
 
-async def _read_outcomes(run: JobRun, names: list[str], outcomes: dict[str, Row]) -> None:
+async def _read_outcomes(run: JobRun, names: Sequence[str], outcomes: dict[str, Row]) -> None:
     """Add the outcomes of those children that have ended."""
     keys = {run.keys.named("step outcome", name): name for name in names if name not in outcomes}
     ahead, store = await run.read_ahead(), run.rows.store
@@ -129,7 +132,7 @@ async def _read_outcomes(run: JobRun, names: list[str], outcomes: dict[str, Row]
     outcomes |= {keys[row.key]: row for row in rows if row is not None and row.key in keys}
 
 
-async def _all(run: JobRun, names: list[str], outcomes: dict[str, Row], is_new: bool) -> Look:
+async def _all(run: JobRun, names: Sequence[str], outcomes: dict[str, Row], is_new: bool) -> Look:
     """The job parks on one child, so that the ends of the others neither wake it nor contend for a counter.
 
     The last one mostly ends last. If not, a random one halves the rest on average, whatever their order.
@@ -141,7 +144,7 @@ async def _all(run: JobRun, names: list[str], outcomes: dict[str, Row], is_new: 
     return Look(None, Change((unmoved(run.keys.named("step outcome", child), None),)), child)
 
 
-async def _first(run: JobRun, names: list[str], outcomes: dict[str, Row], is_new: bool) -> Look:
+async def _first(run: JobRun, names: Sequence[str], outcomes: dict[str, Row], is_new: bool) -> Look:
     key = run.keys.of_run("step outcomes")
     same = Change((unmoved(key, await run.rows.store.get(key)),))
     await _read_outcomes(run, names, outcomes)

@@ -10,14 +10,17 @@ import asyncio
 from weakref import WeakValueDictionary
 
 import msgspec
+from msgspec.structs import replace
 
 from raftstate.errors import FailedPreconditionError, OutOfRangeError
 from raftstate.models.base.change import Change, unmoved
+from raftstate.models.base.records import now_ms
 from raftstate.models.base.store import Row
 from raftstate.models.codec.codec import decode_row
 from raftstate.models.queue.record import JobRecord
-from raftstate.models.queue.rows import JobRows
-from raftstate.models.queue.waits.record import WaitRecord
+from raftstate.models.queue.rows import JobRows, log
+from raftstate.models.queue.waits.keys import below
+from raftstate.models.queue.waits.record import NEVER_MS, WaitRecord
 from raftstate.protocol.operations import Put
 
 _senders: WeakValueDictionary[object, asyncio.Lock] = WeakValueDictionary()
@@ -41,8 +44,43 @@ def delivery(rows: JobRows, job: JobRecord, count: Row | None, topic: str, data:
             Put(keys.message(topic, number), data),
             Put(keys.message_count, msgspec.msgpack.encode(number)),
         )
-        change = Change((rows.unmoved(job), unmoved(keys.message_count, count)), puts)
+        change = Change((unmoved(keys.message_count, count),), puts)
+        if any(each.topic is not None for each in job.waits) and job.due_ms > now_ms():
+            # A deploy may have changed the topic, and only a replay can tell. The job stays listed till then.
+            change += rows.change(job, replace(job, due_ms=now_ms()))
+        else:
+            change += Change((rows.unmoved(job),))
     return change
+
+
+async def wake(rows: JobRows, job: JobRecord, timeout: float | None) -> JobRecord | bool:
+    """End a job's delay or its first timed wait.
+
+    Return the job as it is then. True: it has moved, so read it again. False: there is nothing to end.
+    """
+    if job.timed_wait is not None:  # it is being replayed, and parks only if this row has not changed
+        key = rows.keys_of(job).named("step wait", job.timed_wait)
+        row = await rows.store.get(key, timeout=timeout)
+        if row is None or (wait := decode_row(row.value, WaitRecord, "a wait")).ended_ms:
+            return False
+        change = Change((rows.unmoved(job), unmoved(key, row))) + end_of(rows, job, wait, None)
+        return job if await rows.commit(change, timeout) else True
+    first = min(job.waits, key=lambda each: each.until_ms, default=None)
+    if job.status != "waiting" or not now_ms() < (job.due_ms if first is None else first.until_ms) < NEVER_MS:
+        return False
+    ready, beside = job.made_ready(), None if first is None else end_of(rows, job, first, None)
+    return ready if await rows.move(job, ready, beside, timeout) else True
+
+
+async def tell_unread(rows: JobRows, job: JobRecord, timeout: float | None = None) -> None:
+    """Log the messages that a job has not read. Call this after its end, when no more can come."""
+    span = below(rows.keys_of(job).messages)
+    page = await rows.store.range(*span, limit=1, keys_only=True, timeout=timeout)
+    if page.kvs:
+        told = rows.name, job.id, job.status, page.count, rows.elements(page.kvs[0].key)[-2]
+        log.warning(
+            "queue %r: job %.200r is %s, with messages that it has not read: %d, such as on %r", *told
+        )
 
 
 async def answer(rows: JobRows, job: JobRecord, wait: WaitRecord, data: bytes) -> bool:

@@ -4,6 +4,7 @@
     ("message count",)               the number of the last message
     ("message id", id)               a message with this id was sent
     ("tidy",)                        `cancel(tidy=True)` was called
+    ("under",)                       the job that lists it since its parent was deleted; see `descendants`
 
 The others belong to one generation, and `again` begins the next. From the second on, ("run", generation)
 stands before them. Those that begin with "step" are read as one interval.
@@ -11,9 +12,12 @@ stands before them. Those that begin with "step" are read as one interval.
     ("step", name)                   a result, as earlier releases store and read it
     ("step failed", name)            an error of `keep_errors`
     ("step caught", name, number)    an error that the function has caught before a wait
+    ("step causes",)                 the calls whose errors have ended a try; see `retrying`
+    ("step pause", name, number)     the last pause between a step's attempts that has freed the worker
     ("step wait", name)              a wait with its deadline, and then with its result
     ("step waited",)                 is written whenever a try completes a wait
     ("step child", name)             a child
+    ("step children", hash)          a job further below, whose parent was deleted
     ("step outcome", name)           how that child has ended
     ("step outcomes",)               is written whenever a child ends
     ("step cancelled",)              the name of the call that has raised `JobCancelledError`
@@ -21,6 +25,8 @@ stands before them. Those that begin with "step" are read as one interval.
 """
 
 from __future__ import annotations
+
+from hashlib import blake2b
 
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.base.records import id_component
@@ -48,6 +54,26 @@ class JobKeys:
         self._run = prefix + pack(("run", generation)) if generation else prefix
         self.message_count = prefix + pack(("message count",))
         self.tidy = prefix + pack(("tidy",))
+
+    @property
+    def ancestor(self) -> bytes:
+        """The key that names the job above, once the parent was deleted."""
+        return self._job + pack(("under",))
+
+    def descendant(self, queue: str, id: str) -> bytes:
+        """Return the key of a job further below."""
+        hashed = blake2b(pack((queue, id)), digest_size=16).digest()  # both would not fit beside the prefix
+        return self.of_run("step children", hashed)
+
+    @property
+    def children(self) -> tuple[bytes, bytes]:
+        """The interval with the children, and the jobs further below."""
+        return self.of_run("step child"), self.of_run("step child~")
+
+    @property
+    def messages(self) -> bytes:
+        """The prefix of all messages."""
+        return self._job + pack(("message",))
 
     def message(self, topic: str, *number: int) -> bytes:
         """Return the key of a message, or the prefix of a topic."""

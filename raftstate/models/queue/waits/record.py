@@ -82,6 +82,13 @@ class WaitRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         return Wait(self.kind, self.name, time_of(self.since_ms), until, self.topic, question)
 
 
+class StepPause(msgspec.Struct, frozen=True):
+    """The wait after a failed attempt of a step. `attempt`: its number."""
+
+    attempt: int
+    wait: WaitRecord
+
+
 class ChildOutcome(msgspec.Struct, frozen=True, omit_defaults=True):
     """How a child has ended. Its parent keeps this, so the child may expire."""
 
@@ -107,5 +114,11 @@ class Tidied(NamedTuple):
     """The function has ended after `cancel(tidy=True)`."""
 
 
-Ending = Parked | Again | Tidied
+class Requeued(NamedTuple):
+    """The worker is stopping, or has lost its lease. `waits`: the names of those that were open."""
+
+    waits: tuple[str, ...] = ()
+
+
+Ending = Parked | Again | Tidied | Requeued
 """How a try can end, other than with a result or a failure."""

@@ -3,22 +3,30 @@
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
+import math
+import time
 from collections.abc import Iterator
-from contextlib import contextmanager
-from contextvars import ContextVar
+from contextlib import contextmanager, suppress
 from functools import cached_property
 from itertools import count
-from typing import Any, NoReturn
+from typing import Any, NoReturn, Protocol
 
 import msgspec
 
 from raftstate._util.loop_lock import LoopLock
-from raftstate.errors import ConflictError, FailedPreconditionError, JobCancelledError
+from raftstate.errors import (
+    ConflictError,
+    DataLossError,
+    FailedPreconditionError,
+    JobCancelledError,
+    RaftstateError,
+)
 from raftstate.models.base.change import Change, unmoved
 from raftstate.models.base.failures import Failure
+from raftstate.models.base.outages import OutageProofStore
 from raftstate.models.base.records import now_ms
 from raftstate.models.base.scan import PART_KEYS
+from raftstate.models.base.steps.running import RunningSteps
 from raftstate.models.base.steps.stored import StoredRows
 from raftstate.models.base.store import Row
 from raftstate.models.codec import codec
@@ -26,32 +34,58 @@ from raftstate.models.queue.record import JobRecord
 from raftstate.models.queue.rows import JobRows, log
 from raftstate.models.queue.waits.caught import Caught
 from raftstate.models.queue.waits.keys import JobKeys
-from raftstate.models.queue.waits.record import Ending, Parked, Tidied
+from raftstate.models.queue.waits.raised import Causes, Raised, RaisedErrors
+from raftstate.models.queue.waits.record import Ending, Parked, Requeued, Tidied
+from raftstate.models.queue.waits.tasks import LINGER_S, JobTasks
 from raftstate.models.queue.waits.timeline import Entry
 from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Delete, Put
 
-_LINGER_S = 0.02
-"""If tasks or threads share a job, it parks only when none of them has made a call for this long."""
-_UNWIND_S = 1.0
-"""If one of its tasks has failed, the function has this long to get to its next call or its end."""
-_ERRORS_AT_ONCE = 25
-
-in_step_of: ContextVar[JobRun | None] = ContextVar("raftstate_in_step_of", default=None)
-"""The run within one of whose steps the current code is."""
+_ERRORS_AT_ONCE = 3
+"""An etcd takes 1.5 MB in a transaction."""
+_TURN_S = 2.0
+"""How long a stored error waits for an earlier one. New code may never make the earlier call."""
 
 
 class Suspended(BaseException):
-    """Leaves the function of a job that waits. It is no `Exception`, so `except Exception` lets it pass."""
+    """Leaves the function of a job that goes on later. It is no `Exception`, so handlers let it pass."""
 
     outcome = "suspended"
     """For the span of the function."""
+
+
+class Worker(Protocol):
+    """What a run knows of its worker."""
+
+    @property
+    def is_stopping(self) -> bool:
+        """Whether no new step may begin."""
+
+    @property
+    def has_lost_lease(self) -> bool:
+        """Whether its jobs may have gone to others, because it could not reach the store."""
+
+
+class _Calls:
+    """What only a run with named calls needs."""
+
+    def __init__(self, run: JobRun) -> None:
+        job = run.record
+        identity = "job", run.queue_name, job.id, job.created_ms, job.generation
+        self.steps = RunningSteps(run.what, identity)
+        self.tasks = JobTasks(run.task)
+        self.errors = RaisedErrors()
+        self.open_waits: dict[str, Parked] = {}
+        """The waits that can't end yet, by their names."""
+        self.told: set[str] = set()
+        """The calls that have raised `JobCancelledError`."""
 
 
 class JobRun:
     """A job while its function runs. Without a `token`, the job is not this process's to write to."""
 
     token = 0
+    worker: Worker | None = None
     is_stopped = False
     knows_of_stop = False
     """Whether the function may have ended early, because it has seen `is_stopped`."""
@@ -61,34 +95,54 @@ class JobRun:
     """Is set when `Suspended` is raised."""
     is_cancelled = False
     """Whether this run or an earlier one has got `JobCancelledError`."""
-    _is_shared = False
+    looks = 0
+    """How many open waits are looking at the store again."""
+    _error: BaseException | None = None
     _is_loaded = False
+    _is_leaving = False
     _cancelled_at: str | None = None
 
     def __init__(self, rows: JobRows, record: JobRecord) -> None:
-        self.rows = rows
+        self._queue = rows
         self.record = record
         self.numbers = count(1)
         """Orders the lines of the log, and the timeline."""
-        self._calls: list[None] = []
-        """One item for each call that is under way. Threads can change a list without a lock."""
-        self._caught: list[tuple[bytes, Exception]] = []
-        self._tasks: set[asyncio.Task[Any]] = set()
-        """The function's other tasks that have made a call, and have not ended."""
-        self._task_errors: list[Exception] = []
-        """What such tasks have ended with."""
-        self._told: set[str] = set()
-        """The calls that have raised `JobCancelledError`."""
+        self.is_replaying = record.resumes_after is not None
+        """Whether the function repeats a part whose log and progress an earlier run has written."""
+        self._calls: list[_Calls] = []
+        """Its first item is made at the first named call. Threads may race for that."""
+
+    @property
+    def queue_name(self) -> str:
+        """The name of the job's queue."""
+        return str(self._queue.name)
 
     @property
     def what(self) -> str:
         """The job's name in messages."""
-        return f"job {self.record.id!r:.80} of queue {self.rows.name!r:.80}"
+        return f"job {self.record.id!r:.80} of queue {self._queue.name!r:.80}"
+
+    @property
+    def has_calls(self) -> bool:
+        """Whether the function has made a named call."""
+        return bool(self._calls)
+
+    @property
+    def calls(self) -> _Calls:
+        """The state of its named calls."""
+        if not self._calls:
+            self._calls.append(_Calls(self))
+        return self._calls[0]
+
+    @cached_property
+    def rows(self) -> JobRows:
+        """The queue. Its requests outlast an outage, until the try is stopped."""
+        return self._queue.on(OutageProofStore(self._queue.store, self._leave_if_stopped))
 
     @cached_property
     def keys(self) -> JobKeys:
         """The keys of its rows."""
-        return self.rows.keys_of(self.record)
+        return self._queue.keys_of(self.record)
 
     @cached_property
     def _stored(self) -> StoredRows:
@@ -98,10 +152,6 @@ class JobRun:
     def _loading(self) -> LoopLock:
         return LoopLock()
 
-    @cached_property
-    def _errors(self) -> Counter[str]:
-        return Counter()
-
     # ---- the claim
 
     def require_claim(self) -> None:
@@ -110,16 +160,28 @@ class JobRun:
             raise FailedPreconditionError(f"only the worker that runs {self.what} can write to it")
         if self.is_stopped:
             self.knows_of_stop = True
+            if self.worker is not None and self.worker.has_lost_lease:  # no handler may act on an outage
+                self.suspend(Requeued())
             raise ConflictError(f"{self.what} is no longer with this worker; nothing was written")
 
+    def _leave_if_stopped(self, outage: RaftstateError) -> None:
+        if self.is_stopped:
+            self.knows_of_stop = True
+            self.suspend(Requeued())
+
+    def _held(self, change: Change) -> Change:
+        held = where(self._queue.key_of(self.record.id)).mod_revision == self.token
+        return Change((held,)) + change.owned_by(self.record.sealed_for)
+
     async def commit(self, change: Change) -> bool:
-        """Apply a change under the claim. Return False if one of its own compares has failed."""
+        """Apply a change under the claim. Return False if one of its own compares has failed.
+
+        That may be the doing of this change itself, if its first answer was lost.
+        """
         self.require_claim()
-        key = self.rows.key_of(self.record.id)
-        held = where(key).mod_revision == self.token
-        if await self.rows.commit(Change((held,)) + change.owned_by(self.record.sealed_for)):
+        if await self.rows.commit(self._held(change)):
             return True
-        row = await self.rows.store.get(key) if change.compares else None
+        row = await self.rows.store.get(self.rows.key_of(self.record.id)) if change.compares else None
         self.is_stopped |= row is None or row.mod_revision != self.token
         self.require_claim()
         return False
@@ -127,6 +189,22 @@ class JobRun:
     async def write(self, *puts: Put) -> None:
         """Store rows under the claim."""
         await self.commit(Change((), puts))
+
+    async def write_result(self, *puts: Put) -> None:
+        """Store the result of a step, however long an outage lasts.
+
+        That also works after the try has ended, until the next one begins. Otherwise that would repeat it.
+        """
+        if not self.token:
+            self.require_claim()
+        rows, mine = self._queue.on(OutageProofStore(self._queue.store, lambda _: None)), self.record
+        if not await rows.commit(self._held(Change((), puts))):
+            self.is_stopped, tried = True, 0
+            while (now := await rows.stored(mine.id)) and now.revision != tried and now.follows(mine):
+                tried, late = now.revision, Change((rows.unmoved(now),), puts)
+                if await rows.commit(late.owned_by(mine.sealed_for)):
+                    break
+        self.require_claim()
 
     def entry(self, entry: Entry) -> Put:
         """Return the row that adds something to the timeline."""
@@ -143,27 +221,49 @@ class JobRun:
         """Return rows as they were when the run began. Some may be left out."""
         return await self._stored.ahead(self.rows.store)
 
-    async def replay(self, name: str) -> None:
+    async def replay(self, name: str, children: tuple[str, ...] = ()) -> None:
         """Raise what this call has raised in an earlier run, if the function has gone on from there."""
         if not self._is_loaded:
             await self._load()
-        row = await self.stored(self.keys.named("step caught", name, self._errors[name]))
-        if row is not None:
-            self._errors[name] += 1
-            error = codec.decode_row(row.value, Caught, f"an error of {self.what}").exception()
-            if isinstance(error, JobCancelledError):
-                self._told.add(name)
-            raise error
+        errors = self.calls.errors
+        key = self.keys.named("step caught", name, errors.counts[name])
+        if (row := await self.stored(key)) is not None:
+            caught = codec.decode_row(row.value, Caught, f"an error of {self.what}")
+            if name in (self.record.resumes_after or ()):
+                await self.end_replay()
+            if caught.is_held:
+                await self.commit(Change((), (Delete(key),)))
+            await self._until_turn_of(caught.order)
+            raised = errors.add(name, caught.replayed(), self.calls.tasks.current())
+            raised.children, raised.order = children, caught.order
+            errors.unstored += [raised] if caught.is_held else []
+            if isinstance(raised.error, JobCancelledError):
+                self.calls.told.add(name)
+            raise raised.error
         if name == self._cancelled_at:
             self._cancelled_at = None
             raise self._cancellation(name)
+
+    async def _until_turn_of(self, order: int) -> None:
+        """Let the errors of other tasks come first, if they did so in the first run."""
+        due, end_s = self.calls.errors.orders_due, time.monotonic() + _TURN_S
+        while self.calls.tasks.is_shared and min(due, default=order) < order and time.monotonic() < end_s:
+            await asyncio.sleep(LINGER_S)
+            if min(due, default=order) >= order:
+                await asyncio.sleep(LINGER_S)  # the earlier one is on its way out of its task
+        due -= {each for each in due if each <= order}
 
     async def _load(self) -> None:
         async with self._loading.here():
             if self._is_loaded:
                 return
-            if self.record.generation and not await self.read_ahead():
+            ahead, prefix, orders = await self.read_ahead(), self.keys.of_run("step caught"), []
+            if self.record.generation and not ahead:
                 await self._delete_earlier()
+            for value in (row.value for key, row in ahead.items() if key.startswith(prefix)):
+                with suppress(DataLossError):  # the call that needs this row reports that
+                    orders.append(codec.decode_row(value, Caught, "an error").order)
+            self.calls.errors.expect(orders)
             row = await self.stored(self.keys.of_run("step cancelled"))
             if row is not None:
                 self.is_cancelled, self._cancelled_at = True, codec.decode(row.value)
@@ -176,24 +276,38 @@ class JobRun:
             while rows := (await read(start, end, limit=PART_KEYS, keys_only=True, skip_count=True)).kvs:
                 await self.commit(Change((), (Delete(start, range_end=rows[-1].key + b"\x00"),)))
 
+    async def end_replay(self) -> None:
+        """Call this before anything that no earlier run has done. Other tasks finish their replay first."""
+        if self.is_replaying:
+            await self.calls.tasks.until_still()
+            self.is_replaying = False
+
     # ---- errors that the function catches
 
-    def note_error(self, name: str, error: Exception) -> None:
+    def note_error(self, name: str, error: Exception, children: tuple[str, ...] = ()) -> None:
         """Remember the error of a call. If the function gets to a wait afterwards, it has caught it."""
-        self._caught.append((self.keys.named("step caught", name, self._errors[name]), error))
-        self._errors[name] += 1
+        raised = self.calls.errors.add(name, error, self.calls.tasks.current())
+        raised.children = children
+        self.calls.errors.unstored.append(raised)
 
     @property
-    def caught(self) -> list[tuple[bytes, Exception]]:
-        """The errors that are not stored yet, with their keys."""
-        return list(self._caught)
+    def caught(self) -> list[Raised]:
+        """The errors that are not stored yet."""
+        return list(self.calls.errors.unstored)
 
-    async def store_caught(self, caught: list[tuple[bytes, Exception]]) -> None:
-        """Store some of `caught`."""
+    async def store_caught(self, caught: list[Raised], *, is_held: bool = False) -> None:
+        """Store some of `caught`; see `Caught.is_held`."""
+        unstored = self.calls.errors.unstored
         for at in range(0, len(caught), _ERRORS_AT_ONCE):
             some = caught[at : at + _ERRORS_AT_ONCE]
-            await self.write(*(Put(key, msgspec.msgpack.encode(Caught.of(error))) for key, error in some))
-            self._caught = [each for each in self._caught if each not in some]
+            await self.write(*(self._row_of(each, is_held) for each in some))
+            for each in some:
+                with suppress(ValueError):  # another wait has stored it, too
+                    unstored.remove(each)
+
+    def _row_of(self, raised: Raised, is_held: bool) -> Put:
+        key = self.keys.named("step caught", raised.name, raised.number or 0)
+        return Put(key, msgspec.msgpack.encode(raised.caught(is_held)))
 
     # ---- cancel(tidy=True)
 
@@ -203,10 +317,13 @@ class JobRun:
             return Change()
         if await self.rows.store.get(self.keys.tidy) is None:
             return Change((unmoved(self.keys.tidy, None),))
-        key = self.keys.of_run("step cancelled")
+        await self.end_replay()
+        key, mine = self.keys.of_run("step cancelled"), codec.encode(name)
         await self.store_caught(self.caught)
-        puts = Put(key, codec.encode(name)), self.entry(Entry("cancel", name))
+        puts = Put(key, mine), self.entry(Entry("cancel", name))
         is_first = await self.commit(Change((unmoved(key, None),), puts))
+        if not is_first:
+            is_first = (row := await self.rows.store.get(key)) is not None and row.value == mine
         self.is_cancelled = True
         if is_first:
             raise self._cancellation(name)
@@ -214,16 +331,17 @@ class JobRun:
 
     async def cancel_earlier_wait(self, name: str, wait: Row) -> None:
         """Raise `JobCancelledError` in a wait that was open when another call got it. It might never end."""
-        if not self.is_cancelled or name in self._told:
+        if not self.is_cancelled or name in self.calls.told:
             return
         cancel = await self.rows.store.get(self.keys.of_run("step cancelled"))
         if cancel is not None and wait.create_revision < cancel.create_revision:
+            await self.end_replay()
             self.note_error(name, error := self._cancellation(name))
             await self.store_caught(self.caught)
             raise error
 
     def _cancellation(self, name: str) -> JobCancelledError:
-        self._told.add(name)
+        self.calls.told.add(name)
         return JobCancelledError(f"{self.what} was cancelled; it may still run steps that undo its work")
 
     # ---- suspending
@@ -231,62 +349,86 @@ class JobRun:
     @contextmanager
     def calling(self) -> Iterator[None]:
         """Return the block around a named call. The job does not park while one is under way."""
+        is_in_step = self.calls.steps.is_in_step()
         if self.ending is not None:
             raise Suspended
         self.require_claim()
-        self._is_shared |= bool(self._calls) and in_step_of.get() is not self
-        if (task := self._other_task()) is not None and task not in self._tasks:
-            self._is_shared = True  # in a child process, calls never overlap
-            self._tasks.add(task)
-            task.add_done_callback(self._task_ended)
-        self._calls.append(None)
-        try:
+        if self.calls.steps.is_closed and not is_in_step:
+            raise Suspended
+        with self.calls.tasks.calling(is_in_step):
             yield
-        finally:
-            self._calls.pop()
 
-    def _other_task(self) -> asyncio.Task[Any] | None:
-        """Return the current task, if a coroutine function has started it outside its steps."""
-        if self.task is None or in_step_of.get() is self:
-            return None
-        task = asyncio.current_task(self.task.get_loop())
-        return None if task is self.task else task
+    def require_function(self) -> None:
+        """Raise unless the function still runs, and has its claim. Tasks that it has left must not go on."""
+        self.require_claim()
+        if self.calls.steps.is_closed:
+            raise Suspended
 
-    def _task_ended(self, task: asyncio.Task[Any]) -> None:
-        self._tasks.discard(task)
-        if not task.cancelled() and isinstance(error := task.exception(), Exception):
-            self._task_errors.append(error)
+    async def until_quiet(self, due_s: float = math.inf, poll_s: float = math.inf) -> bool:
+        """Within a call, wait until the job's other tasks have got as far as they can.
 
-    async def until_quiet(self) -> None:
-        """Wait until no call is under way, so that other tasks of the job get as far as they can."""
-        await asyncio.sleep(0)  # lets tasks begin that the function has just made
-        is_quiet, quiet_s = not self._is_shared, 0.0
-        while self.ending is None:
-            # `gather` raises one task's error and leaves the others, so nobody may await this wait any more.
-            may_be_left = self._task_errors and self._other_task() is not None and quiet_s < _UNWIND_S
-            if self._calls or not is_quiet or may_be_left:
-                is_quiet = not self._calls
-                quiet_s = quiet_s + _LINGER_S if is_quiet else 0.0
-                await asyncio.sleep(_LINGER_S)
-                self.require_claim()
-            elif self._caught:
-                await self.store_caught(self.caught)
-            else:
-                return
+        Return False if they have not by `due_s`, or if they are busy at `poll_s`; both of `time.monotonic`.
+        """
+        tasks = self.calls.tasks
+        with tasks.idle():
+            await asyncio.sleep(0)  # lets tasks begin that the function has just made
+            seen = None
+            while self.ending is None:
+                self.require_function()
+                is_busy = tasks.is_busy
+                if is_busy or self.looks or (tasks.is_shared and seen != tasks.changes):
+                    if time.monotonic() >= (min(due_s, poll_s) if is_busy else due_s):
+                        return False
+                    seen = None if is_busy or self.looks else tasks.changes
+                    await asyncio.sleep(LINGER_S)
+                elif caught := self.caught:
+                    await self.store_caught(caught, is_held=self._is_leaving)
+                else:
+                    break
+        return True
+
+    async def leave_if_stopping(self) -> None:
+        """In place of a new step, give the job back if its worker is stopping.
+
+        Other steps end first, because a task group would cancel them halfway.
+        """
+        if self.worker is not None and self.worker.is_stopping:
+            self._is_leaving = True
+            await self.until_quiet()
+            self.suspend(Requeued())
 
     def suspend(self, ending: Ending) -> NoReturn:
         """Leave the function. From now on, all its named calls do the same."""
         if self.ending is None:
-            self.ending = ending
+            # A step that was refused must not wait for the end of its sibling's wait.
+            self.ending = Requeued(tuple(self.calls.open_waits)) if self._is_leaving else ending
         raise Suspended
+
+    # ---- the end
 
     def left_with(self, error: BaseException) -> BaseException:
         """Note what the function has raised, and return the exception that counts."""
-        if isinstance(self.ending, Parked) and any(error is each for each in self._task_errors):
+        if isinstance(self.ending, Parked) and any(error is each for each in self.calls.tasks.errors):
             self.ending = None  # only a task that the function has left behind waits
         if isinstance(error, ExceptionGroup) and error.split(JobCancelledError)[1] is None:
             return self.left_with(error.exceptions[0])
+        self._error = error
         return error
+
+    async def finish(self, has_timeout: bool) -> None:
+        """After the function's end, let its steps finish. `has_timeout`: the worker limits that."""
+        await self.calls.steps.finish(lambda: not self.is_stopped, has_timeout=has_timeout)
+        causes = [] if self._error is None else self.calls.errors.causes_of(self._error)
+        if causes and self.ending is None:
+            row = msgspec.msgpack.encode(Causes(self.record.started_ms, causes))
+            with suppress(ConflictError, Suspended):  # the job was taken, so this try does not count
+                await self.write(Put(self.keys.of_run("step causes"), row))
+
+    async def close(self) -> None:
+        """Cancel the function's other tasks, and wait until the results of its steps are stored."""
+        self.calls.steps.is_closed = True
+        await self.calls.tasks.cancel()
+        await self.calls.steps.flush()
 
     def outcome(self, of_function: bytes | Failure | Ending) -> bytes | Failure | Ending:
         """Return how the try has ended, given what the function has returned or raised."""

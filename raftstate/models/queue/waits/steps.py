@@ -2,33 +2,42 @@
 
 from __future__ import annotations
 
+import asyncio
+import time
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
+from typing import Any
+
+import msgspec
 
 from raftstate.errors import FailedPreconditionError
 from raftstate.models.base.failures import Failure
-from raftstate.models.base.records import id_component
-from raftstate.models.base.steps.runner import Kept, StepRunner
+from raftstate.models.base.records import id_component, now_ms
+from raftstate.models.base.steps.blocks import KeepingError
+from raftstate.models.base.steps.kept import Kept
+from raftstate.models.base.steps.runner import StepRunner
 from raftstate.models.codec import codec
 from raftstate.models.queue.rows import log
 from raftstate.models.queue.waits.keys import check_name
-from raftstate.models.queue.waits.record import Parked
-from raftstate.models.queue.waits.run import JobRun, in_step_of
+from raftstate.models.queue.waits.record import StepPause, WaitRecord
+from raftstate.models.queue.waits.run import JobRun
 from raftstate.models.queue.waits.timeline import Entry
+from raftstate.models.queue.waits.waiting import POLL_S, nothing, wait
 from raftstate.protocol.operations import Put
 
 _MANY_STEPS = 10_000
+_PAUSE_S_MAX = 100 * 365 * 86_400
 
 
 class JobSteps(StepRunner):
     """The named calls of one run of a job. Steps, waits and children share their names."""
 
+    _TO_REPEAT = "retry() the job"
+
     def __init__(self, run: JobRun) -> None:
-        super().__init__(run.what)
+        super().__init__(run.what, run.calls.steps)
         self.run = run
         self.task = run.task
-        self.open_waits: dict[str, Parked] = {}
-        """The waits that can't end yet, by their names."""
 
     def _check_name(self, name: str) -> None:
         id_component(name, "step", "name")
@@ -36,8 +45,15 @@ class JobSteps(StepRunner):
     def _require_claim(self) -> None:
         self.run.require_claim()
 
-    def _calling(self) -> AbstractContextManager[None]:
-        return self.run.calling()
+    @contextmanager
+    def _calling(self, name: str) -> Iterator[None]:
+        with self.run.calling():
+            self._note_work()
+            yield
+
+    def _note_work(self) -> None:
+        calls = self.run.calls
+        calls.errors.note_work(calls.tasks.current(), calls.tasks.others)
 
     def _use_name(self, name: str) -> None:
         super()._use_name(name)
@@ -50,7 +66,9 @@ class JobSteps(StepRunner):
         """Return the block around a wait or a `start`. If that fails, its name is free again."""
         with self.run.calling():
             check_name(name, what)
-            if what == "wait" and in_step_of.get() is self.run:
+            if what == "child":
+                self._note_work()
+            elif self._running.is_in_step():
                 raise FailedPreconditionError(
                     f"{self._what} can't wait for {name!r:.80} within a step; wait before or after the step"
                 )
@@ -62,18 +80,25 @@ class JobSteps(StepRunner):
                 raise
 
     @contextmanager
-    def _running(self, name: str) -> Iterator[None]:
-        is_outermost, within = in_step_of.get() is not self.run, in_step_of.set(self.run)
+    def _attempting(self, name: str) -> Iterator[None]:
         try:
-            with super()._running(name):
+            with KeepingError(super()._attempting(name)):
                 yield
         except Exception as error:
             # A replay of the outer step's error skips the inner steps, so theirs would come at a wrong time.
-            if is_outermost:
+            if self._running.is_in_step():
+                self.run.calls.errors.add(name, error, self.run.calls.tasks.current(), is_counted=False)
+            else:
                 self.run.note_error(name, error)
             raise
-        finally:
-            in_step_of.reset(within)
+
+    def _result_of(self, kept: Kept) -> Any:
+        if kept.error is None:
+            return kept.value
+        error, calls = kept.failure(), self.run.calls
+        calls.errors.add(kept.name, error, calls.tasks.current(), is_counted=False)
+        self.forget_step(kept.name)  # as in the run that has stored it
+        raise error
 
     async def _find_result(self, name: str) -> Kept | None:
         run = self.run
@@ -85,16 +110,58 @@ class JobSteps(StepRunner):
         await run.check_cancel(name)
         return None
 
-    async def _store_result(self, kept: Kept, seconds: float | None) -> Kept:
-        run, name = self.run, kept.name
-        if kept.error is not None:
-            entry = Entry("step", name, seconds, failure=Failure(f"{kept.error}: {kept.value}"[:1_000]))
-            put = Put(run.keys.named("step failed", name), codec.encode([kept.value, kept.error], "result"))
-            await run.write(put, run.entry(entry))
-            return kept
-        encoded = codec.encode(kept.value, "result")
-        await run.write(Put(run.keys.named("step", name), encoded), run.entry(Entry("step", name, seconds)))
-        return Kept(name, codec.decode(encoded), None)
+    async def _before_attempt(self) -> None:
+        await self.run.end_replay()
+        await self.run.leave_if_stopping()
+        self.run.require_function()
+
+    async def _store_result(
+        self, name: str, encoded: bytes, error: str | None, seconds: float | None
+    ) -> None:
+        run = self.run
+        if error is None:
+            put, entry = Put(run.keys.named("step", name), encoded), Entry("step", name, seconds)
+        else:
+            message = codec.decode(encoded)
+            put = Put(run.keys.named("step failed", name), codec.encode([message, error], "result"))
+            entry = Entry("step", name, seconds, failure=Failure(f"{error}: {message}"[:1_000]))
+        await run.write_result(put, run.entry(entry))
 
     async def _store_attempt(self, name: str, number: int, seconds: float, failure: Failure) -> None:
         await self.run.write(self.run.entry(Entry("attempt", name, seconds, number, failure)))
+
+    # ---- the pauses between attempts
+
+    def _pause_key(self, name: str) -> bytes:
+        return self.run.keys.named("step pause", name, self.run.calls.errors.counts[name])
+
+    async def _resume_attempts(self, name: str) -> int:
+        """The count outlasts the job's own retries, too. Each wait gives those back, so they'd never end."""
+        if self._running.is_in_step() or (row := await self.run.stored(self._pause_key(name))) is None:
+            return 0
+        pause = codec.decode_row(row.value, StepPause, f"the pause of step {name!r:.80}")
+        await wait(self.run, pause.wait, nothing, self.run.caught)
+        return pause.attempt
+
+    async def _pause(self, name: str, attempt: int, pause_s: float) -> None:
+        run, suspend_after_s = self.run, self.options.suspend_after_s
+        if self._running.is_in_step(other_than=name):
+            await asyncio.sleep(pause_s)
+        elif suspend_after_s is None or pause_s < suspend_after_s:
+            end_s = time.monotonic() + pause_s
+            while (left_s := end_s - time.monotonic()) > 0:
+                await self._before_attempt()
+                await asyncio.sleep(min(left_s, POLL_S))
+        else:
+            run.require_function()
+            call, now = run.calls.errors.counts[name] + 1, now_ms()
+            told = f"{name[:900]}: before attempt {attempt + 1}" + (f" of call {call}" if call > 1 else "")
+            new = WaitRecord("sleep", told, now, now + int(min(pause_s, _PAUSE_S_MAX) * 1_000))
+            key = run.keys.named("step wait", told)
+            await run.stored(key)  # drops what was read ahead: an earlier retry() may have left this wait
+            await run.write(
+                Put(self._pause_key(name), msgspec.msgpack.encode(StepPause(attempt, new))),
+                Put(key, msgspec.msgpack.encode(new)),
+                run.entry(Entry("wait", told)),
+            )
+            await wait(run, new, nothing, run.caught)

@@ -20,7 +20,7 @@ from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import unpack
 from raftstate.models.codec import codec
-from raftstate.models.queue.record import JobRecord
+from raftstate.models.queue.record import ENDED, JobRecord
 from raftstate.models.queue.rows import JobRows
 from raftstate.models.queue.waits.keys import below
 from raftstate.models.queue.waits.record import NEVER_MS, ChildOutcome, JobLink, Wait, WaitRecord
@@ -33,15 +33,16 @@ class JobEvent(msgspec.Struct, frozen=True):
 
     Attributes:
         id: give it as `after` for the next page.
-        kind: "try", "step", "attempt" (a failed call of a step's function), "wait", "child", or "cancel" (the
-            call that has raised `JobCancelledError`).
-        name: that of the call; for a try, its worker.
+        kind: "try", "step", "attempt" (a failed call of a step's function), "wait", "child", "cancel" (the
+            call that has raised `JobCancelledError`), or "message" (the job has ended without reading it).
+        name: that of the call; for a try, its worker; for a message, its topic.
         status: "done" or "failed". A try or a child can also be "running" or "cancelled", a try "lost", a
-            child "dead", "deleted" or "replaced", and a wait "waiting", "timed out" or "cancelled".
+            child "dead", "deleted" or "replaced", and a wait "waiting", "timed out" or "cancelled". A message
+            is "unread".
         started_at: when it began.
         ended_at: when it ended; None: it has not, or it is a child.
         number: that of a try or an attempt, from 1.
-        result: that of a step or a child, or the message that a wait has taken.
+        result: that of a step or a child, or the data of a message.
         error: why it has failed.
         traceback: that of the error. Of the tries, only the last that has failed has one.
         wait: what a wait is for.
@@ -49,7 +50,7 @@ class JobEvent(msgspec.Struct, frozen=True):
     """
 
     id: str
-    kind: Literal["try", "step", "attempt", "wait", "child", "cancel"]
+    kind: Literal["try", "step", "attempt", "wait", "child", "cancel", "message"]
     name: str
     status: str
     started_at: datetime
@@ -87,7 +88,26 @@ async def timeline(
     found |= {place: event for place, event in _tries(job).items() if place > last}
     if page.more:  # the store may cut a page short, and later tries must not overtake the rest
         limit = min(limit, sorted(found).index(places[-1]) + 1)
+    elif job.status in ENDED:
+        found |= await _unread(rows, job, last, limit, timeout)
     return [found[place] for place in sorted(found)[:limit]]
+
+
+async def _unread(
+    rows: JobRows, job: JobRecord, after: _Place, limit: int, timeout: float | None
+) -> dict[_Place, JobEvent]:
+    """Return the messages that an ended job has not read. They come last, in the order of their sending."""
+    span, at, found = below(rows.keys_of(job).messages), time_of(job.ended_ms), {}
+    listed = scan(rows.store, *span, keys_only=True, timeout=timeout)
+    keys = {(NEVER_MS, NEVER_MS, cast(int, unpack(row.key)[-1])): row.key async for row in listed}
+    for place in sorted(place for place in keys if place > after)[:limit]:
+        if (row := await rows.store.get(keys[place], timeout=timeout)) is not None:
+            topic = unpack(row.key)[-2]
+            name = topic if isinstance(topic, str) else "(a long topic)"
+            found[place] = JobEvent(
+                _id(place), "message", name, "unread", at, at, result=codec.decode(row.value)
+            )
+    return dict(found.items())
 
 
 async def last_events(rows: JobRows, job: JobRecord, count: int) -> tuple[list[JobEvent], int]:

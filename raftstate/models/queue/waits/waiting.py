@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import time
 from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 
@@ -21,16 +22,18 @@ from raftstate.models.base.records import now_ms
 from raftstate.models.base.store import Row
 from raftstate.models.codec import codec
 from raftstate.models.queue.waits.keys import below
+from raftstate.models.queue.waits.raised import Raised
 from raftstate.models.queue.waits.record import NEVER_MS, Parked, WaitRecord
 from raftstate.models.queue.waits.run import JobRun
-from raftstate.models.queue.waits.steps import JobSteps
 from raftstate.models.queue.waits.timeline import Entry
 from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Delete, Put
 
 WAITS_MAX = 30
 """So many waits at once fit into a transaction of an etcd."""
-_IN_PROCESS_MS, _POLL_S = 1_000, 0.05
+POLL_S = 0.5
+"""How often a long wait looks for news while its job keeps a worker."""
+_IN_PROCESS_MS, _SHORT_POLL_S = 1_000, 0.05
 """A shorter wait is not worth a replay, so it keeps its worker, and polls."""
 _LAST_DAY_MS = 253_402_214_400_000
 """The day of `datetime.max`. A wait until then has no end, and no `datetime` could show a later one."""
@@ -61,39 +64,55 @@ async def oldest_message(run: JobRun, topic: str, is_new: bool) -> Look:
     return Look(None, Change((where(start, range_end=end).missing(),)))
 
 
-async def wait(steps: JobSteps, new: WaitRecord, look: Looking) -> WaitRecord:
-    """Return a wait that has ended, or suspend the function. `new`: the wait, if it begins now."""
-    run, name = steps.run, new.name
+async def wait(run: JobRun, new: WaitRecord, look: Looking, caught: list[Raised]) -> WaitRecord:
+    """Within a named call, return a wait that has ended, or suspend the function.
+
+    Args:
+        run: the job.
+        new: the wait, if it begins now.
+        look: looks for what ends it.
+        caught: the errors before the call. A later one may be on its way out of the function.
+    """
+    name, open_waits = new.name, run.calls.open_waits
     if new.until_ms >= _LAST_DAY_MS:
         new = replace(new, until_ms=NEVER_MS)
-    with steps.named_call(name, "wait"):
-        caught = run.caught  # as of now: a later error of another task may be on its way out of the function
-        await run.replay(name)
-        row = await run.stored(run.keys.named("step wait", name))
-        if (stored := _stored(run, row, new)).ended_ms:
-            is_what_woke_it = run.record.tries == 1 and 0 < run.record.was_due_ms <= stored.ended_ms
-            return _reported(run, stored) if is_what_woke_it else stored
-        await run.store_caught(caught)
-        found = await _until_ended_or_long(run, row, new, look)
-        if isinstance(found, WaitRecord):
-            return _reported(run, found)
-        if len(steps.open_waits) >= WAITS_MAX:
-            raise InvalidArgumentError(
-                f"{run.what} has more than {WAITS_MAX} waits at once; wait for one after the other, or start"
-                " children"
-            )
-        steps.open_waits[name] = found
+    key = run.keys.named("step wait", name)
+    row = await run.stored(key)
+    if row is None:
+        await run.end_replay()
+    if (found := _stored(run, row, new)).ended_ms:
+        if name in (run.record.resumes_after or ()):
+            await run.end_replay()
+        is_what_woke_it = run.record.tries == 1 and 0 < run.record.was_due_ms <= found.ended_ms
+        return _reported(run, found) if is_what_woke_it else found
+    await run.store_caught(caught)
+    parked = await _until_ended_or_long(run, row, new, look)
     try:
-        await run.until_quiet()
-        all_open = list(steps.open_waits.values())
-        run.suspend(
-            Parked(
-                tuple(each for parked in all_open for each in parked.waits),
-                tuple(each for parked in all_open for each in parked.unchanged),
-            )
-        )
+        while isinstance(parked, Parked):
+            if name not in open_waits and len(open_waits) >= WAITS_MAX:
+                raise InvalidArgumentError(
+                    f"{run.what} has more than {WAITS_MAX} waits at once; wait for one after the other, or"
+                    " start children"
+                )
+            open_waits[name], now_s = parked, time.monotonic()
+            if await run.until_quiet(now_s + (parked.waits[0].until_ms - now_ms()) / 1_000, now_s + POLL_S):
+                run.suspend(_together(list(open_waits.values())))
+            # Another task keeps the job at its worker, so nothing else would wake this one.
+            run.looks += 1
+            try:
+                with run.calls.tasks.idle():
+                    parked = await _until_ended_or_long(run, await run.rows.store.get(key), new, look)
+            finally:
+                run.looks -= 1
     finally:
-        del steps.open_waits[name]
+        open_waits.pop(name, None)
+    await run.end_replay()
+    return _reported(run, parked)
+
+
+def _together(waits: list[Parked]) -> Parked:
+    compares = dict.fromkeys(each for parked in waits for each in parked.unchanged)
+    return Parked(tuple(each for parked in waits for each in parked.waits), tuple(compares))
 
 
 def _reported(run: JobRun, ended: WaitRecord) -> WaitRecord:
@@ -126,6 +145,7 @@ async def _until_ended_or_long(
         left_ms = wait.until_ms - now_ms()  # before the look, so that a timeout misses no earlier message
         is_late = left_ms <= 0 or now_s() >= end_s
         found = await look(is_new)
+        run.require_function()  # a task that was left behind must take no message
         change = Change((unmoved(key, row),), () if row else (run.entry(Entry("wait", new.name)),))
         if found.value is not None or is_late:
             ended = wait.ended(found.value)
@@ -140,8 +160,10 @@ async def _until_ended_or_long(
                 row = await run.rows.store.get(key)
                 continue
         if left_ms >= _IN_PROCESS_MS:
-            return Parked((replace(wait, child=found.child),), (not_cancelled + found.change).compares)
+            not_woken = Change(() if row is None else (unmoved(key, row),))
+            unchanged = not_cancelled + not_woken + found.change
+            return Parked((replace(wait, child=found.child),), unchanged.compares)
         end_s = min(end_s, now_s() + left_ms / 1_000)
-        await asyncio.sleep(end_s - now_s() if look is nothing else min(_POLL_S, end_s - now_s()))
-        run.require_claim()
+        await asyncio.sleep(end_s - now_s() if look is nothing else min(_SHORT_POLL_S, end_s - now_s()))
+        run.require_function()
     return wait

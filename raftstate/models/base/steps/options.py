@@ -1,0 +1,92 @@
+"""The options for steps, and what they say about a failed attempt."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Any, NamedTuple
+
+from raftstate.errors import InvalidArgumentError, StepTimeoutError
+from raftstate.models.base.arguments import check_whole, duration_s
+from raftstate.models.base.steps.kept import is_final
+
+ErrorClasses = type[Exception] | tuple[type[Exception], ...]
+RetryOn = ErrorClasses | Callable[[Any], object]
+"""The errors to retry: their classes, or a function that gets the error."""
+RetryWait = float | timedelta | Callable[[Any, int], float | timedelta | None]
+"""The wait before the first retry, or a function that gets the error and the attempt's number."""
+
+_WAIT_S = 1.0
+_PAUSE_S_MAX, _SUSPENDED_PAUSE_S_MAX = 60.0, 3_600.0
+"""The limit of the doubling, if the wait holds a worker and if it doesn't."""
+
+
+class Options(NamedTuple):
+    """The options for steps; see `AsyncWorkflowRun.with_options` and `AsyncJob.with_options`."""
+
+    retries: int = 0
+    wait: float | Callable[[Any, int], float | timedelta | None] = _WAIT_S
+    timeout_s: float | None = None
+    keep_errors: ErrorClasses = ()
+    retry_on: RetryOn = Exception
+    with_checkpoint: bool = False
+    suspend_after_s: float | None = None
+
+    @classmethod
+    def of(
+        cls,
+        retries: int,
+        wait: RetryWait,
+        timeout: float | timedelta | None,
+        keep_errors: ErrorClasses,
+        retry_on: RetryOn,
+        *,
+        with_checkpoint: bool = False,
+        suspend_after: float | timedelta | None = None,
+    ) -> Options:
+        """Return the options for the arguments of `with_options`. Raises InvalidArgumentError."""
+        check_whole(retries, "retries", 0)
+        if not _are_classes(retry_on) and (isinstance(retry_on, type) or not callable(retry_on)):
+            raise InvalidArgumentError(
+                "retry_on must be a class of exceptions, a tuple of them, or a function that gets the error;"
+                f" got {retry_on!r:.80}",
+                field="retry_on",
+            )
+        return cls(
+            retries,
+            wait if callable(wait) else duration_s(wait, "wait"),
+            None if timeout is None else duration_s(timeout, "timeout"),
+            keep_errors,
+            retry_on,
+            with_checkpoint,
+            None if suspend_after is None else duration_s(suspend_after, "suspend_after"),
+        )
+
+    def pause_s(self, attempt: int, error: Exception) -> float | None:
+        """Return the wait before the next attempt; None: no more attempts."""
+        if attempt > self.retries or isinstance(error, self.keep_errors) or not self._is_retried(error):
+            return None
+        if callable(self.wait) and (given := self.wait(error, attempt)) is not None:
+            if isinstance(given, timedelta):
+                given = given.total_seconds()
+            is_past = isinstance(given, int | float) and given < 0  # such as the date of a Retry-After
+            return 0.0 if is_past else duration_s(given, "the result of wait")
+        first_s = _WAIT_S if callable(self.wait) else self.wait
+        most_s = _PAUSE_S_MAX if self.suspend_after_s is None else max(first_s, _SUSPENDED_PAUSE_S_MAX)
+        return min(first_s * 2.0 ** min(attempt - 1, 60), most_s)
+
+    def _is_retried(self, error: Exception) -> bool:
+        if is_final(error):
+            return False
+        if isinstance(self.retry_on, type | tuple):
+            return isinstance(error, self.retry_on)
+        return bool(self.retry_on(error))
+
+    def overdue(self, name: str) -> StepTimeoutError:
+        """Return the error for a step that took too long."""
+        return StepTimeoutError(f"step {name!r} took longer than {self.timeout_s:g} s")
+
+
+def _are_classes(given: object) -> bool:
+    classes = given if isinstance(given, tuple) else (given,)
+    return all(isinstance(each, type) and issubclass(each, BaseException) for each in classes)

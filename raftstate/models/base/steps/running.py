@@ -1,0 +1,130 @@
+"""The steps of a run that are under way: their functions run, or their results are being stored."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import logging
+import time
+from collections.abc import Callable, Coroutine
+from contextvars import ContextVar
+from typing import Any, NamedTuple
+from uuid import UUID
+
+from raftstate.errors import FailedPreconditionError
+from raftstate.models.base.outages import OUTAGES
+from raftstate.models.base.steps.kept import Kept
+from raftstate.models.base.tuples import Element, pack
+
+log = logging.getLogger("raftstate.models.steps")
+
+FINISH_S = 60.0
+"""How long steps without a timeout may go on after the code that has begun them has ended."""
+_POLL_S = 0.01
+
+Storing = Callable[[], Coroutine[Any, Any, Kept]]
+
+
+class OpenStep(NamedTuple):
+    """A step whose function has been called."""
+
+    of: RunningSteps
+    name: str
+
+
+open_steps: ContextVar[tuple[OpenStep, ...]] = ContextVar("raftstate_open_steps", default=())
+"""The steps that the current code runs in, the outermost first."""
+
+
+def idempotency_key() -> str:
+    """Return the idempotency key of the step whose function calls this: a UUID, as text.
+
+    It is the same in all attempts of the step, in every process. It differs between steps, jobs and
+    workflows. Give it to the service that the step calls, which can then ignore a repeated request.
+
+    A job that is added anew, or calls `again`, gets new keys. A workflow's keys depend only on its name and
+    the step's, so a workflow that is deleted and begins anew has the same ones.
+
+    Raises:
+        FailedPreconditionError: the current code does not run in a step.
+    """
+    if not (steps := open_steps.get()):
+        raise FailedPreconditionError(
+            "only a step has an idempotency key; call idempotency_key() in the step's function, not in its"
+            " arguments. A thread that the step starts needs a copy of its contextvars"
+        )
+    # Services remember these keys while releases change, so this formula must stay.
+    digest = hashlib.blake2b(pack((*steps[-1].of.identity, steps[-1].name)), digest_size=16).digest()
+    return str(UUID(bytes=digest, version=4))
+
+
+class RunningSteps:
+    """The steps of one run that are under way.
+
+    Args:
+        what: the name of the workflow or job in messages.
+        identity: tells the workflow or job from all others, and is the same in all its runs.
+    """
+
+    def __init__(self, what: str, identity: tuple[Element, ...]) -> None:
+        self._what = what
+        self.identity = identity
+        self.is_closed = False
+        """Whether the run's own code has ended. Then only steps within others may begin."""
+        self.attempts: dict[str, bool] = {}
+        """The steps whose functions run, and whether each has a timeout. Threads remove their own."""
+        self._unstored: dict[str, Storing] = {}
+        self._storing: dict[str, asyncio.Task[Kept]] = {}
+
+    def is_in_step(self, other_than: str | None = None) -> bool:
+        """Return whether the current code runs within one of these steps."""
+        return any(each.of is self and each.name != other_than for each in open_steps.get())
+
+    # ---- results
+
+    async def store(self, name: str, storing: Storing) -> Kept:
+        """Store a result. That goes on if the caller is cancelled, because the step has done its work."""
+        self._unstored[name] = storing
+        return await asyncio.shield(self._begin_storing(name))
+
+    async def store_again(self, name: str) -> Kept | None:
+        """Store a result whose caller was cancelled, or has met an outage. None: there is no such result."""
+        return await asyncio.shield(self._begin_storing(name)) if name in self._unstored else None
+
+    def _begin_storing(self, name: str) -> asyncio.Task[Kept]:
+        def ended(task: asyncio.Task[Kept]) -> None:
+            del self._storing[name]
+            if task.cancelled() or not isinstance(task.exception(), OUTAGES):
+                del self._unstored[name]
+
+        if name not in self._storing:
+            self._storing[name] = asyncio.create_task(self._unstored[name](), name="raftstate-step")
+            self._storing[name].add_done_callback(ended)
+        return self._storing[name]
+
+    # ---- the end of the run
+
+    async def finish(self, is_held: Callable[[], bool], *, has_timeout: bool = False) -> None:
+        """Let no more steps begin, and wait for those that run.
+
+        Args:
+            is_held: returns whether their results can still be stored.
+            has_timeout: the caller limits this wait.
+        """
+        self.is_closed = True
+        end_s = time.monotonic() + FINISH_S
+        while (attempts := self.attempts.copy()) and is_held():
+            if not has_timeout and not any(attempts.values()) and time.monotonic() > end_s:
+                told = self._what, FINISH_S, sorted(attempts)
+                log.warning("%s has ended %g s ago, and gives up its steps that still run: %.200s", *told)
+                return
+            await asyncio.sleep(_POLL_S)
+
+    async def flush(self) -> None:
+        """Wait until the results that steps have returned are stored, or the store has failed."""
+        self.is_closed = True
+        names = list(self._unstored)
+        ends = await asyncio.gather(*map(self._begin_storing, names), return_exceptions=True)
+        for name, end in zip(names, ends, strict=True):
+            if isinstance(end, OUTAGES):
+                log.warning("step %.200r of %s may run again; its result is lost: %s", name, self._what, end)

@@ -1,0 +1,38 @@
+"""Tells a program that ends a job how long the queue's workers keep ended jobs.
+
+    ("queue", name, "keep", worker)    the `keep` of a worker; the row ends with its lease
+
+A claim also writes that time into the job, for a cancel while no worker runs. The default is never stored.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from raftstate.models.base.change import Change
+from raftstate.models.codec.codec import decode_row
+from raftstate.models.queue.record import JobRecord, Rules
+from raftstate.models.queue.rows import JobRows
+from raftstate.protocol.operations import Put
+
+_DEFAULT_S = 86_400
+
+
+def chosen_keep_s(rules: Rules) -> float | None:
+    """Return a worker's `keep`; None: it has the default."""
+    return None if rules.keep_s == _DEFAULT_S else float(rules.keep_s)
+
+
+def announce_keep(rows: JobRows, rules: Rules, worker: int) -> Change:
+    """Return the change that tells others of a worker's `keep`."""
+    if (keep_s := chosen_keep_s(rules)) is None:
+        return Change()
+    return Change((), (Put(rows.key("keep", worker), msgspec.msgpack.encode(keep_s), lease=worker),))
+
+
+async def keep_of(rows: JobRows, job: JobRecord, own_s: float, timeout: float | None) -> float:
+    """Return how long to keep a job that this program cancels. `own_s`: for a job whose workers don't say."""
+    if job.keep_s is not None:
+        return job.keep_s
+    page = await rows.store.outside.range(*rows.span("keep"), limit=100, skip_count=True, timeout=timeout)
+    return max((decode_row(row.value, float, "the keep of a worker") for row in page.kvs), default=own_s)

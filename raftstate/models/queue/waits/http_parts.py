@@ -1,0 +1,108 @@
+"""Stands in for the HTTP response or request of a stored error, as far as handlers commonly read it.
+
+httpx, requests and the clients that are built on them hang these objects on their errors.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+
+_FIELDS = (
+    *("status_code", "status", "reason", "reason_phrase", "method", "encoding"),
+    *("ok", "is_success", "is_redirect", "is_error", "is_client_error", "is_server_error"),
+)
+_SECRET_HEADERS = {"authorization", "proxy-authorization", "cookie", "set-cookie"}
+_BODY_BYTES_MAX, _HEADER_LENGTH_MAX, _HEADERS_MAX = 8_000, 200, 50
+
+
+class Headers(Mapping[str, str]):
+    """Headers, whose names ignore case."""
+
+    def __init__(self, pairs: dict[str, str]) -> None:
+        self._pairs = pairs
+
+    def __getitem__(self, name: str) -> str:
+        return self._pairs[name.lower()]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._pairs)
+
+    def __len__(self) -> int:
+        return len(self._pairs)
+
+    def __repr__(self) -> str:
+        return repr(self._pairs)
+
+
+def headers_in(headers: Any) -> dict[str, str] | None:
+    """Return what is stored of headers; None: these are none."""
+    if not callable(getattr(headers, "items", None)):
+        return None
+    pairs = [(str(name).lower(), str(value)) for name, value in headers.items()]
+    kept = [pair for pair in pairs if pair[0] not in _SECRET_HEADERS]
+    return dict([pair for pair in kept if max(map(len, pair)) <= _HEADER_LENGTH_MAX][:_HEADERS_MAX])
+
+
+class HttpPart(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What is stored of a response or a request. A request's headers and body may hold secrets."""
+
+    fields: dict[str, int | bool | str]
+    is_true: bool = True
+    headers: dict[str, str] | None = None
+    body: bytes | None = None
+
+    @classmethod
+    def of(cls, value: Any) -> HttpPart | None:
+        """Return what is stored of an object; None: it is neither a response nor a request."""
+        is_response = any(isinstance(_read(value, name), int) for name in ("status_code", "status"))
+        url = _read(value, "url")
+        if not is_response and (url is None or not isinstance(_read(value, "method"), str)):
+            return None
+        found = {name: _read(value, name) for name in _FIELDS} | {"url": url and str(url)[:2_000]}
+        fields = {name: each for name, each in found.items() if isinstance(each, int | str)}
+        if not is_response:
+            return cls(fields)
+        # Only a body that was read already: `content` would wait for the network.
+        body = _read(value, "_content")
+        body = body[:_BODY_BYTES_MAX] if isinstance(body, bytes) else None
+        return cls(fields, bool(value), headers_in(_read(value, "headers")), body)
+
+
+def _read(value: object, name: str) -> Any:
+    with suppress(Exception):  # a property may refuse, such as the URL of a response without a request
+        return getattr(value, name)
+    return None
+
+
+class StoredHttp:
+    """The response or request of an error that a job has stored."""
+
+    def __init__(self, part: HttpPart) -> None:
+        self._is_true = part.is_true
+        vars(self).update(part.fields)
+        if part.headers is not None:
+            self.headers = Headers(part.headers)
+        if part.body is not None:
+            self.content = self._content = part.body
+            try:
+                self.text = part.body.decode(str(part.fields.get("encoding", "utf-8")), errors="replace")
+            except LookupError:
+                self.text = part.body.decode(errors="replace")
+
+    def json(self) -> Any:
+        """Return the body, parsed."""
+        return json.loads(self.content)
+
+    def __bool__(self) -> bool:
+        return self._is_true
+
+    def __getattr__(self, name: str) -> Any:
+        raise AttributeError(
+            f"this error was stored, and its response or request has no {name!r} any more; read that within"
+            " the step, and raise an error that has it as plain data"
+        )

@@ -1,0 +1,109 @@
+"""The errors that the named calls of one run have raised.
+
+A wait stores those that came before it, because the function has caught them. Later runs get them again, in
+the same order. If the function dies of one, `retrying` learns of that here.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass
+
+import msgspec
+
+from raftstate.models.queue.waits.caught import Caught
+
+
+class Cause(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A call whose error has ended a try.
+
+    `number`: that of the error among those of this name; None: no wait would store it. `is_followed`: a step
+    or a child came after it. `children`: those of a join.
+    """
+
+    name: str
+    number: int | None = None
+    is_followed: bool = False
+    children: tuple[str, ...] = ()
+
+
+class Causes(msgspec.Struct, frozen=True):
+    """The calls whose errors have ended the try that began at `started_ms`."""
+
+    started_ms: int
+    causes: list[Cause]
+
+
+@dataclass(eq=False)
+class Raised:
+    """An error of a call; see `Cause`. `task`: the caller, unless that is the function's own task."""
+
+    name: str
+    error: Exception
+    number: int | None
+    order: int
+    task: asyncio.Task[object] | None
+    children: tuple[str, ...] = ()
+    is_followed: bool = False
+
+    def caught(self, is_held: bool) -> Caught:
+        """Return it as it is stored."""
+        return msgspec.structs.replace(Caught.of(self.error), order=self.order, is_held=is_held)
+
+
+class RaisedErrors:
+    """The errors of one run. Threads add to its lists without a lock."""
+
+    def __init__(self) -> None:
+        self.counts: Counter[str] = Counter()
+        """How many errors each name has raised that a wait stores."""
+        self.unstored: list[Raised] = []
+        self.orders_due: set[int] = set()
+        """The orders of the stored errors that this run has not got yet."""
+        self._all: list[Raised] = []
+        self._unfollowed: list[Raised] = []
+        self._last_order = 0
+
+    def expect(self, orders: Collection[int]) -> None:
+        """Take note of the errors that earlier runs have stored."""
+        self.orders_due = set(orders) - {0}
+        self._last_order = max(orders, default=0)
+
+    def add(
+        self, name: str, error: Exception, task: asyncio.Task[object] | None, *, is_counted: bool = True
+    ) -> Raised:
+        """Take note of an error. `is_counted`: it is stored as caught, or will be at the next wait."""
+        self._last_order += 1
+        raised = Raised(name, error, self.counts[name] if is_counted else None, self._last_order, task)
+        self.counts[name] += is_counted
+        self._all.append(raised)
+        self._unfollowed.append(raised)
+        return raised
+
+    def note_work(self, task: asyncio.Task[object] | None, alive: Collection[object]) -> None:
+        """Take note that a task begins a step or a child. That follows the errors that have reached it."""
+        for each in list(self._unfollowed):
+            if each.task is task or each.task not in alive:
+                each.is_followed = True
+        self._unfollowed = [each for each in self._unfollowed if not each.is_followed]
+
+    def causes_of(self, error: BaseException) -> list[Cause]:
+        """Return the calls whose errors have led to this one."""
+        chain = {id(each) for each in _chain(error)}
+        return [
+            Cause(each.name, each.number, each.is_followed, each.children)
+            for each in self._all
+            if id(each.error) in chain
+        ]
+
+
+def _chain(error: BaseException) -> Iterator[BaseException]:
+    rest, seen = [error], set()
+    while rest:
+        if id(each := rest.pop()) not in seen:
+            seen.add(id(each))
+            yield each
+            rest += [it for it in (each.__cause__, each.__context__) if it is not None]
+            rest += each.exceptions if isinstance(each, BaseExceptionGroup) else ()

@@ -1,0 +1,91 @@
+"""Lets `retry()` succeed: it clears the stored error or timeout that a job has died of.
+
+The try that fails writes which calls have caused that; see `raised`. An error stays if a step or a child came
+after it, because that may have undone something. So does an error of `keep_errors`.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from raftstate.models.base.change import Change
+from raftstate.models.base.scan import scan
+from raftstate.models.base.steps.kept import UNSTORABLE
+from raftstate.models.codec import codec
+from raftstate.models.queue.record import JobRecord
+from raftstate.models.queue.rows import JobRows
+from raftstate.models.queue.waits.keys import below
+from raftstate.models.queue.waits.parents import link_in
+from raftstate.models.queue.waits.raised import Cause, Causes
+from raftstate.models.queue.waits.record import ChildOutcome, JobLink, WaitRecord
+from raftstate.protocol.operations import Delete
+
+_CAUSES_MAX = 20
+"""So many fit into a transaction of an etcd. A further retry clears the next ones."""
+
+
+class Remedy(NamedTuple):
+    """What a retry takes. `children`: those to retry first. `obstacles`: why the job will fail again."""
+
+    deletes: list[Delete]
+    children: list[JobLink]
+    obstacles: list[str]
+
+    @property
+    def change(self) -> Change:
+        """The change that goes with the job's retry."""
+        return Change((), tuple({each.key: each for each in self.deletes}.values()))
+
+
+async def remedy_for(rows: JobRows, job: JobRecord, timeout: float | None) -> Remedy:
+    """Return what it takes for a job that has ended to get past its last failure."""
+    keys = rows.keys_of(job)
+    start, end = below(keys.of_run("step pause"))
+    remedy = Remedy([], [], [])
+    if (await rows.store.range(start, end, limit=1, keys_only=True, skip_count=True, timeout=timeout)).kvs:
+        remedy.deletes.append(Delete(start, range_end=end))  # so steps get all their attempts back
+    row = await rows.store.get(keys.of_run("step causes"), timeout=timeout) if job.status == "dead" else None
+    if row is not None:
+        stored = codec.decode_row(row.value, Causes, "the causes of a job's failure")
+        for cause in stored.causes[:_CAUSES_MAX] if stored.started_ms == job.started_ms else ():
+            await _add(remedy, rows, job, cause, timeout)
+    return remedy
+
+
+async def _add(remedy: Remedy, rows: JobRows, job: JobRecord, cause: Cause, timeout: float | None) -> None:
+    keys, name, get = rows.keys_of(job), cause.name, rows.store.get
+    stored = []
+    if cause.number is not None:
+        stored.append(await get(keys.named("step caught", name, cause.number), timeout=timeout))
+    if (failed := await get(keys.named("step failed", name), timeout=timeout)) is not None:
+        if codec.decode_row(failed.value, tuple[str, str], f"step {name!r:.80}")[1] != UNSTORABLE:
+            remedy.obstacles.append(f"keep_errors= has stored the error of step {name!r:.80}")
+            return
+        stored.append(failed)
+    row, children = await get(keys.named("step wait", name), timeout=timeout), []
+    if row is not None and (wait := codec.decode_row(row.value, WaitRecord, f"wait {name!r:.80}")).ended_ms:
+        if wait.value is None:
+            stored.append(row)
+        elif wait.kind == "children":
+            winner = codec.decode(wait.value)
+            children = await _failed(rows, job, cause.children if winner is None else (winner,), timeout)
+    if not cause.is_followed:
+        remedy.deletes.extend(Delete(each.key) for each in stored if each is not None)
+        remedy.children.extend(children)
+    elif children or any(each is not None for each in stored):
+        remedy.obstacles.append(
+            f"it has run another step after the error of {name!r:.80}, which may have undone its work"
+        )
+
+
+async def _failed(
+    rows: JobRows, job: JobRecord, names: tuple[str, ...], timeout: float | None
+) -> list[JobLink]:
+    """Return those of a job's children that have ended without a result."""
+    keys = rows.keys_of(job)
+    wanted, found = {keys.named("step outcome", name): name for name in names}, []
+    async for row in scan(rows.store, *below(keys.of_run("step outcome")), timeout=timeout):
+        if row.key in wanted and codec.decode_row(row.value, ChildOutcome, "a child's end").status != "done":
+            link = await rows.store.get(keys.named("step child", wanted[row.key]), timeout=timeout)
+            found += [] if link is None else [link_in(link)]
+    return found
