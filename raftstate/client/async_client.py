@@ -15,7 +15,7 @@ from raftstate.client.api.nodes import NodeCalls
 from raftstate.client.api.times import TimeCalls
 from raftstate.client.api.users import UserCalls
 from raftstate.client.connection.engine import require_history
-from raftstate.client.connection.methods import LEASES
+from raftstate.client.connection.methods import LEASES, RANGE
 from raftstate.client.coordination.election import AsyncElection
 from raftstate.client.coordination.lease import AsyncLease
 from raftstate.client.coordination.lock import AsyncLock
@@ -25,7 +25,7 @@ from raftstate.client.watch.inbox import EventKind
 from raftstate.client.watch.mirror import AsyncMirror
 from raftstate.client.watch.watch import AsyncWatch, watch_request
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError
-from raftstate.pb.v1 import lease_pb2, watch_pb2
+from raftstate.pb.v1 import common_pb2, kv_pb2, lease_pb2, watch_pb2
 from raftstate.protocol import limits
 from raftstate.protocol.limits import Key
 from raftstate.protocol.results import lease_status
@@ -154,7 +154,23 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
         return self._watch(watch_request(key, range_end, prefix, start_revision, prev_kv, kinds))
 
     def _watch(self, request: watch_pb2.WatchCreate) -> AsyncWatch:
-        return AsyncWatch(lambda: self._connected().watcher, request, self.timeout_s, is_raw=self._is_raw)
+        return AsyncWatch(
+            lambda: self._connected().watcher,
+            self._latest_revision,
+            request,
+            self.timeout_s,
+            is_raw=self._is_raw,
+        )
+
+    async def _latest_revision(self, key: bytes) -> int:
+        """Return the store's revision. This needs only the right to read `key`, and fetches no value."""
+        request = kv_pb2.RangeRequest(
+            key=key or b"\0",
+            keys_only=True,
+            skip_count=True,
+            consistency=common_pb2.CONSISTENCY_LINEARIZABLE,
+        )
+        return (await self._read(RANGE, request, None)).header.revision
 
     def mirror(self, prefix: Key, *, max_lag_ms: int | None = None) -> AsyncMirror:
         """Return an in-memory copy of all pairs under a prefix, which follows the store.

@@ -124,7 +124,9 @@ class EncryptingClient(AsyncClient):
         return await reading.page(self.encryption, request, timeout, if_stale)
 
     def _watch(self, request: watch_pb2.WatchCreate) -> AsyncWatch:
-        return OpeningWatch(lambda: self._connected().watcher, request, self.timeout_s, self.encryption)
+        return OpeningWatch(
+            lambda: self._connected().watcher, self._latest_revision, request, self.timeout_s, self.encryption
+        )
 
     # ---- forgetting
 

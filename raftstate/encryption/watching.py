@@ -6,7 +6,8 @@ who was forgotten meanwhile.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from datetime import timedelta
 
 from raftstate.client.watch.inbox import WatchEvent
 from raftstate.client.watch.stream import Watcher
@@ -23,9 +24,14 @@ class OpeningWatch(AsyncWatch):
     """See `AsyncWatch`. Puts of forgotten owners and changes to the rows of the keys are left out."""
 
     def __init__(
-        self, connect: Callable[[], Watcher], request: watch_pb2.WatchCreate, timeout_s: float, keys: Keys
+        self,
+        connect: Callable[[], Watcher],
+        read_revision: Callable[[bytes], Awaitable[int]],
+        request: watch_pb2.WatchCreate,
+        timeout_s: float,
+        keys: Keys,
     ) -> None:
-        super().__init__(connect, request, timeout_s, is_raw=True)
+        super().__init__(connect, read_revision, request, timeout_s, is_raw=True)
         self._keys = keys
         self._interval = request.key, request.range_end
         self._prepared: KeyCache | None = None
@@ -54,9 +60,11 @@ class OpeningWatch(AsyncWatch):
             if (opened := _opened(cache, event)) is not None:
                 return opened
 
-    async def arrival(self, timeout: float | None, waited_s: float = 0.0) -> None:
+    async def arrival(
+        self, timeout: float | timedelta | None, waited_s: float = 0.0, confirms: bool = True
+    ) -> None:
         """See `AsyncWatch.arrival`."""
-        await super().arrival(timeout, waited_s)
+        await super().arrival(timeout, waited_s, confirms)
         await self._prepare(is_patient=timeout is None)
 
     async def news(self, cache: int) -> list[WatchEvent]:

@@ -39,4 +39,6 @@ class Failure(msgspec.Struct, frozen=True):
 def failure_of(error: errors.RaftstateError) -> Failure:
     """Return what a visitor is told about an error."""
     status = next((status for kind, status in STATUSES.items() if isinstance(error, kind)), 500)
-    return Failure(type(error).__name__, error.message, error.field, error.outcome, status)
+    # Programs compare this name, and know no subclasses of DeadlineError.
+    kind = errors.DeadlineError if isinstance(error, errors.DeadlineError) else type(error)
+    return Failure(kind.__name__, error.message, error.field, error.outcome, status)

@@ -86,7 +86,10 @@ class FakeWatches:
         rest = [options.pop(name, None) for name in names]
         request = watch_request(key, rest[0], rest[1], rest[2], options.pop("prev_kv", False), rest[3])
         assert not options
-        return AsyncWatch(self.connect, request, timeout_s)
+        return AsyncWatch(self.connect, self.read_revision, request, timeout_s)
+
+    async def read_revision(self, key: bytes) -> int:
+        return self.revision
 
     def connect(self) -> Watcher:
         if self.watcher is None:

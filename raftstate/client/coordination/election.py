@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Generator
+from datetime import timedelta
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
@@ -29,7 +30,12 @@ class AsyncLeadership(Holder):
     """
 
     def __init__(
-        self, client: AsyncClient, queue: LockQueue, ttl: float, value: BytesLike, timeout: float | None
+        self,
+        client: AsyncClient,
+        queue: LockQueue,
+        ttl: float,
+        value: BytesLike,
+        timeout: float | timedelta | None,
     ) -> None:
         super().__init__(client, queue, ttl, timeout)
         self._value = limits.encode_value(value)
@@ -101,7 +107,7 @@ class AsyncElection:
         self._queue = LockQueue("election", name)
         self._ttl_s = ttl
 
-    def campaign(self, value: BytesLike, *, timeout: float | None = None) -> AsyncLeadership:
+    def campaign(self, value: BytesLike, *, timeout: float | timedelta | None = None) -> AsyncLeadership:
         """Return a candidacy. Use `async with` or `await` to wait until it wins.
 
         Args:
@@ -111,7 +117,7 @@ class AsyncElection:
 
         Raises:
             InvalidArgumentError: an argument is out of its limits.
-            DeadlineError, LockLostError, RaftstateError: raised while it waits, as by `AsyncLock.acquire`.
+            WaitTimeoutError, LockLostError, RaftstateError: raised while it waits, as by `AsyncLock.acquire`.
         """
         return AsyncLeadership(self._client, self._queue, self._ttl_s, value, timeout)
 
@@ -238,7 +244,7 @@ class Election(SyncWrapper[AsyncElection]):
         ...
     """
 
-    def campaign(self, value: BytesLike, *, timeout: float | None = None) -> Leadership:
+    def campaign(self, value: BytesLike, *, timeout: float | timedelta | None = None) -> Leadership:
         """Wait for the leadership and return it; see `AsyncElection.campaign`."""
         candidacy = self._async.campaign(value, timeout=timeout)
         return Leadership(self._run(candidacy._campaign()), self._run)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from datetime import timedelta
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -23,7 +24,9 @@ class Holder:
     outside stays a cancellation.
     """
 
-    def __init__(self, client: AsyncClient, queue: LockQueue, ttl: float, timeout: float | None) -> None:
+    def __init__(
+        self, client: AsyncClient, queue: LockQueue, ttl: float, timeout: float | timedelta | None
+    ) -> None:
         limits.ttl_ms(ttl)
         self._client = client
         self._queue = queue
@@ -78,7 +81,7 @@ class Holder:
     def _not_held(self) -> FailedPreconditionError:
         return FailedPreconditionError(f"{self._queue.what} is not held")
 
-    async def _win(self, value: bytes, timeout: float | None) -> None:
+    async def _win(self, value: bytes, timeout: float | timedelta | None) -> None:
         """Join the queue and wait for the turn."""
         if self._turn is not None and self._turn.lease._is_inherited:
             self._turn = None  # the parent's: this process contends like any other
@@ -95,13 +98,9 @@ class Holder:
                 self._turn = None
             turn = await Turn.stake(self._client, self._queue, self._ttl_s, value, deadline)
             try:
-                async with asyncio.timeout_at(deadline.at):
-                    await turn.wait_turn(at_once=deadline.timeout_s == 0)
+                await turn.wait_turn(deadline)
                 self._interrupted = False
                 turn.guard(self._lost)
-            except TimeoutError:
-                await turn.withdraw()
-                raise turn.late(deadline.timeout_s or 0) from None
             except BaseException:
                 await turn.withdraw()
                 raise

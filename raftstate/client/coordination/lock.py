@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
 from typing import TYPE_CHECKING, Self
 
 from raftstate._util.sync_wrapper import blocking
@@ -34,7 +35,7 @@ class AsyncLock(Holder):
     def __init__(self, client: AsyncClient, name: Key, ttl: float, timeout: float | None) -> None:
         super().__init__(client, LockQueue("lock", name), ttl, timeout)
 
-    async def acquire(self, timeout: float | None = None) -> Self:
+    async def acquire(self, timeout: float | timedelta | None = None) -> Self:
         """Wait for the lock. A call that fails or is cancelled leaves nothing in the queue.
 
         Args:
@@ -44,7 +45,8 @@ class AsyncLock(Holder):
             This lock.
 
         Raises:
-            DeadlineError: it was not free in time.
+            WaitTimeoutError: it was not free in time.
+            DeadlineError: the store did not answer, so the lock may be free.
             LockLostError: the place in the queue was lost, because the cluster was out of reach for the whole
                 ttl.
             FailedPreconditionError: this object already holds the lock or waits for it.
@@ -86,7 +88,7 @@ class Lock(SyncHolder[AsyncLock]):
     the `with` block.
     """
 
-    def acquire(self, timeout: float | None = None) -> Self:
+    def acquire(self, timeout: float | timedelta | None = None) -> Self:
         """Wait for the lock; see `AsyncLock.acquire`."""
         self._run(self._async.acquire(timeout))
         return self

@@ -32,11 +32,13 @@ from raftstate.errors import (
     OutOfRangeError,
     RaftstateError,
     ResourceExhaustedError,
+    WaitTimeoutError,
 )
 from raftstate.protocol import limits
 from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Put
 from raftstate.protocol.types import KeyValue
+from raftstate.protocol.waiting import confirming
 
 if TYPE_CHECKING:
     from raftstate.client.async_client import AsyncClient
@@ -197,12 +199,21 @@ class Turn:
 
     # ---- waiting for the turn
 
-    async def wait_turn(self, *, at_once: bool) -> None:
-        """Wait until all older keys are gone. Raises `LockLostError` if the place is lost.
+    async def wait_turn(self, deadline: Deadline) -> None:
+        """Wait until all older keys are gone. Raises `DeadlineError` and `LockLostError`."""
+        if deadline.timeout_s == 0:
+            await self._wait_turn(deadline, at_once=True)
+            return
+        try:
+            async with asyncio.timeout_at(deadline.at):
+                await self._wait_turn(deadline, at_once=False)
+        except TimeoutError:
+            async with confirming(self._late(deadline)):
+                await self._wait_turn(deadline, at_once=True)
 
-        `at_once`: raise DeadlineError instead of waiting.
-        """
-        turn = asyncio.ensure_future(self._until_first(at_once))
+    async def _wait_turn(self, deadline: Deadline, *, at_once: bool) -> None:
+        """`at_once`: raise `WaitTimeoutError` instead of waiting."""
+        turn = asyncio.ensure_future(self._until_first(deadline, at_once))
         ended = asyncio.ensure_future(self._lease.wait_ended())
         try:
             await asyncio.wait((turn, ended), return_when=asyncio.FIRST_COMPLETED)
@@ -213,7 +224,7 @@ class Turn:
         finally:
             await _end_all(turn, ended)
 
-    async def _until_first(self, at_once: bool) -> None:
+    async def _until_first(self, deadline: Deadline, at_once: bool) -> None:
         while True:
             try:
                 pairs, revision = await self._queue.read(self._client, keys_only=True)
@@ -227,18 +238,18 @@ class Turn:
                 return
             self._ahead = pairs[place - 1]
             if at_once:
-                raise self.late(0)
+                raise WaitTimeoutError(self._late(deadline))
             watches = self._client._connected().watches_of_waiting
             await until_deleted(self._client, self._ahead, revision, watches)
 
-    def late(self, timeout_s: float) -> DeadlineError:
-        """Return the error for a timeout while waiting for the turn."""
-        ahead = self._ahead
+    def _late(self, deadline: Deadline) -> str:
+        """Return the message for a timeout while waiting for the turn."""
+        ahead, timeout_s = self._ahead, deadline.timeout_s
         whom = (
             "" if ahead is None else f": {ahead.key!r}, created at revision {ahead.create_revision}, is ahead"
         )
         when = f" within {timeout_s:g} s" if timeout_s else ""
-        return DeadlineError(f"{self._queue.what} was not free{when}{whom}")
+        return f"{self._queue.what} was not free{when}{whom}"
 
     # ---- having it
 
@@ -386,7 +397,7 @@ class Deadline:
     the caller does not wait for other turns.
     """
 
-    def __init__(self, timeout: float | None) -> None:
+    def __init__(self, timeout: float | timedelta | None) -> None:
         self.timeout_s = wait_s(timeout)
         self.at = asyncio.get_running_loop().time() + self.timeout_s if self.timeout_s else None
 

@@ -18,10 +18,9 @@ from typing import TYPE_CHECKING, Self
 
 from raftstate._util.sync_wrapper import UntilClosed, blocking, direct
 from raftstate.client.connection.leader import backoff_s
-from raftstate.client.connection.methods import RANGE
 from raftstate.client.scan import Pages
 from raftstate.client.watch.inbox import WatchEvent
-from raftstate.client.watch.watch import AsyncWatch
+from raftstate.client.watch.watch import BEHIND_S, AsyncWatch
 from raftstate.errors import (
     ClosedError,
     DeadlineError,
@@ -29,7 +28,6 @@ from raftstate.errors import (
     OutOfRangeError,
     RaftstateError,
 )
-from raftstate.pb.v1 import common_pb2, kv_pb2
 from raftstate.protocol import limits
 from raftstate.protocol.limits import Key
 
@@ -40,8 +38,6 @@ PERIOD_S = 0.1
 """The longest time between two questions for the latest revision."""
 PERIODS = 4
 """At least this many questions fit into `max_lag_ms`, so that one slow answer does not make reads fail."""
-BEHIND_S = 0.005
-"""If the watch lags behind, ask for its progress again after this time."""
 DRIFT = 1.12
 """Safety factor for the local clock: while it is being adjusted, it may run up to 8 % slow."""
 
@@ -229,25 +225,18 @@ class AsyncMirror(Mapping[Key, bytes]):
 
     async def _measure(self) -> None:
         """Ask for the latest revision again and again, and note when the copy has reached it."""
-        # Any linearizable read tells it. This one needs no right beyond the prefix, and returns no value.
-        request = kv_pb2.RangeRequest(
-            key=self._prefix or b"\0",
-            keys_only=True,
-            skip_count=True,
-            consistency=common_pb2.CONSISTENCY_LINEARIZABLE,
-        )
         while True:
             self._wanted.clear()
             asked_ns = now_ns()
             try:
-                reply = await self._client._read(RANGE, request, None)
+                latest = await self._client._latest_revision(self._prefix)
             except ClosedError:
                 return
             except RaftstateError as error:  # the copy's age grows, so readers notice
                 self._problem = error
                 await asyncio.sleep(self._period_s)
                 continue
-            while self._revision < reply.header.revision:
+            while self._revision < latest:
                 if self._watch is not None:
                     self._watch.ask_for_progress()
                 self._moved.clear()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from datetime import timedelta
 from time import monotonic
 from typing import Self
 
@@ -38,14 +39,17 @@ class Watch(UntilClosed[AsyncWatch]):
 
     def __next__(self) -> WatchEvent:
         try:
-            return until_cancelled(lambda end: self.next(end and max(0.001, end - monotonic())))
+            return until_cancelled(lambda end: self._next(end and max(0.001, end - monotonic()), False))
         except ClosedError:
             if self._async.closed:
                 raise StopIteration from None
             raise
 
-    def next(self, timeout: float | None = None) -> WatchEvent:
+    def next(self, timeout: float | timedelta | None = None) -> WatchEvent:
         """Return the next event; see `AsyncWatch.next`."""
+        return self._next(timeout, True)
+
+    def _next(self, timeout: float | timedelta | None, confirms: bool) -> WatchEvent:
         begun_s: float | None = None
         while True:
             # Taken on this thread, so that an interrupted call (Ctrl-C) loses no event, and few calls need
@@ -56,4 +60,4 @@ class Watch(UntilClosed[AsyncWatch]):
                 return event
             now_s = monotonic()
             begun_s = now_s if begun_s is None else begun_s
-            self._run(self._async.arrival(timeout, now_s - begun_s))
+            self._run(self._async.arrival(timeout, now_s - begun_s, confirms))

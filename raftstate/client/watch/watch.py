@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from datetime import timedelta
 from types import TracebackType
 from typing import Self
 
@@ -15,12 +16,17 @@ from raftstate.errors import (
     FailedPreconditionError,
     InvalidArgumentError,
     RaftstateError,
+    WaitTimeoutError,
 )
 from raftstate.pb.v1 import watch_pb2
 from raftstate.protocol import limits
 from raftstate.protocol.limits import Key
 from raftstate.protocol.requests import interval_to_compare, interval_to_read
 from raftstate.protocol.sealed import refuse_sealed
+from raftstate.protocol.waiting import confirming
+
+BEHIND_S = 0.005
+"""If a watch lags behind, ask for its progress again after this time."""
 
 
 def watch_request(
@@ -86,6 +92,7 @@ class AsyncWatch:
     def __init__(
         self,
         connect: Callable[[], Watcher],
+        read_revision: Callable[[bytes], Awaitable[int]],
         request: watch_pb2.WatchCreate,
         timeout_s: float,
         *,
@@ -93,6 +100,7 @@ class AsyncWatch:
     ) -> None:
         self._is_raw = is_raw
         self._connect = connect
+        self._read_revision = read_revision
         self._timeout_s = timeout_s
         self._watcher: Watcher | None = None
         self._inbox = Inbox(request)
@@ -159,14 +167,15 @@ class AsyncWatch:
             await self.close()
             raise
 
-    async def next(self, timeout: float | None = None) -> WatchEvent:
+    async def next(self, timeout: float | timedelta | None = None) -> WatchEvent:
         """Return the next event. If cancelled, no event is lost.
 
         Args:
             timeout: in seconds; None: wait for ever.
 
         Raises:
-            DeadlineError: no event came in time; the watch continues.
+            WaitTimeoutError: there is no event yet; the watch continues.
+            DeadlineError: the store did not answer, so there may be one; the watch continues.
             ClosedError: the watch or the client was closed.
             RaftstateError: otherwise as the iteration.
         """
@@ -228,10 +237,13 @@ class AsyncWatch:
             refuse_sealed((event.kv, event.prev_kv))
         return event
 
-    async def arrival(self, timeout: float | None, waited_s: float = 0.0) -> None:
+    async def arrival(
+        self, timeout: float | timedelta | None, waited_s: float = 0.0, confirms: bool = True
+    ) -> None:
         """Wait until an event has arrived or the watch has ended. Arguments and errors are those of `next`.
 
         `waited_s`: how much of the timeout has already passed, if other consumers took the events that came.
+        `confirms`: False: a timeout raises a plain `DeadlineError`, and costs no request.
         """
         timeout_s = None if timeout is None else limits.check_timeout(timeout)
         inbox = self._inbox
@@ -245,7 +257,21 @@ class AsyncWatch:
                 while not inbox.events and inbox.error is None:
                     await self._news()
         except TimeoutError:
-            raise DeadlineError(f"no event came within {timeout_s:g} s; {watcher.standing}") from None
+            late = f"no event came within {timeout_s:g} s; {watcher.standing}"
+            if not confirms:
+                raise DeadlineError(late) from None
+            async with confirming(late):
+                await self._catch_up()
+            if not inbox.events and inbox.error is None:
+                raise WaitTimeoutError(late) from None
+
+    async def _catch_up(self) -> None:
+        """Wait until an event has arrived, or the watch has reached the store's latest revision."""
+        inbox = self._inbox
+        latest = await self._read_revision(inbox.request.key)
+        while not inbox.events and inbox.error is None and not (inbox.created and inbox.revision > latest):
+            self.ask_for_progress()
+            await asyncio.sleep(BEHIND_S)
 
     async def _news(self) -> None:
         news = self._inbox.news

@@ -194,10 +194,13 @@ class Waiter(ExternalEventWaiter):
         if answer is not None:
             return answer
         left_s = None if begun["until"] is None else begun["until"] - run._now().timestamp()
+        limit = asyncio.timeout(left_s)
         try:
-            async with asyncio.timeout(left_s):
+            async with limit:
                 await self._until_answered(wait)
         except TimeoutError:
+            if not limit.expired():
+                raise  # the store's
             await _store_once(run._store, run, _answered(wait), _too_late(timeout))
         return _payload(await journal.record(_answered(wait), self._lost))
 

@@ -17,17 +17,18 @@ from typing import Any
 from raftstate._util.logs import get_logger
 from raftstate.errors import (
     ConflictError,
-    DeadlineError,
     FailedPreconditionError,
     LeaseNotFoundError,
     OutOfRangeError,
     RaftstateError,
+    WaitTimeoutError,
 )
 from raftstate.models.base.change import Change
 from raftstate.models.base.middleware import MiddlewareStore, send
 from raftstate.models.base.store import Committed, Lease, Row, Store
 from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Get, Put
+from raftstate.protocol.waiting import confirming
 
 log = get_logger("raftstate.models")
 
@@ -85,24 +86,33 @@ class Claim:
         """The fencing token, which grows from owner to owner; 0: never taken."""
 
     async def take(self, timeout_s: float | None) -> None:
-        """Wait until the claim is free, and take it. Raises `DeadlineError` and the store's errors."""
+        """Wait until the claim is free, and take it. Raises `WaitTimeoutError` and the store's errors."""
         if self.token:
             raise FailedPreconditionError(f"this object already claimed {self._what}; make a new claim")
         end = None if timeout_s is None else asyncio.get_running_loop().time() + timeout_s
         while (found := await self._try()) is not None:
             row, revision = found
             log.debug("waiting for a claim", of=self._what, held_by=row.value.decode(errors="replace"))
-            limit = asyncio.timeout_at(end)
-            try:
-                async with limit:
-                    await self._until_free(revision)
-            except TimeoutError:
-                if not limit.expired():
-                    raise  # the store's
-                owner = row.value.decode(errors="replace") or "another worker"
-                raise DeadlineError(
-                    f"{self._what} is still claimed by {owner} after {timeout_s:g} s"
-                ) from None
+            if timeout_s != 0 and await self._changes_before(end, revision):
+                continue
+            owner = row.value.decode(errors="replace") or "another worker"
+            late = f"{self._what} is still claimed by {owner} after {timeout_s:g} s"
+            if timeout_s == 0:
+                raise WaitTimeoutError(late)
+            async with confirming(late):
+                if await self._store.get(self._key) is not None:
+                    raise WaitTimeoutError(late)
+
+    async def _changes_before(self, end: float | None, revision: int) -> bool:
+        """Wait for a change after this revision. Return False if none is seen until `end`."""
+        limit = asyncio.timeout_at(end)
+        try:
+            async with limit:
+                await self._until_free(revision)
+        except TimeoutError:
+            if not limit.expired():
+                raise  # the store's
+        return not limit.expired()
 
     async def _try(self) -> tuple[Row, int] | None:
         """Take the claim if it is free. Otherwise return the current owner's row, and the revision of the

@@ -36,9 +36,11 @@ from raftstate.errors import (
     OutOfRangeError,
     RaftstateError,
     ResourceExhaustedError,
+    WaitTimeoutError,
 )
 from raftstate.models.base.arguments import duration_s
 from raftstate.models.base.store import Store, Watch
+from raftstate.protocol.waiting import confirming
 
 PASSING = (NoLeaderError, DeadlineError, ResourceExhaustedError)
 """The errors that end by themselves, when the cluster is back."""
@@ -46,6 +48,7 @@ _PAUSE_S = 0.1
 _WARNINGS_EVERY_S = 60.0
 KEEP_ALIVE_S = 15.0
 """A fourth of the time after which nginx and most load balancers close a silent connection."""
+_LATE = "no update came in time"
 _COMMENT = ": keep-alive\n\n"
 
 log = logging.getLogger("raftstate.models.following")
@@ -256,22 +259,35 @@ class AsyncFollower:
     ) -> None:
         await self.close()
 
-    async def next(self, timeout: float | None = None) -> Update:
+    async def next(self, timeout: float | timedelta | None = None) -> Update:
         """Return the next update. If cancelled, none is lost.
 
         Args:
-            timeout: in seconds; None: wait for ever.
+            timeout: seconds, or a `timedelta`; None: wait for ever.
 
         Raises:
-            DeadlineError: none came in time; you can ask again.
+            WaitTimeoutError: there is none yet; you can ask again.
+            DeadlineError: the store did not answer, so there may be one; you can ask again.
             ClosedError: there will be no more, or this or its client was closed.
         """
-        if timeout is not None:
-            timeout = duration_s(timeout, "timeout")
-        update = await self._next(None if timeout is None else time.monotonic() + timeout)
+        end = None if timeout is None else time.monotonic() + duration_s(timeout, "timeout")
+        try:
+            update = await self._next(end)
+        except DeadlineError:
+            await self._require_update()
+            update = await self._next(None)
         if update is None:
             raise ClosedError("there will be no more updates")
         return update
+
+    async def _require_update(self) -> None:
+        """Read once more after a timeout. Raises `DeadlineError` unless `_next` can then return at once."""
+        self._news = self._news._replace(more=True)
+        async with confirming(_LATE):
+            while not (self._found or self._news.is_over or self._is_closed):
+                if not self._news.more:
+                    raise WaitTimeoutError(_LATE)
+                await self._read(None)
 
     async def close(self) -> None:
         """End the iteration, also for a task or thread that waits in it."""
@@ -328,7 +344,7 @@ class AsyncFollower:
             except PASSING as error:
                 self._note(error)
             if not self._found and not self._news.is_over and end is not None and time.monotonic() >= end:
-                raise DeadlineError("no update came in time")
+                raise DeadlineError(_LATE)
         return None
 
     def _is_due(self) -> bool:

@@ -4,20 +4,20 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from datetime import datetime
+from datetime import datetime, timedelta
 from functools import cached_property
 from typing import Any
 
 from msgspec.structs import replace
 
 from raftstate.errors import (
-    DeadlineError,
     FailedPreconditionError,
     JobFailedError,
     OutOfRangeError,
+    WaitTimeoutError,
 )
 from raftstate.models.base import telemetry
-from raftstate.models.base.arguments import check_seconds, check_whole
+from raftstate.models.base.arguments import check_whole, duration_s
 from raftstate.models.base.change import Change
 from raftstate.models.base.filters import time_of
 from raftstate.models.base.follow import AsyncFollower
@@ -38,6 +38,7 @@ from raftstate.models.queue.waits.record import NEVER_MS, JobLink, Wait
 from raftstate.models.queue.waits.timeline import JobEvent, timeline
 from raftstate.protocol.limits import check_flag
 from raftstate.protocol.operations import Delete
+from raftstate.protocol.waiting import confirming
 
 
 class AsyncJob(WorkerCalls):
@@ -193,21 +194,22 @@ class AsyncJob(WorkerCalls):
         self._record = record
         return record
 
-    async def result(self, timeout: float | None = None) -> Any:
+    async def result(self, timeout: float | timedelta | None = None) -> Any:
         """Wait until the job has ended, and return what its function has returned.
 
         Args:
-            timeout: how long to wait, in seconds; None: for ever.
+            timeout: how long to wait: seconds, or a `timedelta`; None: for ever.
 
         Raises:
             Exception: what the function raised in the last try, if the job is dead.
             JobFailedError: it was cancelled, or it is dead and this process can't make that exception again.
-            DeadlineError: it has not ended in time, and goes on.
+            WaitTimeoutError: it has not ended in time, and goes on. A job can also die of this error; then
+                `status` is "dead".
+            DeadlineError: the store did not answer, so the job may have ended.
             OutOfRangeError: it was deleted, or has expired.
         """
-        if timeout is not None:
-            check_seconds(timeout, "timeout")
-        end = None if timeout is None else asyncio.get_running_loop().time() + timeout
+        timeout_s = None if timeout is None else duration_s(timeout, "timeout")
+        end = None if timeout_s is None else asyncio.get_running_loop().time() + timeout_s
         key = self._rows.key_of(self.id)
         while True:
             page = await self._rows.store.range(key, key + b"\x00", limit=1, skip_count=True)
@@ -215,6 +217,8 @@ class AsyncJob(WorkerCalls):
             record = self._record = found[0] if found and not found[0].has_expired else await self._read(None)
             if record.status == "scheduled":
                 raise FailedPreconditionError(f"{self._what} is a schedule; only the jobs that it adds end")
+            if record.status not in ENDED and timeout_s == 0:
+                raise self._late()
             ended = record if record.status in ENDED else await self._until_ended(page.revision, end)
             if ended is not None:
                 return self._outcome(ended)
@@ -235,11 +239,20 @@ class AsyncJob(WorkerCalls):
         except TimeoutError:
             if not limit.expired():
                 raise  # the store's
-            hint = "; does a worker run?" if self.status == "waiting" and not self.tries else ""
-            if waits := self._record.waits:
-                hint = f" for {waits[0].name!r:.80}"
-            raise DeadlineError(f"{self._what} has not ended in time: it is {self.status}{hint}") from None
-        return None
+        if not limit.expired():
+            return None
+        async with confirming(f"{self._what} has not ended in time"):
+            record = await self._rows.get(self.id)
+        self._record = record or self._record
+        if record is not None and record.status not in ENDED:
+            raise self._late()
+        return record
+
+    def _late(self) -> WaitTimeoutError:
+        hint = "; does a worker run?" if self.status == "waiting" and not self.tries else ""
+        if waits := self._record.waits:
+            hint = f" for {waits[0].name!r:.80}"
+        return WaitTimeoutError(f"{self._what} has not ended in time: it is {self.status}{hint}")
 
     def _outcome(self, record: JobRecord) -> Any:
         if record.status == "done":

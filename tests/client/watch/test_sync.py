@@ -88,7 +88,7 @@ class Contended:
     def take(self) -> None:
         return None
 
-    async def arrival(self, timeout: float, waited_s: float) -> None:
+    async def arrival(self, timeout: float, waited_s: float, confirms: bool = True) -> None:
         self.waited_s.append(waited_s)
         if waited_s + 4 > timeout:
             raise DeadlineError("no event came")

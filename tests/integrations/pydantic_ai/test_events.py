@@ -101,6 +101,21 @@ async def test_a_wait_that_has_timed_out_stays_so(async_store: raftstate.AsyncCl
     assert office.done == ["asked"]
 
 
+async def test_a_slow_store_is_not_the_timeout_of_a_wait(
+    async_store: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def slow(*_: object) -> None:
+        raise raftstate.DeadlineError("no node answered")
+
+    office = Office(async_store, timeout=timedelta(days=3))
+    with monkeypatch.context() as patch:
+        patch.setattr(Waiter, "_until_answered", slow)
+        with pytest.raises(raftstate.DeadlineError, match="no node answered"):
+            await office.work()
+    await resolve_external_event(async_store, office.tokens.get_nowait(), APPROVED)
+    assert await office.work() == "thanks"
+
+
 @pytest.mark.parametrize("token", ["", "x", "W10=", "MQ==", "WzEsMiwzXQ=="])
 async def test_a_token_that_no_run_has_given_out_is_refused(
     async_store: raftstate.AsyncClient, token: str

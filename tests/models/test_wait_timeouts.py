@@ -1,0 +1,127 @@
+"""A wait's timeout says whether the awaited thing did not happen, or the store did not answer."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AsyncExitStack, asynccontextmanager
+from pathlib import Path
+
+import pytest
+
+import raftstate
+from raftstate import DeadlineError, WaitTimeoutError
+from raftstate.protocol import waiting
+from raftstate.supervisor import LocalCluster
+from tests.models import engines
+
+url = engines.url
+Waits = dict[str, Callable[[float], Awaitable[object]]]
+
+
+@pytest.fixture
+def slow_machine(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(waiting, "CONFIRM_S", 60.0)
+
+
+@asynccontextmanager
+async def waits_in_vain(store: raftstate.AsyncClient) -> AsyncIterator[Waits]:
+    """Return all calls that wait, each for something that never happens."""
+
+    async def claim(timeout: float) -> None:
+        async with store.workflow("taken").claim(timeout=timeout):
+            pass
+
+    async def campaign(timeout: float) -> None:
+        await store.election("won").campaign(b"", timeout=timeout)
+
+    async with AsyncExitStack() as stack:
+        await stack.enter_async_context(store.workflow("taken").claim(ttl=600))
+        await stack.enter_async_context(store.lock("held", ttl=600))
+        await stack.enter_async_context(store.election("won", ttl=600).campaign(b""))
+        watch = await stack.enter_async_context(store.watch("quiet"))
+        job = await store.queue("without workers").add()
+        yield {
+            "result": job.result,
+            "claim": claim,
+            "lock": store.lock("held", ttl=600).acquire,
+            "election": campaign,
+            "follower": store.conversation("quiet").follow().next,
+            "watch": watch.next,
+        }
+
+
+async def errors_of(waits: Waits, timeout: float) -> dict[str, type]:
+    errors = await asyncio.gather(*(wait(timeout) for wait in waits.values()), return_exceptions=True)
+    return dict(zip(waits, map(type, errors), strict=True))
+
+
+@engines.with_seeds
+@pytest.mark.usefixtures("slow_machine")
+async def test_a_store_that_answers_gives_a_wait_timeout(url: str, seeds: range) -> None:
+    async with raftstate.connect_async(url, timeout=60) as store, waits_in_vain(store) as waits:
+        assert await errors_of(waits, 1) == dict.fromkeys(waits, WaitTimeoutError)
+        del waits["watch"]  # its timeout is above 0
+        assert await errors_of(waits, 0) == dict.fromkeys(waits, WaitTimeoutError)
+
+
+@pytest.mark.gate
+@pytest.mark.processes
+async def test_a_store_that_stalls_during_a_wait_gives_a_plain_deadline_error(tmp_path: Path) -> None:
+    with LocalCluster(tmp_path, nodes=1, port=0) as cluster:
+        async with raftstate.connect_async(cluster.url, timeout=60) as store, waits_in_vain(store) as waits:
+            [node], begun_s = cluster.nodes, time.monotonic()
+            errors = asyncio.ensure_future(errors_of(waits, 3))
+            await asyncio.wait([errors], timeout=2)
+            os.kill(node.pid, signal.SIGSTOP)
+            try:
+                assert await errors == dict.fromkeys(waits, DeadlineError)
+            finally:
+                os.kill(node.pid, signal.SIGCONT)
+            assert time.monotonic() - begun_s < 10
+
+
+@pytest.mark.usefixtures("slow_machine")
+async def test_a_wait_whose_watch_is_silent_still_finds_what_has_happened(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with raftstate.connect_async(f"embedded:{tmp_path}", timeout=60) as store, AsyncExitStack() as held:
+        watch, watching = store.watch, asyncio.Semaphore(0)
+
+        def silent(*_: object, **__: object) -> raftstate.AsyncWatch:
+            watching.release()
+            return watch("another key")
+
+        job, chat = await store.queue("q").add(), store.conversation("c")
+        await held.enter_async_context(store.workflow("w").claim(ttl=600))
+        await held.enter_async_context(store.lock("l", ttl=600))
+        monkeypatch.setattr(store, "watch", silent)
+
+        async def claim() -> None:
+            async with store.workflow("w").claim(timeout=1):
+                pass
+
+        waits = asyncio.gather(
+            job.result(1), chat.follow().next(1), claim(), store.lock("l").acquire(1), return_exceptions=True
+        )
+        for _ in range(4):
+            await watching.acquire()
+        await asyncio.gather(job.cancel(), chat.append("hi"), held.aclose())
+        kinds = [raftstate.JobFailedError, raftstate.models.Update, type(None), raftstate.AsyncLock]
+        assert [type(each) for each in await waits] == kinds
+
+
+@pytest.mark.usefixtures("slow_machine")
+def test_a_watch_for_threads_gives_a_wait_timeout(tmp_path: Path) -> None:
+    with raftstate.connect(f"embedded:{tmp_path}", timeout=60) as store, store.watch("quiet") as watch:
+        store.put("other", b"")
+        with pytest.raises(WaitTimeoutError, match="no event came within"):
+            watch.next(0.01)
+
+
+def test_the_pages_call_a_wait_timeout_a_deadline_error() -> None:
+    failures = pytest.importorskip("raftstate.ui.failures")
+    assert failures.failure_of(WaitTimeoutError("late")) == failures.failure_of(DeadlineError("late"))
