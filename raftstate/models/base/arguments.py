@@ -71,17 +71,13 @@ def check_whole(number: int, field: str, least: int) -> None:
         )
 
 
-def check_seconds(seconds: float, field: str) -> None:
-    """Raise InvalidArgumentError unless this is a number of seconds from 0 up."""
+def duration_s(duration: float | timedelta, field: str) -> float:
+    """Return a number of seconds or a timedelta, from 0 up, in seconds. Raises InvalidArgumentError."""
+    seconds = as_seconds(duration)
     if not isinstance(seconds, int | float) or not seconds >= 0:
         raise InvalidArgumentError(
             f"{field} must be a number of seconds from 0 up, got {seconds!r:.80}", field=field
         )
-
-
-def duration_s(duration: float | timedelta, field: str) -> float:
-    """Return a number of seconds or a timedelta, from 0 up, in seconds. Raises InvalidArgumentError."""
-    check_seconds(seconds := as_seconds(duration), field)
     return seconds
 
 

@@ -18,7 +18,7 @@ from msgspec import structs
 
 from raftstate.errors import InvalidArgumentError, OutOfRangeError
 from raftstate.models.base import telemetry
-from raftstate.models.base.arguments import check_seconds, check_whole
+from raftstate.models.base.arguments import check_whole, duration_s
 from raftstate.models.base.filters import Selection
 from raftstate.models.base.records import ListRow, id_component, now_ms
 from raftstate.models.base.store import Store
@@ -45,7 +45,7 @@ from raftstate.models.queue.stats import QueueStats, stats_of
 from raftstate.models.queue.waits.cancelling import finish_cancels
 from raftstate.models.queue.waits.record import WaitingFor
 from raftstate.models.queue.worker import AsyncWorker
-from raftstate.protocol.limits import check_count, check_flag
+from raftstate.protocol.limits import as_seconds, check_count, check_flag
 
 Rate = tuple[int, float | timedelta]
 """So many starts in a period."""
@@ -352,8 +352,8 @@ class AsyncQueue:
         tasks: int = 8,
         processes: int | None = None,
         renew_after: int | None = None,
-        ttl: float = TTL_S,
-        grace: float = GRACE_S,
+        ttl: float | timedelta = TTL_S,
+        grace: float | timedelta = GRACE_S,
         until_empty: bool = False,
         on_start: Callable[[], object] | None = None,
         on_stop: Callable[[], object] | None = None,
@@ -365,10 +365,12 @@ class AsyncQueue:
         pool = process_pool(calls, processes, renew_after, "tasks" if tasks != 8 else None)
         return self._worker(pool or TaskPool(calls, tasks), ttl, grace, until_empty)
 
-    def _worker(self, pool: Pool, ttl: float, grace: float, until_empty: bool) -> AsyncWorker:
-        check_seconds(grace, "grace")
-        new_runner = partial(JobRunner, self._rows, self._rules, pool, ttl, self._chore)
-        return AsyncWorker(self.name, self._store_limits, pool, new_runner, grace, until_empty)
+    def _worker(
+        self, pool: Pool, ttl: float | timedelta, grace: float | timedelta, until_empty: bool
+    ) -> AsyncWorker:
+        grace_s = duration_s(grace, "grace")
+        new_runner = partial(JobRunner, self._rows, self._rules, pool, as_seconds(ttl), self._chore)
+        return AsyncWorker(self.name, self._store_limits, pool, new_runner, grace_s, until_empty)
 
     async def work(
         self,
@@ -377,8 +379,8 @@ class AsyncQueue:
         tasks: int = 8,
         processes: int | None = None,
         renew_after: int | None = None,
-        ttl: float = TTL_S,
-        grace: float = GRACE_S,
+        ttl: float | timedelta = TTL_S,
+        grace: float | timedelta = GRACE_S,
         until_empty: bool = False,
         on_start: Callable[[], object] | None = None,
         on_stop: Callable[[], object] | None = None,
