@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from datetime import timedelta
-from typing import ParamSpec, TypeVar
+from collections.abc import Callable, Collection
+from datetime import datetime, timedelta
+from typing import Any, ParamSpec, TypeVar, overload
 
 from raftstate._util.sync_wrapper import Run, SyncWrapper, blocking, opening
 from raftstate.models.base.follow import Follower
 from raftstate.models.base.sigterm import SyncBlock
 from raftstate.models.base.steps.sync import run_step
+from raftstate.models.codec.codec import Key
 from raftstate.models.workflow.autosave import Autosave
 from raftstate.models.workflow.events import Events
 from raftstate.models.workflow.run import AsyncWorkflowRun
-from raftstate.models.workflow.workflow import CLAIM_S, AsyncWorkflow
+from raftstate.models.workflow.workflow import CLAIM_S, AsyncWorkflow, Restored
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -35,7 +36,6 @@ class Workflow(SyncWrapper[AsyncWorkflow]):
 
     checkpoint = blocking(AsyncWorkflow.checkpoint, AsyncWorkflow._begin_checkpoint)
     autosave = opening(AsyncWorkflow.autosave, Autosave)
-    restore = blocking(AsyncWorkflow.restore)
     list = blocking(AsyncWorkflow.list)
     steps = blocking(AsyncWorkflow.steps)
     runs = blocking(AsyncWorkflow.runs)
@@ -47,6 +47,47 @@ class Workflow(SyncWrapper[AsyncWorkflow]):
     diff = blocking(AsyncWorkflow.diff)
     merge = blocking(AsyncWorkflow.merge)
     delete = blocking(AsyncWorkflow.delete)
+
+    @overload
+    def restore(
+        self,
+        id: str | None = None,
+        *,
+        type: type[T],
+        revision: int | None = None,
+        tag: str | None = None,
+        at: datetime | None = None,
+        keys: Collection[Key] | None = None,
+        timeout: float | None = None,
+    ) -> Restored[T] | None: ...
+    @overload
+    def restore(
+        self,
+        id: str | None = None,
+        *,
+        type: object = Any,
+        revision: int | None = None,
+        tag: str | None = None,
+        at: datetime | None = None,
+        keys: Collection[Key] | None = None,
+        timeout: float | None = None,
+    ) -> Restored[Any] | None: ...
+    def restore(
+        self,
+        id: str | None = None,
+        *,
+        type: Any = Any,
+        revision: int | None = None,
+        tag: str | None = None,
+        at: datetime | None = None,
+        keys: Collection[Key] | None = None,
+        timeout: float | None = None,
+    ) -> Restored[Any] | None:
+        """Return the newest saved state, or the one selected by an argument; see `AsyncWorkflow.restore`."""
+        restoring = self._async.restore(
+            id, type=type, revision=revision, tag=tag, at=at, keys=keys, timeout=timeout
+        )
+        return self._run(restoring)
 
     def fork(
         self, name: str, id: str | None = None, *, tag: str | None = None, timeout: float | None = None

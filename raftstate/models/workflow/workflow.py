@@ -232,17 +232,6 @@ class AsyncWorkflow:
         self,
         id: str | None = None,
         *,
-        revision: int | None = None,
-        tag: str | None = None,
-        at: datetime | None = None,
-        keys: Collection[Key] | None = None,
-        timeout: float | None = None,
-    ) -> Restored[Any] | None: ...
-    @overload
-    async def restore(
-        self,
-        id: str | None = None,
-        *,
         type: type[T],
         revision: int | None = None,
         tag: str | None = None,
@@ -250,6 +239,18 @@ class AsyncWorkflow:
         keys: Collection[Key] | None = None,
         timeout: float | None = None,
     ) -> Restored[T] | None: ...
+    @overload
+    async def restore(
+        self,
+        id: str | None = None,
+        *,
+        type: object = Any,
+        revision: int | None = None,
+        tag: str | None = None,
+        at: datetime | None = None,
+        keys: Collection[Key] | None = None,
+        timeout: float | None = None,
+    ) -> Restored[Any] | None: ...
     async def restore(
         self,
         id: str | None = None,
@@ -567,6 +568,10 @@ class AsyncWorkflow:
 
         Returns:
             A `raftstate.models.AsyncWorkflowRun`, whose steps run only once.
+
+        Raises:
+            WaitTimeoutError: at the beginning of the block: another worker still has the workflow.
+            DeadlineError: the store did not answer, so the workflow may be free.
         """
         from raftstate.models.workflow.run import AsyncWorkflowRun  # it is a workflow itself
 
