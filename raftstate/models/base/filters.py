@@ -125,6 +125,11 @@ def has_metadata(metadata: object, wanted: Mapping[Any, Any]) -> bool:
     return all(key in given and given[key] == value for key, value in wanted.items())
 
 
+def ms_of(moment: datetime) -> int:
+    """Return a moment in ms since 1970. Unlike `microseconds`, this takes `datetime.max` in any zone."""
+    return round(moment.timestamp() * 1_000_000) // 1_000
+
+
 def time_of(ms: int) -> datetime:
     """Return a time in ms since 1970 as a datetime."""
     return datetime.fromtimestamp(ms / 1_000, UTC)

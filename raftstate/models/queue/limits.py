@@ -138,6 +138,17 @@ def _with_start(starts: Starts, period_s: float) -> Starts:
     return list(counts.items())
 
 
+async def age_starts(rows: JobRows, by_ms: int) -> None:
+    """Let all rates of a queue count as if this much time had passed. Only `JobDriver` does this."""
+    async for listed in scan(rows.store, *rows.span("starts")):
+        row: Row | None = listed
+        while starts := starts_in(row):
+            put = Put(listed.key, msgspec.msgpack.encode([(until_ms - by_ms, n) for until_ms, n in starts]))
+            if await rows.commit(Change((unmoved(listed.key, row),), (put,))):
+                break
+            row = await rows.store.get(listed.key)
+
+
 async def admit(rows: JobRows, limits: QueueLimits, job: JobRecord) -> tuple[JobRecord, Change] | None:
     """Return a job with its slots, and what its claim must compare and write. None: there is no room."""
     hashes = [WHOLE_QUEUE, job.key_hash] if job.key_hash else [WHOLE_QUEUE]

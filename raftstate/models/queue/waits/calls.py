@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from raftstate.errors import DeadlineError, InvalidArgumentError
 from raftstate.models.base.arguments import plain_name
+from raftstate.models.base.filters import ms_of
 from raftstate.models.base.records import now_ms
 from raftstate.models.base.steps.runner import Options
 from raftstate.models.codec import codec
@@ -61,7 +62,7 @@ def _new_wait(kind: WaitKind, name: str, time: Time | None, field: str) -> WaitR
         raise InvalidArgumentError(
             f"{field} needs a time zone, as in datetime.now(UTC); got {time}", field=field
         )
-    return WaitRecord(kind, name, now, max(now, int(time.timestamp() * 1_000)))
+    return WaitRecord(kind, name, now, max(now, ms_of(time)), is_datetime=True)
 
 
 class WorkerCalls:

@@ -1,37 +1,128 @@
-"""Runs jobs in tests, and skips the time for which they wait. `raftstate.testing` offers it."""
+"""Runs jobs in tests, and skips the time for which they wait. `raftstate.testing` offers it.
+
+No clock moves, so nothing leaks into other tests or stores, and the program's `datetime.now()` agrees with
+the library. Stored deadlines stay as they are. On the driver's clock, each is later by the time that had been
+skipped when it was set. The driver ends a wait when its own clock gets there.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from contextlib import AsyncExitStack, ExitStack
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AsyncExitStack, ExitStack, suppress
 from datetime import timedelta
+from typing import NamedTuple
 
-from raftstate.errors import InvalidArgumentError
+from raftstate.errors import DataLossError, InvalidArgumentError
 from raftstate.models.base.arguments import duration_s
+from raftstate.models.base.change import Change
+from raftstate.models.base.filters import ms_of
 from raftstate.models.base.records import now_ms
+from raftstate.models.codec.datetimes import is_datetime
 from raftstate.models.queue.job import AsyncJob
+from raftstate.models.queue.limits import Usage, age_starts
 from raftstate.models.queue.queue import AsyncQueue
+from raftstate.models.queue.record import WHOLE_QUEUE
 from raftstate.models.queue.rows import WAITING, JobRows
 from raftstate.models.queue.sync import Job, Queue
-from raftstate.models.queue.waits.record import NEVER_MS
+from raftstate.models.queue.waits import inbox
+from raftstate.models.queue.waits.record import NEVER_MS, WaitRecord
 from raftstate.models.queue.worker import AsyncWorker
+from raftstate.protocol.operations import Put
 
 _POLL_S = 0.005
+_MINUTE_MS = 60_000
+
+
+class _Timer(NamedTuple):
+    """A wait of a job, or without `wait` its delay or the wait for its retry. `due_ms`: on a `_Clock`."""
+
+    due_ms: int
+    job: AsyncJob
+    wait: WaitRecord | None
+
+    async def end(self) -> None:
+        """Let the job go on, unless it has moved since it was read."""
+        rows, known = self.job._rows, self.job._record
+        job = await rows.get(known.id)
+        if job is not None and (job.status, job.due_ms, job.waits) == ("waiting", known.due_ms, known.waits):
+            ready = job.made_ready()
+            await rows.move(
+                job, ready, None if self.wait is None else inbox.end_of(rows, job, self.wait, None)
+            )
+
+
+class _Clock:
+    """The time of day plus all the time that was skipped."""
+
+    def __init__(self) -> None:
+        self.skipped_ms = 0
+        self._skips: list[tuple[int, int]] = []
+        """The real time of each skip, and `skipped_ms` after it."""
+        self._offsets_ms: dict[object, int] = {}
+        """What to add to each deadline. The first answer stays, because a test may freeze the real clock."""
+        self._datetimes_ms: dict[int, int] = {}
+        """The same for datetimes, by their milliseconds within the minute. Datetimes that are whole minutes
+        apart, such as an appointment and the day before it, stay that far apart. Any other datetime may come
+        from `datetime.now()`, so it counts from the start of its wait.
+        """
+
+    async def skip_to(self, skipped_ms: int) -> None:
+        """Raise `skipped_ms` to this."""
+        if skipped_ms > self.skipped_ms:
+            await asyncio.sleep(0.002)  # all that has begun so far gets an earlier millisecond than the skip
+            self.skipped_ms = skipped_ms
+            self._skips.append((now_ms(), skipped_ms))
+
+    def timers(self, job: AsyncJob) -> Iterator[_Timer]:
+        """Yield the deadlines of a job that is not due."""
+        record = job._record
+        with suppress(DataLossError):  # the job's function will get that error
+            for moment_ms in _datetimes_in(job.data):
+                self._datetimes_ms.setdefault(moment_ms % _MINUTE_MS, self._skipped_by(record.created_ms))
+        if not record.waits:
+            failed_at = record.attempts[-1].ended_at if record.tries and record.attempts else None
+            since_ms = record.created_ms if failed_at is None else ms_of(failed_at)
+            yield _Timer(record.due_ms + self._offset_ms(job, record.tries, since_ms), job, None)
+        for wait in record.waits:
+            if wait.until_ms != NEVER_MS:
+                offset_ms = self._offset_ms(job, wait.name, wait.since_ms)
+                if wait.is_datetime:
+                    offset_ms = self._datetimes_ms.setdefault(wait.until_ms % _MINUTE_MS, offset_ms)
+                yield _Timer(wait.until_ms + offset_ms, job, wait)
+
+    def _offset_ms(self, job: AsyncJob, name: str | int, since_ms: int) -> int:
+        key = job.queue, job.id, job._record.generation, name, since_ms
+        if key not in self._offsets_ms:
+            self._offsets_ms[key] = self._skipped_by(since_ms)
+        return self._offsets_ms[key]
+
+    def _skipped_by(self, real_ms: int) -> int:
+        return next((skipped_ms for at_ms, skipped_ms in reversed(self._skips) if at_ms <= real_ms), 0)
+
+
+def _datetimes_in(data: object) -> Iterator[int]:
+    """Yield the datetimes with a time zone in plain data, in ms since 1970."""
+    if is_datetime(data) and data.tzinfo is not None:
+        yield ms_of(data)
+    elif isinstance(data, dict | list | tuple):
+        for each in data.values() if isinstance(data, dict) else data:
+            yield from _datetimes_in(each)
 
 
 class JobDriver:
-    """Runs the jobs of some queues until none can go on. Whenever all of them wait, it wakes the one that is
-    due first. So sleeps, timeouts, delays and retries of jobs take no time, and end in their true order.
+    """Runs the jobs of some queues until none can go on. Whenever all of them wait, it skips to the first
+    moment at which one can. So sleeps, timeouts, delays, retries and rates take no time, and end in their
+    true order.
 
-    The clock stays as it is. Schedules, and the waits between the attempts of a step, are not skipped.
+    The clock stays as it is. Schedules, `keep` and waits in which a job keeps its worker are not skipped.
     """
 
     def __init__(self) -> None:
-        self._skipped_ms = 0.0
-        self._due_ms: dict[tuple[str, str, int], float] = {}
-        """When waits would end if the skipped time had passed, by their queues, jobs and real deadlines."""
+        self._clock = _Clock()
+        self._aged_ms: dict[str, int] = {}
+        """How much of the skipped time the rates of each queue have got."""
 
     def run(
         self, functions: Mapping[Queue, Callable[[Job], object]], *, skip: float | timedelta = math.inf
@@ -43,6 +134,8 @@ class JobDriver:
             skip: how much time to skip at most. With 0, the jobs stop at their first waits.
         """
         _require_queues(functions, Queue)
+        for queue in functions:
+            queue._run(self._age_rates([queue._async]))
         with ExitStack() as stack:
             workers = [stack.enter_context(queue.worker(each)) for queue, each in functions.items()]
             if workers:
@@ -57,6 +150,7 @@ class JobDriver:
     ) -> None:
         """Do what `run` does, for queues of `raftstate.connect_async`."""
         _require_queues(functions, AsyncQueue)
+        await self._age_rates(list(functions))
         async with AsyncExitStack() as stack:
             workers = [
                 await stack.enter_async_context(queue.worker(each)) for queue, each in functions.items()
@@ -67,25 +161,39 @@ class JobDriver:
     async def _drive(
         self, queues: Sequence[AsyncQueue], workers: Sequence[AsyncWorker], skip: float | timedelta
     ) -> None:
-        end_ms = self._skipped_ms + duration_s(skip, "skip") * 1_000
+        clock = self._clock
+        end_ms = clock.skipped_ms + duration_s(skip, "skip") * 1_000
         while True:
             for worker in workers:
                 if worker._task is not None and worker._task.done():
                     await worker.wait()  # raises its error
-            if (delayed := await all_delayed(queues)) is None:
+            delayed = await all_delayed(queues)
+            if delayed is None or (start_s := await _next_start_s(queues)) <= 0:
                 await asyncio.sleep(_POLL_S)
                 continue
-            timed = [job for job in delayed if job._record.due_ms != NEVER_MS]
-            first = min(timed, key=self._due, default=None)
-            if first is None or self._due(first) - now_ms() > end_ms:
-                self._skipped_ms = self._skipped_ms if math.isinf(end_ms) else end_ms
+            timers = [timer for job in delayed for timer in clock.timers(job)]
+            first = min(timers, key=lambda timer: timer.due_ms, default=None)
+            timer_ms = math.inf if first is None else first.due_ms - now_ms()
+            next_ms = min(timer_ms, clock.skipped_ms + start_s * 1_000)
+            if math.isinf(next_ms) and math.isinf(end_ms):
                 return
-            self._skipped_ms = max(self._skipped_ms, self._due(first) - now_ms())
-            await first.wake()
+            await clock.skip_to(math.ceil(min(next_ms, end_ms)))
+            if next_ms > end_ms:
+                return
+            await self._age_rates(queues)
+            if first is not None and timer_ms == next_ms:
+                await first.end()
+            for rows in (queue._rows for queue in queues):
+                if rows.limits.rate or rows.limits.rate_per_key:  # its worker waits for the rate in real time
+                    await rows.commit(Change((), (Put(rows.key("workers", "look"), b""),)))
 
-    def _due(self, job: AsyncJob) -> float:
-        record = job._record
-        return self._due_ms.setdefault((job.queue, job.id, record.due_ms), record.due_ms + self._skipped_ms)
+    async def _age_rates(self, queues: Sequence[AsyncQueue]) -> None:
+        """Pass the skipped time on to the rates. No job may begin meanwhile, or its start would age, too."""
+        skipped_ms = self._clock.skipped_ms
+        for queue in queues:
+            if by_ms := skipped_ms - self._aged_ms.get(queue.name, 0):
+                await age_starts(queue._rows, by_ms)
+            self._aged_ms[queue.name] = skipped_ms
 
 
 def _require_queues(queues: Iterable[object], kind: type) -> None:
@@ -100,28 +208,40 @@ def _require_queues(queues: Iterable[object], kind: type) -> None:
 
 async def all_delayed(queues: Sequence[AsyncQueue]) -> list[AsyncJob] | None:
     """Return the jobs that are not due; None: others can go on, or something has changed meanwhile."""
-
-    async def are_busy() -> bool:
-        return any(await asyncio.gather(*(_is_busy(queue._rows) for queue in queues)))
-
     before = await _revision(queues[0]._rows)
-    if await are_busy():
+    if await _next_start_s(queues) <= 0:
         return None
     delayed = [job for queue in queues async for job in queue.jobs(status="delayed")]
-    return None if await are_busy() or await _revision(queues[0]._rows) != before else delayed
+    return None if await _next_start_s(queues) <= 0 or await _revision(queues[0]._rows) != before else delayed
 
 
 async def _revision(rows: JobRows) -> int:
     return (await rows.page(*rows.span("workers"), 1)).revision
 
 
-async def _is_busy(rows: JobRows) -> bool:
-    """Return whether a job runs, or may begin."""
-    spans = rows.spans_of("running")
-    if not rows.limits.paused:
-        for name in WAITING:
-            spans += [
-                rows.span(name, "now"),
-                (rows.key(name, "later"), rows.key(name, "later", now_ms() + 1)),
-            ]
-    return any(page.kvs for page in await asyncio.gather(*(rows.page(*span, 1) for span in spans)))
+async def _next_start_s(queues: Sequence[AsyncQueue]) -> float:
+    """Return how long rates hold back the jobs that are due. 0: one runs or may begin; infinite: none can."""
+    return min(await asyncio.gather(*(_held_back_s(queue._rows) for queue in queues)))
+
+
+async def _held_back_s(rows: JobRows) -> float:
+    """Return `_next_start_s` for one queue."""
+    running = await asyncio.gather(*(rows.page(*span, 1) for span in rows.spans_of("running")))
+    if any(page.kvs for page in running):
+        return 0
+    if (limits := await rows.read_limits()).paused:
+        return math.inf
+    spans = [rows.span(name, "now") for name in WAITING]
+    spans += [(rows.key(name, "later"), rows.key(name, "later", now_ms() + 1)) for name in WAITING]
+    waits_s: dict[bytes, float] = {}
+    least_s = math.inf
+    for span in spans:
+        async for job in rows.listed(*span):
+            hashes = {WHOLE_QUEUE, job.key_hash}
+            for each in hashes - waits_s.keys():
+                wait_s = (await Usage(rows, limits, each).read()).wait_s
+                waits_s[each] = 0 if math.isinf(wait_s) else wait_s
+            least_s = min(least_s, max(waits_s[each] for each in hashes))
+            if least_s <= 0:
+                return 0
+    return least_s

@@ -70,6 +70,8 @@ class WaitRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     ended_ms: int = 0
     value: bytes | None = None
     """Once it has ended: the message, or the name of the first child. None: its time has run out."""
+    is_datetime: bool = False
+    """Whether `until_ms` was given as a datetime. Only `JobDriver` needs this."""
 
     def ended(self, value: bytes | None) -> WaitRecord:
         """Return the wait as it ends now."""
