@@ -14,7 +14,7 @@ from raftstate.client.api.models.models import ModelCalls
 from raftstate.client.api.nodes import NodeCalls
 from raftstate.client.api.times import TimeCalls
 from raftstate.client.api.users import UserCalls
-from raftstate.client.connection.engine import require_history
+from raftstate.client.connection.engine import engine_of, require_history
 from raftstate.client.connection.methods import LEASES, RANGE
 from raftstate.client.coordination.election import AsyncElection
 from raftstate.client.coordination.lease import AsyncLease
@@ -156,11 +156,18 @@ class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCa
     def _watch(self, request: watch_pb2.WatchCreate) -> AsyncWatch:
         return AsyncWatch(
             lambda: self._connected().watcher,
-            self._latest_revision,
+            self._revision_to_reach,
             request,
             self.timeout_s,
             is_raw=self._is_raw,
         )
+
+    async def _revision_to_reach(self, key: bytes) -> int:
+        """Return the revision at which a watch is up to date. An etcd tells no progress on request, so there
+        any answer must do.
+        """
+        latest = await self._latest_revision(key)
+        return latest if engine_of(self.endpoints).has("history") else 0
 
     async def _latest_revision(self, key: bytes) -> int:
         """Return the store's revision. This needs only the right to read `key`, and fetches no value."""

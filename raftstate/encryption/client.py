@@ -125,7 +125,11 @@ class EncryptingClient(AsyncClient):
 
     def _watch(self, request: watch_pb2.WatchCreate) -> AsyncWatch:
         return OpeningWatch(
-            lambda: self._connected().watcher, self._latest_revision, request, self.timeout_s, self.encryption
+            lambda: self._connected().watcher,
+            self._revision_to_reach,
+            request,
+            self.timeout_s,
+            self.encryption,
         )
 
     # ---- forgetting
