@@ -97,11 +97,7 @@ class _ParentStore(MiddlewareStore):
 
     @property
     def is_stopping(self) -> bool:
-        return bool(self._ask(Request("worker", ("is_stopping",), {})))
-
-    @property
-    def has_lost_lease(self) -> bool:
-        return bool(self._ask(Request("worker", ("has_lost_lease",), {})))
+        return bool(self._ask(Request("is_stopping", (), {})))
 
     def _ask(self, request: Request) -> Any:
         with self._parent.lock:

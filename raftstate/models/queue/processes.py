@@ -56,7 +56,7 @@ class Order(NamedTuple):
 
 
 class Request(NamedTuple):
-    """A child's call to the store: "get", "range" or "send". Or "worker", for one of its attributes."""
+    """A child's call to the store: "get", "range" or "send". Or to its worker: "is_stopping"."""
 
     method: str
     args: tuple[Any, ...]
@@ -145,8 +145,8 @@ class _Child:
 
     async def _answer(self, request: Request) -> object:
         assert self.job is not None
-        if request.method == "worker":
-            return getattr(self.job._run.worker, request.args[0])
+        if request.method == "is_stopping":
+            return (worker := self.job._run.worker) is not None and worker.is_stopping
         store = self.job._rows.store
         try:
             if request.method == "send":

@@ -86,9 +86,9 @@ class Recorder:
 
     async def _record(self, job: JobRecord, after: JobRecord, data: bytes, may_wait: bool = False) -> None:
         rows, commit = self._rows, partial(self._merger.commit, may_wait=may_wait)
-        # Most jobs never get a message. A compare tells that for less than a read.
+        # Jobs that have never waited rarely get a message. A compare tells that for less than a read.
         no_message = Change((unmoved(rows.key_in(job.id, "message count"), None),))
-        if not job.is_restricted and await commit(await rows.prepare(job, after) + no_message):
+        if job.resumes_after is None and await commit(await rows.prepare(job, after) + no_message):
             await self._call_on_end(after, data)
             return
         is_recorded = await rows.move(job, after, commit=commit)

@@ -134,17 +134,10 @@ class JobRunner:
         self._taking: asyncio.Task[None] | None = None
         self._is_out = False
         self._keep_s = chosen_keep_s(rules)
-        self.has_lost_lease = False
-        """Whether the lease may have ended."""
         self._looks = 0
         """How often it has begun to look for jobs that were taken from it."""
         self.over: asyncio.Future[Exception | None] = self._loop.create_future()
         """Gets the error after which the runner can't continue; None: the queue is empty."""
-
-    @property
-    def is_stopping(self) -> bool:
-        """See `Pool.is_stopping`."""
-        return self._pool.is_stopping
 
     async def begin(self, until_empty: bool) -> None:
         """Join the queue's workers, and begin to take jobs. Call `end` afterwards, even if this fails."""
@@ -357,7 +350,7 @@ class JobRunner:
         if (revision := await self._move_while_alive(job, mine, beside)) and self._has_lease():
             mine = replace(mine, revision=revision)
             each = self._tries[job.id] = _Attempt(AsyncJob(rows, self._rules, mine, data))
-            each.job.token, each.job._run.worker = revision, self
+            each.job.token, each.job._run.worker = revision, self._pool
             each.task = self._spawn(self._run(each, mine))
             each.task.add_done_callback(lambda _: self._forget(job.id))
             if self._looks != looks:  # that look did not know of this job
@@ -483,7 +476,6 @@ class JobRunner:
         listed = [rows.elements(row.key)[1] async for row in scan(rows.store, *rows.span("workers"))]
         workers = [worker for worker in listed if isinstance(worker, int)]
         if self._id not in workers:
-            self.has_lost_lease = True
             raise LeaseNotFoundError(
                 f"it was not renewed within {self._ttl_s:g} s: the process stood still, a job has blocked its"
                 " event loop, or the store was out of reach"
@@ -522,7 +514,6 @@ class JobRunner:
         whole cluster is out, nobody takes them.
         """
         error = await self._lease.wait_ended()
-        self.has_lost_lease = True
         taking.cancel()
         for each in self._tries.values():
             if outcomes.holds_others_back(each.job._record):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -57,18 +56,18 @@ async def test_the_next_job_begins_while_an_end_is_recorded_but_ends_do_not_pile
 ) -> None:
     queue, ran = store.queue("q"), []
     jobs = [await queue.add(id=id) for id in "abc"]
-    move, may_record = queue._rows.move, asyncio.Event()
+    prepare, may_record = queue._rows.prepare, asyncio.Event()
     held: asyncio.Queue[str] = asyncio.Queue()
 
-    async def hold(old: JobRecord, new: JobRecord, **named: Any) -> bool:
+    async def hold(old: JobRecord, new: JobRecord) -> object:
         held.put_nowait(old.id)
         await may_record.wait()
-        return await move(old, new, **named)
+        return await prepare(old, new)
 
     async def note(job: AsyncJob) -> None:
         ran.append(job.id)
 
-    monkeypatch.setattr(queue._rows, "move", hold)
+    monkeypatch.setattr(queue._rows, "prepare", hold)
     async with queue.worker(note, tasks=1):
         try:
             assert [await held.get(), await held.get()] == ["a", "b"]

@@ -49,6 +49,8 @@ class StepRunner:
         """The task that holds the claim."""
         self._begun: dict[str, float] = {}
         self._attempt_begun: dict[str, float] = {}
+        self._code: dict[str, object] = {}
+        """The code of the steps that this run has asked for, and that have no result."""
 
     # ---- what a subclass provides
 
@@ -88,6 +90,8 @@ class StepRunner:
         await asyncio.sleep(pause_s)
 
     def _result_of(self, kept: Kept) -> Any:
+        if kept.error == UNSTORABLE:
+            self.forget_step(kept.name)  # as in the run that has stored it
         return kept.result()
 
     # ---- a step
@@ -128,8 +132,14 @@ class StepRunner:
 
     async def _begin(self, name: str, function: object) -> Kept | int:
         """Return the stored result. Otherwise begin an attempt, and return how many came before it."""
-        if (kept := await self.begin_step(name, function)) is not None:
+        kept = await self.begin_step(name, function)
+        if kept is not None and kept.error != UNSTORABLE:
             return kept
+        # A program that has caught the error of an unstorable result may try another function under the name.
+        code = _code_of(function)
+        if self._code.setdefault(name, code) == code and kept is not None:
+            return kept
+        self._code[name] = code
         try:
             made = await self._resume_attempts(name)
             await self._begin_attempt(name)
@@ -263,6 +273,7 @@ class StepRunner:
             await self._store_result(name, encoded, None, seconds)
         except InvalidArgumentError as error:  # too large for the store
             return await self._store_refusal(name, error, seconds)
+        self._code.pop(name, None)
         return Kept(name, codec.decode(encoded), None)
 
     async def _store_refusal(self, name: str, error: InvalidArgumentError, seconds: float | None) -> Kept:
@@ -278,3 +289,10 @@ class StepRunner:
     async def _store_error(self, name: str, message: str, kind: str, seconds: float | None) -> Kept:
         await self._store_result(name, codec.encode(message, "result"), kind, seconds)
         return Kept(name, message, kind)
+
+
+def _code_of(function: object) -> object:
+    """Return what tells a function from others, but not from another closure or `partial` of itself."""
+    while isinstance(function, partial):
+        function = function.func
+    return getattr(function, "__code__", None) or getattr(function, "__qualname__", type(function))

@@ -61,10 +61,6 @@ class Worker(Protocol):
     def is_stopping(self) -> bool:
         """Whether no new step may begin."""
 
-    @property
-    def has_lost_lease(self) -> bool:
-        """Whether its jobs may have gone to others, because it could not reach the store."""
-
 
 class _Calls:
     """What only a run with named calls needs."""
@@ -98,6 +94,8 @@ class JobRun:
     looks = 0
     """How many open waits are looking at the store again."""
     _error: BaseException | None = None
+    _has_met_outage = False
+    """Since its last write."""
     _is_loaded = False
     _is_leaving = False
     _cancelled_at: str | None = None
@@ -160,14 +158,18 @@ class JobRun:
             raise FailedPreconditionError(f"only the worker that runs {self.what} can write to it")
         if self.is_stopped:
             self.knows_of_stop = True
-            if self.worker is not None and self.worker.has_lost_lease:  # no handler may act on an outage
+            if self._has_met_outage:  # that may have cost the claim, and no handler may act on an outage
                 self.suspend(Requeued())
             raise ConflictError(f"{self.what} is no longer with this worker; nothing was written")
 
-    def _leave_if_stopped(self, outage: RaftstateError) -> None:
-        if self.is_stopped:
-            self.knows_of_stop = True
-            self.suspend(Requeued())
+    def _note_outage(self, error: RaftstateError) -> None:
+        if not self._has_met_outage:
+            log.warning("%s waits for the store: %s", self.what, error)
+        self._has_met_outage = True
+
+    def _leave_if_stopped(self, error: RaftstateError) -> None:
+        self._note_outage(error)
+        self.require_claim()
 
     def _held(self, change: Change) -> Change:
         held = where(self._queue.key_of(self.record.id)).mod_revision == self.token
@@ -180,6 +182,7 @@ class JobRun:
         """
         self.require_claim()
         if await self.rows.commit(self._held(change)):
+            self._has_met_outage = False
             return True
         row = await self.rows.store.get(self.rows.key_of(self.record.id)) if change.compares else None
         self.is_stopped |= row is None or row.mod_revision != self.token
@@ -197,8 +200,10 @@ class JobRun:
         """
         if not self.token:
             self.require_claim()
-        rows, mine = self._queue.on(OutageProofStore(self._queue.store, lambda _: None)), self.record
-        if not await rows.commit(self._held(Change((), puts))):
+        rows, mine = self._queue.on(OutageProofStore(self._queue.store, self._note_outage)), self.record
+        if await rows.commit(self._held(Change((), puts))):
+            self._has_met_outage &= self.is_stopped
+        else:
             self.is_stopped, tried = True, 0
             while (now := await rows.stored(mine.id)) and now.revision != tried and now.follows(mine):
                 tried, late = now.revision, Change((rows.unmoved(now),), puts)
