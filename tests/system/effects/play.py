@@ -1,0 +1,202 @@
+"""Plays many programs at once: adds their jobs, sends their messages, cancels and retries them."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+from collections.abc import Awaitable, Callable, Collection
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple, TypeVar
+
+import msgspec
+
+import raftstate
+from raftstate.models import AsyncJob
+from tests.system.effects.function import FIRST_JOB, JobData
+from tests.system.effects.model import OK, name_of
+from tests.system.effects.notes import Note, read_notes, write_note
+from tests.system.effects.programs import Program, Receive, parts_in
+from tests.system.effects.stores import ENGINES, Store
+from tests.system.effects.workers import Life, Workers
+
+T = TypeVar("T")
+
+CANCELLED = "cancelled"
+_AT_ONCE = 200
+_STUCK_S = 120.0
+"""The run gives up if no program has ended for this long."""
+_OUTAGES = raftstate.NoLeaderError, raftstate.DeadlineError, raftstate.IndefiniteError
+
+
+@dataclass
+class Played:
+    """A program, and what has come of it.
+
+    `end`: that of its first job: OK, CANCELLED, or an error's name. None: one of its jobs has not ended.
+    `lines`: the logs of all its jobs.
+    """
+
+    number: int
+    program: Program
+    end: str | None = None
+    lines: list[str] = field(default_factory=list)
+    notes: list[Note] = field(default_factory=list)
+
+
+class Results(NamedTuple):
+    played: list[Played]
+    lives: dict[str, Life]
+    stalls: int
+
+
+def play(
+    programs: list[Program],
+    folder: Path,
+    *,
+    engine: str,
+    seed: int,
+    stalls: int,
+    without: Collection[str] = (),
+    tell: Callable[[str], None] = print,
+) -> Results:
+    """Run programs on a new store. `folder`: gets the notes, and the workers' logs."""
+    for name in ("programs", "workers"):
+        (folder / name).mkdir(parents=True)
+    with ENGINES[engine](folder / "store") as store:
+        return asyncio.run(_Play(store, folder, seed, without, tell).all(programs, stalls))
+
+
+class _Play:
+    def __init__(
+        self, store: Store, folder: Path, seed: int, without: Collection[str], tell: Callable[[str], None]
+    ) -> None:
+        self._store, self._folder, self._seed, self._tell = store, folder, seed, tell
+        self._workers = Workers(store.url, folder / "workers", seed, without)
+        self._may_retry = "retry" not in without
+        self._played: list[Played] = []
+        self._stalls = 0
+
+    def _file(self, played: Played) -> Path:
+        return self._folder / "programs" / str(played.number)
+
+    async def all(self, programs: list[Program], stalls: int) -> Results:
+        left = enumerate(programs)
+
+        async def one_by_one() -> None:
+            for number, program in left:
+                self._played.append(played := Played(number, program))
+                await self._one(played)
+
+        async with (
+            raftstate.connect_async(self._store.url, timeout=60) as client,
+            asyncio.TaskGroup() as group,
+        ):
+            self._client = client
+            await client.queue("none").stats()  # so that no worker has to prepare the store
+            for way in {program.way for program in programs}:
+                group.create_task(self._workers.keep_running(way))
+            players = [group.create_task(one_by_one()) for _ in range(_AT_ONCE)]
+            await self._watch(len(programs), stalls)
+            for player in players:
+                player.cancel()
+            self._workers.end()
+        for played in self._played:
+            played.notes = read_notes(self._file(played))
+        return Results(self._played, self._workers.lives, self._stalls)
+
+    async def _watch(self, count: int, stalls: int) -> None:
+        """Report the progress and stall the store, until all programs have ended or are stuck."""
+        ended, began_s = 0, time.monotonic()
+        moved_s = told_s = began_s
+        while ended < count and time.monotonic() < moved_s + _STUCK_S:
+            await asyncio.sleep(0.1)
+            before, ended = ended, sum(played.end is not None for played in self._played)
+            if ended > before:
+                moved_s = time.monotonic()
+            if self._stalls < stalls and ended >= count * (self._stalls + 0.2) / (stalls + 0.5):
+                self._stalls += 1
+                await self._store.stall()
+            if time.monotonic() > told_s + 10:
+                told_s = time.monotonic()
+                self._tell(f"{told_s - began_s:4.0f} s: {ended:,} of {count:,} programs have ended")
+
+    async def _one(self, played: Played) -> None:
+        program, file = played.program, self._file(played)
+        draw = random.Random(f"{self._seed}/{played.number}/others")
+        data = msgspec.to_builtins(JobData(str(file), FIRST_JOB, program.body))
+        job = await _answer(partial(self._client.queue(program.way).add, data, id=str(played.number)))
+        await asyncio.gather(_send_messages(job, program, draw), _cancel(job, program, file, draw))
+        end = await _end_of(job)
+        # A job that has died of a flaky step is retried for as long as that brings it further.
+        failures, is_due = 0, program.is_retried
+        while self._may_retry and end != OK:
+            before, failures = failures, _flaky_failures(program, file)
+            if not is_due and not (end == "FlakyError" and failures > before):
+                break
+            is_due = False
+            write_note(file, Note("retry"))
+            await _answer(job.retry)
+            await _send_messages(job, program, draw)
+            end = await _end_of(job)
+        played.lines = await self._all_lines(job)
+        played.end = end
+
+    async def _all_lines(self, job: AsyncJob) -> list[str]:
+        """Wait for a job and all jobs below it, and return their logs."""
+        await _end_of(job)
+        lines = [line.message for line in await _answer(job.logs)]
+        for link in await _answer(job.children):
+            lines += await self._all_lines(
+                await _answer(partial(self._client.queue(link.queue).job, link.id))
+            )
+        return lines
+
+
+async def _answer(call: Callable[[], Awaitable[T]]) -> T:
+    """Repeat a call until the store answers."""
+    while True:
+        try:
+            return await call()
+        except _OUTAGES:
+            await asyncio.sleep(0.1)
+
+
+async def _end_of(job: AsyncJob) -> str:
+    while True:
+        try:
+            await job.result()
+        except Exception as error:  # noqa: BLE001 - it is the job's error, or the store's
+            await _answer(job.refresh)
+            if job.status == "cancelled":
+                return CANCELLED
+            if job.status == "dead" and job.error.partition(": ")[2] in str(error):
+                return name_of(error)
+            await asyncio.sleep(0.1)
+        else:
+            return OK
+
+
+async def _send_messages(job: AsyncJob, program: Program, draw: random.Random) -> None:
+    for part in parts_in(program.body):
+        if isinstance(part, Receive) and part.timeout_s is None:
+            await asyncio.sleep(draw.choice([0, 0, draw.uniform(0, 2)]))
+            with suppress(raftstate.FailedPreconditionError):  # the job has ended
+                await _answer(partial(job.send, part.name, f"for {part.name}", id=part.name))
+
+
+async def _cancel(job: AsyncJob, program: Program, file: Path, draw: random.Random) -> None:
+    if program.cancel is not None:
+        while not file.exists():  # noqa: ASYNC110, ASYNC240 - only the file tells that the job has begun
+            await asyncio.sleep(0.1)
+        await asyncio.sleep(draw.uniform(0, draw.choice([0.1, 1.5])))
+        write_note(file, Note("cancel"))
+        await _answer(partial(job.cancel, tidy=program.cancel == "tidy"))
+
+
+def _flaky_failures(program: Program, file: Path) -> int:
+    flaky = {part.name for part in parts_in(program.body) if getattr(part, "kind", "") == "flaky"}
+    return sum(note.kind == "failed" and note.name in flaky for note in read_notes(file))

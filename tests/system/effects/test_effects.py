@@ -1,0 +1,28 @@
+"""Random jobs have the right effects through faults of the store, SIGTERM, cancels and retries."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.postgres_server import needs_postgres
+from tests.system.effects.__main__ import main
+
+pytestmark = pytest.mark.processes
+
+
+def test_a_few_programs_have_the_right_effects() -> None:
+    assert main(["--programs", "40", "--stalls", "0", "--without", "kill"]) == 0
+
+
+@pytest.mark.prove
+@pytest.mark.timeout(1_800)
+@pytest.mark.parametrize(
+    ("engine", "programs"),
+    [
+        ("folder", 2_000),
+        ("nodes", 200),
+        pytest.param("postgres", 200, marks=[pytest.mark.postgres, needs_postgres]),
+    ],
+)
+def test_many_programs_have_the_right_effects(engine: str, programs: int) -> None:
+    assert main(["--programs", str(programs), "--engine", engine]) == 0
