@@ -18,7 +18,8 @@ def run(out: Path, *, seed: int, seconds: float, tell: Callable[[str], None]) ->
     with tempfile.TemporaryDirectory(prefix="raftstate-chaos-") as folder:
         found = play(Path(folder), seed=seed, seconds=seconds, tell=tell)
     verdict = judge(found)
-    return write_results(out, "The models under kills", seconds, verdict, found.notes, summary(verdict))
+    notes = [*found.notes, *found.effects]
+    return write_results(out, "The models under kills", seconds, verdict, notes, summary(verdict))
 
 
 def summary(verdict: Verdict) -> str:
@@ -30,6 +31,8 @@ def summary(verdict: Verdict) -> str:
         *verdict.reasons,
         "faults: " + ", ".join(f"{count['installed']} x {kind}" for kind, count in verdict.faults.items()),
         f"{verdict.jobs:,} jobs are kept; {verdict.jobs_repeated} of them took more than one try",
+        f"steps began {verdict.steps_begun:,} times and returned {verdict.steps_returned:,} times;"
+        f" {verdict.steps_repeated} were repeats",
         f"{verdict.forgotten:,} people were forgotten",
     ]
     return "\n  ".join(lines)

@@ -9,9 +9,13 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import logging
 import random
 import select
 import sys
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import BinaryIO, Literal
 
@@ -29,9 +33,10 @@ _SLEEP_S = 2.0
 """Half of the sleeps are long enough to park their job."""
 
 Kind = Literal["logged in", "asked", "sent", "stepped", "received", "forgetting", "forgot"]
+EffectKind = Literal["began", "returned", "stored", "killed", "leaving", "lost its lease"]
 
 
-class Note(msgspec.Struct):
+class Note(msgspec.Struct, tag=True):
     """Something that was acknowledged; "forgetting": a call began.
 
     `value`: a session's id, a step's result, or the messages that a job has taken.
@@ -43,17 +48,53 @@ class Note(msgspec.Struct):
     value: str = ""
 
 
-class Member:
-    """`notes`: an unbuffered file, so a kill loses none."""
+class Effect(msgspec.Struct, tag=True):
+    """Something that happened to the step of a question, or to a member.
 
-    def __init__(self, store: raftstate.AsyncClient, notes: BinaryIO, seed: str) -> None:
+    "stored": the step's call has returned. `token`: that of the job's attempt. `at_s`: by the monotonic
+    clock, which all processes share.
+    """
+
+    kind: EffectKind
+    member: str
+    question: str = ""
+    token: int = 0
+    at_s: float = msgspec.field(default_factory=time.monotonic)
+
+
+class Member:
+    """`name`: the member's. `notes`: an unbuffered file, so a kill loses none."""
+
+    def __init__(self, store: raftstate.AsyncClient, name: str, notes: BinaryIO, seed: str) -> None:
         self._store = store
+        self._name = name
         self._notes = notes
         self._random = random.Random(seed)
         self.queue = store.queue(QUEUE, retries=1_000, wait=0, limit=LIMIT, fair=True)
 
     def _note(self, kind: Kind, person: str, question: str = "", value: str = "") -> None:
         self._notes.write(msgspec.json.encode(Note(kind, person, question, value)) + b"\n")
+
+    def _note_effect(self, kind: EffectKind, job: AsyncJob | None = None) -> None:
+        effect = Effect(kind, self._name) if job is None else Effect(kind, self._name, job.data, job.token)
+        self._notes.write(msgspec.json.encode(effect) + b"\n")
+
+    @contextmanager
+    def noting_excuses(self) -> Iterator[None]:
+        """Note each lease that the worker loses within this block, and the block's end."""
+
+        def note(record: logging.LogRecord) -> bool:
+            if "lost its lease, and its jobs" in record.getMessage():
+                self._note_effect("lost its lease")
+            return True
+
+        log = logging.getLogger("raftstate.queue")
+        log.addFilter(note)
+        try:
+            yield
+        finally:
+            log.removeFilter(note)
+            self._note_effect("leaving")
 
     async def visit(self, person: str, *, forgets: bool) -> None:
         """Do all that one visitor does."""
@@ -76,9 +117,9 @@ class Member:
     async def answer(self, job: AsyncJob) -> str:
         """Answer a question. Each try would give another answer, so a step that was stored twice shows."""
         if job.parent is not None:
-            return await job.step("think", lambda: f"answer {job.token}")
+            return (await asyncio.gather(self._think_once(job), job.step("look up", _look_up, job)))[0]
         person = str(job.owner)
-        text: str = (await job.join("thought", [await job.start("think", QUEUE)]))[0]
+        text: str = (await job.join("thought", [await job.start("think", QUEUE, job.data)]))[0]
         self._note("stepped", person, job.data, text)
         # No timeout stands in for a lost wake-up. One message was sent, so a second one would be a copy.
         taken = [await job.receive("go"), await job.receive("copy", topic="go", timeout=0, default="")]
@@ -86,6 +127,23 @@ class Member:
         await job.sleep("pause", self._random.uniform(0, _SLEEP_S))
         await self._store.conversation(person, owner=person).append(text, id=f"answer to {job.data}")
         return text
+
+    async def _think_once(self, job: AsyncJob) -> str:
+        async def think() -> str:
+            self._note_effect("began", job)
+            await asyncio.sleep(self._random.uniform(0, _THINK_S))
+            self._note_effect("returned", job)
+            return f"answer {job.token}"
+
+        text: str = await job.step("think", think)
+        self._note_effect("stored", job)
+        return text
+
+
+def _look_up(job: AsyncJob) -> None:
+    """Fail once for a visitor's first question. That must not repeat the step beside this one."""
+    if job.data.endswith("/0") and job.tries == 1:
+        raise ConnectionError("the search is busy")
 
 
 async def _ask(person: str, question: str, t: raftstate.AsyncTogether) -> AsyncJob:
@@ -96,12 +154,13 @@ async def _ask(person: str, question: str, t: raftstate.AsyncTogether) -> AsyncJ
 
 async def _main(url: str, number: str, seed: str, notes: BinaryIO) -> None:
     async with raftstate.connect_async(url, timeout=TIMEOUT_S, keys=KEYS) as store:
-        member = Member(store, notes, f"{seed}/{number}")
+        member = Member(store, number, notes, f"{seed}/{number}")
         async with member.queue.worker(member.answer, tasks=4, ttl=TTL_S):
-            for count in itertools.count():
-                await member.visit(f"person-{number}-{count}", forgets=count % 3 == 1)
-                if select.select([sys.stdin], [], [], 0)[0]:
-                    return
+            with member.noting_excuses():
+                for count in itertools.count():
+                    await member.visit(f"person-{number}-{count}", forgets=count % 3 == 1)
+                    if select.select([sys.stdin], [], [], 0)[0]:
+                        return
 
 
 if __name__ == "__main__":

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Iterator
+from itertools import pairwise
 from typing import Literal, NamedTuple
 
 import msgspec
 
 from chaos.folder.verdict import REASONS_MAX
-from chaos.models.member import GO, Note
+from chaos.models.member import GO, Effect, Note
 
 Finding = tuple[Literal["lost", "duplicated", "violations"], str]
 
@@ -38,6 +39,7 @@ class Run(msgspec.Struct):
     notes: list[Note] = []
     errors: list[str] = []
     stored: dict[str, Person] = {}
+    effects: list[Effect] = []
 
 
 class Verdict(msgspec.Struct, kw_only=True):
@@ -52,6 +54,7 @@ class Verdict(msgspec.Struct, kw_only=True):
     """Logins, questions and forgets."""
     lost: int
     duplicated: int
+    """Also steps that ran again without an excuse."""
     violations: int
     """Forgotten people of whom something is left, and questions that were stored without their job."""
     unknown: int = 0
@@ -59,6 +62,10 @@ class Verdict(msgspec.Struct, kw_only=True):
     faults: dict[str, dict[str, int]]
     jobs: int
     jobs_repeated: int
+    steps_begun: int
+    steps_returned: int
+    steps_repeated: int
+    """How often a step began again, with or without an excuse."""
     forgotten: int
     reasons: list[str]
 
@@ -69,11 +76,13 @@ def judge(run: Run) -> Verdict:
     for note in run.notes:
         notes[note.person].append(note)
     found = [each for name, stored in run.stored.items() for each in _findings(name, notes[name], stored)]
+    found += _repeats_without_excuse(run.effects)
+    begun = Counter(effect.question for effect in run.effects if effect.kind == "began")
     counts, kinds = Counter(kind for kind, _ in found), Counter(note.kind for note in run.notes)
     jobs = [job for stored in run.stored.values() for job in stored.jobs]
     return Verdict(
         seed=run.seed,
-        valid=False if found or run.errors else True if jobs and kinds["forgot"] else None,
+        valid=False if found or run.errors else True if jobs and begun and kinds["forgot"] else None,
         operations=len(run.notes),
         acknowledged=kinds["logged in"] + kinds["asked"] + kinds["forgot"],
         lost=counts["lost"],
@@ -83,9 +92,36 @@ def judge(run: Run) -> Verdict:
         faults={kind: {"installed": n, "skipped": 0, "indeterminate": 0} for kind, n in run.faults.items()},
         jobs=len(jobs),
         jobs_repeated=sum(job.tries > 1 for job in jobs),
+        steps_begun=begun.total(),
+        steps_returned=sum(effect.kind == "returned" for effect in run.effects),
+        steps_repeated=begun.total() - len(begun),
         forgotten=kinds["forgot"],
         reasons=[*run.errors, *(reason for _, reason in found)][:REASONS_MAX],
     )
+
+
+def _repeats_without_excuse(effects: list[Effect]) -> Iterator[Finding]:
+    """A step may begin again only if its member lost the job before the result was known to be stored."""
+    stored = {(effect.question, effect.token) for effect in effects if effect.kind == "stored"}
+    of_members = [effect for effect in effects if not effect.question]
+    begun = [effect for effect in effects if effect.kind == "began"]
+    for first, again in pairwise(sorted(begun, key=lambda effect: (effect.question, effect.token))):
+        if first.question != again.question:
+            continue
+        if (first.question, first.token) in stored:
+            yield "duplicated", f"the step of {first.question} began again after its result was stored"
+        elif not any(_excuses(event, first, again) for event in of_members):
+            yield (
+                "duplicated",
+                f"the step of {first.question} began again, though member {first.member} lived",
+            )
+
+
+def _excuses(event: Effect, first: Effect, again: Effect) -> bool:
+    if event.member != first.member:
+        return False
+    # A worker may learn of a lost lease only after another one has taken its job.
+    return event.at_s > first.at_s if event.kind == "lost its lease" else event.at_s < again.at_s
 
 
 def _findings(name: str, notes: list[Note], stored: Person) -> Iterator[Finding]:

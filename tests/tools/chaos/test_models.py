@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from chaos.models import command
-from chaos.models.member import Note
+from chaos.models.member import Effect, Note
 from chaos.models.verdict import Person, Run, StoredJob, judge
 
 NOTES = [
@@ -19,6 +19,7 @@ NOTES = [
     Note("forgot", "bob"),
 ]
 ANN, NOBODY = Person(["ann/0", "yes"], [StoredJob("ann/0", "yes", 1)], ["ann"]), Person([], [], [])
+FIRST, AGAIN = Effect("began", "0", "ann/0", token=5, at_s=1), Effect("began", "1", "ann/0", token=9, at_s=3)
 
 
 @pytest.mark.parametrize(
@@ -39,8 +40,27 @@ ANN, NOBODY = Person(["ann/0", "yes"], [StoredJob("ann/0", "yes", 1)], ["ann"]),
     ],
 )
 def test_the_verdict(ann: Person, bob: Person, expected: tuple[bool, int, int, int]) -> None:
-    verdict = judge(Run(1, Counter(), NOTES, [], {"ann": ann, "bob": bob}))
+    verdict = judge(Run(1, Counter(), NOTES, [], {"ann": ann, "bob": bob}, [FIRST]))
     assert (verdict.valid, verdict.lost, verdict.duplicated, verdict.violations) == expected
+
+
+@pytest.mark.parametrize(
+    ("others", "is_valid"),
+    [
+        ([], False),
+        ([Effect("killed", "0", at_s=2)], True),
+        ([Effect("leaving", "0", at_s=2)], True),
+        ([Effect("lost its lease", "0", at_s=4)], True),
+        ([Effect("killed", "0", at_s=4)], False),
+        ([Effect("killed", "2", at_s=2)], False),
+        ([Effect("lost its lease", "0", at_s=0)], False),
+        ([Effect("stored", "0", "ann/0", token=5, at_s=1.5), Effect("killed", "0", at_s=2)], False),
+    ],
+)
+def test_a_step_may_begin_again_only_if_its_member_lost_the_job(others: list[Effect], is_valid: bool) -> None:
+    verdict = judge(Run(1, Counter(), NOTES, [], {"ann": ANN, "bob": NOBODY}, [AGAIN, FIRST, *others]))
+    assert (verdict.valid, verdict.duplicated) == (is_valid, 0 if is_valid else 1)
+    assert (verdict.steps_begun, verdict.steps_repeated) == (2, 1)
 
 
 @pytest.mark.slow
