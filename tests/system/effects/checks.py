@@ -12,7 +12,7 @@ from typing import NamedTuple
 from tests.system.effects.function import WAITS
 from tests.system.effects.model import OK, WORKER_DIED, lasting_ends, possible_ends
 from tests.system.effects.notes import Note
-from tests.system.effects.play import Played, Results
+from tests.system.effects.play import CANCELLED, Played, Results
 from tests.system.effects.programs import Log, Receive, Step, Try, parts_in
 from tests.system.effects.workers import Life
 
@@ -201,10 +201,25 @@ def _job_ends_as_in_the_model(history: History) -> Findings:
     end, body = history.played.end, history.program.body
     if end is None:
         yield "a job did not end", "nothing has moved for minutes"
+    elif history.program.cancel == "hard" and history.notes("cancelled") and not history.notes("retry"):
+        if end != CANCELLED:
+            yield "a job ended in a wrong way", f"{end}, though it was cancelled"
     elif history.program.cancel is None and not history.has_dead_worker:
         expected = lasting_ends(body) if history.notes("retry") else possible_ends(body)
         if end not in expected:
             yield "a job ended in a wrong way", f"{end}, and not {' or '.join(sorted(expected))}"
+
+
+def _fatal_errors_end_the_job(history: History) -> Findings:
+    if history.notes("retry"):
+        return
+    for left in history.notes("left"):
+        is_last = history.notes("entered", name=left.name)[-1].run == left.run
+        is_disturbed = (
+            history.may_have_lost_claim(left) or left.at_s > history.lives[left.worker].signalled_at_s
+        )
+        if left.detail == "NonRetryableError" and not is_last and not is_disturbed:
+            yield "a job ran again after NonRetryableError", left.run
 
 
 _CHECKS = (
@@ -218,6 +233,7 @@ _CHECKS = (
     _keys_stay,
     _lines_are_logged_once,
     _job_ends_as_in_the_model,
+    _fatal_errors_end_the_job,
 )
 
 

@@ -36,6 +36,10 @@ class JobData(msgspec.Struct):
     body: Block
 
 
+# msgspec can crash if several threads use a recursive type for the first time at once.
+msgspec.json.Decoder(JobData)
+
+
 def children_queue(queue: str) -> str:
     return queue.removesuffix(" children") + " children"
 

@@ -23,7 +23,7 @@ class Note(msgspec.Struct, array_like=True):
     returned, failed, cut         a step     its result
     caught, passed                a `try`    the error
     aborted                       a group    -
-    cancel, retry                 -          -
+    cancel, cancelled, retry      -          -
     """
 
     kind: str

@@ -194,7 +194,8 @@ async def _cancel(job: AsyncJob, program: Program, file: Path, draw: random.Rand
             await asyncio.sleep(0.1)
         await asyncio.sleep(draw.uniform(0, draw.choice([0.1, 1.5])))
         write_note(file, Note("cancel"))
-        await _answer(partial(job.cancel, tidy=program.cancel == "tidy"))
+        if await _answer(partial(job.cancel, tidy=program.cancel == "tidy")):
+            write_note(file, Note("cancelled"))
 
 
 def _flaky_failures(program: Program, file: Path) -> int:

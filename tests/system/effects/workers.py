@@ -28,7 +28,7 @@ ROOT = Path(__file__).resolve().parents[3]
 FAULTS = "faults", "sigterm", "kill"
 """What a run can spare its workers."""
 _TTL_S, _SHORT_TTL_S = 40.0, 2.0
-_FAULT_RATE = 0.02
+_FAULT_RATE = 0.04
 
 
 @dataclass
@@ -70,7 +70,7 @@ class Workers:
                     return
                 # The first life is short, so that any run has a SIGTERM. Children take long to start.
                 life_s = (
-                    draw.uniform(1, 16 if "processes" in way else 6) if number else draw.uniform(0.3, 1.5)
+                    draw.uniform(1, 24 if "processes" in way else 8) if number else draw.uniform(0.3, 1.5)
                 )
                 fate = draw.choice(["sigterm"] * 8 + ["kill", "pause"]) if number else "sigterm"
                 fate = "sigterm" if "kill" in self._without else fate
@@ -110,7 +110,7 @@ class Workers:
         ttl_s = _SHORT_TTL_S if life.has_short_lease else _TTL_S
         rate = 0 if "faults" in self._without else _FAULT_RATE
         setup = Setup(self._url, way, str(life.file), f"{self._seed}/{life.file.name}", ttl_s, rate)
-        command = [sys.executable, "-m", "tests.system.effects.worker"]
+        command = [sys.executable, "-X", "faulthandler", "-m", "tests.system.effects.worker"]
         with life.file.with_suffix(".log").open("wb") as log:
             process = subprocess.Popen(command, stdin=subprocess.PIPE, stderr=log, cwd=ROOT, bufsize=0)
         process.stdin.write(
