@@ -79,8 +79,12 @@ class History:
 def _finished_steps_stay_finished(history: History) -> Findings:
     for step in history.steps:
         returned, is_stored = None, False
-        for note in history.notes("began", "returned", "answered", "refused", name=step.name):
-            if note.kind == "returned" and not history.may_have_lost_claim(note):
+        for note in history.notes("began", "returned", "answered", "refused", "retry"):
+            if (note.kind, note.detail, step.kind) == ("retry", "InvalidArgumentError", "unstorable"):
+                returned, is_stored = None, False  # a retry by hand clears the error that the job died of
+            elif note.name != step.name:
+                continue
+            elif note.kind == "returned" and not history.may_have_lost_claim(note):
                 returned = note
             elif note.kind == "answered" or note.detail in ("InvalidArgumentError", "StepFailedError"):
                 is_stored = True

@@ -23,7 +23,8 @@ class Note(msgspec.Struct, array_like=True):
     returned, failed, cut         a step     its result
     caught, passed                a `try`    the error
     aborted                       a group    -
-    cancel, cancelled, retry      -          -
+    cancel, cancelled             -          -
+    retry                         -          how the job had ended
     """
 
     kind: str

@@ -98,12 +98,12 @@ class _Play:
             self._client = client
             await client.queue("none").stats()  # so that no worker has to prepare the store
             for way in {program.way for program in programs}:
-                group.create_task(self._workers.keep_running(way))
+                group.create_task(self._workers.keep_running(way, len(programs)))
             players = [group.create_task(one_by_one()) for _ in range(_AT_ONCE)]
             await self._watch(len(programs), stalls)
             for player in players:
                 player.cancel()
-            self._workers.end()
+            self._workers.is_over = True
         for played in self._played:
             played.notes = read_notes(self._file(played))
         return Results(self._played, self._workers.lives, self._stalls)
@@ -116,7 +116,7 @@ class _Play:
             await asyncio.sleep(0.1)
             before, ended = ended, sum(played.end is not None for played in self._played)
             if ended > before:
-                moved_s = time.monotonic()
+                moved_s, self._workers.programs_ended = time.monotonic(), ended
             if self._stalls < stalls and ended >= count * (self._stalls + 0.2) / (stalls + 0.5):
                 self._stalls += 1
                 await self._store.stall()
@@ -138,7 +138,7 @@ class _Play:
             if not is_due and not (end == "FlakyError" and failures > before):
                 break
             is_due = False
-            write_note(file, Note("retry"))
+            write_note(file, Note("retry", detail=end))
             await _answer(job.retry)
             await _send_messages(job, program, draw)
             end = await _end_of(job)

@@ -136,9 +136,9 @@ class _Drawing:
             return self._step()
         name = self._name(kind)
         if kind == "sleep":
-            return Sleep(name, draw.choice([0.05, 1.3, 1.3]))  # one of less than a second keeps its worker
+            return Sleep(name, draw.choice([0.05, 1.6, 1.6]))  # one of less than a second keeps its worker
         if kind in ("receive", "timeout"):
-            wait = Receive(name, draw.choice([0.05, 1.3]) if kind == "timeout" else None)
+            wait = Receive(name, draw.choice([0.05, 1.6]) if kind == "timeout" else None)
             return draw.choice([wait, *[Try(self._name("try"), [wait], "DeadlineError", [self._step()])] * 3])
         if kind == "log":
             return Log(name)

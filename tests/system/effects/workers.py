@@ -14,8 +14,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Collection
-from contextlib import suppress
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -53,44 +52,45 @@ class Life:
 
 
 class Workers:
+    """A life is measured in programs that end. By the clock, a slow machine would do nothing but restart."""
+
     def __init__(self, url: str, folder: Path, seed: int, without: Collection[str]) -> None:
         self._url, self._folder, self._seed, self._without = url, folder, seed, without
-        self._is_over = asyncio.Event()
         self.lives: dict[str, Life] = {}
+        self.programs_ended = 0
+        self.is_over = False
+        """Set this to let `keep_running` stop its workers and return."""
 
-    def end(self) -> None:
-        """Let `keep_running` stop its workers and return."""
-        self._is_over.set()
-
-    async def keep_running(self, way: str) -> None:
+    async def keep_running(self, way: str, programs: int) -> None:
+        """`programs`: how many the run has, in all ways."""
         draw = random.Random(f"{self._seed}/{way}")
+        longest = max(60, programs / 8) * (3 if "processes" in way else 1)  # children take long to start
         async with asyncio.TaskGroup() as group:
             for number in itertools.count():
-                if self._is_over.is_set():
+                if self.is_over:
                     return
-                # The first life is short, so that any run has a SIGTERM. Children take long to start.
-                life_s = (
-                    draw.uniform(1, 24 if "processes" in way else 8) if number else draw.uniform(0.3, 1.5)
-                )
-                fate = draw.choice(["sigterm"] * 8 + ["kill", "pause"]) if number else "sigterm"
-                fate = "sigterm" if "kill" in self._without else fate
+                fate = draw.choice(["sigterm"] * 8 + ["kill", "pause"])
+                if not number or "kill" in self._without:
+                    fate = "sigterm"
+                # The first life is short, so that any run has a SIGTERM.
+                length = draw.uniform(0.2, 1) * longest if number else 0
+                length = math.inf if "sigterm" in self._without else length
                 life = Life(self._folder / f"{way}-{number}", has_short_lease=fate != "sigterm")
                 self.lives[life.file.name], is_leaving = life, asyncio.Event()
-                life_s = None if "sigterm" in self._without else life_s
-                group.create_task(self._live(way, life, life_s, fate, is_leaving))
+                group.create_task(self._live(way, life, length, draw.uniform(0.3, 1.5), fate, is_leaving))
                 await is_leaving.wait()
 
     async def _live(
-        self, way: str, life: Life, life_s: float | None, fate: str, is_leaving: asyncio.Event
+        self, way: str, life: Life, length: float, extra_s: float, fate: str, is_leaving: asyncio.Event
     ) -> None:
         process = self._start(way, life)
         try:
-            while process.poll() is None and not read_notes(life.file):  # noqa: ASYNC110 - it is in a file
-                await asyncio.sleep(0.05)
-            with suppress(TimeoutError):
-                await asyncio.wait_for(self._is_over.wait(), life_s if process.poll() is None else 0.5)
+            await _until(process, lambda: read_notes(life.file))
+            last = self.programs_ended + length
+            await _until(process, lambda: self.is_over or self.programs_ended >= last)
+            await asyncio.sleep(0 if self.is_over else extra_s)
             is_leaving.set()
-            life.fate = "" if self._is_over.is_set() or process.poll() is not None else fate
+            life.fate = "" if self.is_over or process.poll() is not None else fate
             if life.fate == "pause":
                 process.send_signal(signal.SIGSTOP)
                 await asyncio.sleep(_SHORT_TTL_S + 1)
@@ -98,8 +98,7 @@ class Workers:
                 await asyncio.sleep(1)
             life.signalled_at_s = time.monotonic()
             process.send_signal(signal.SIGKILL if life.fate == "kill" else signal.SIGTERM)
-            while process.poll() is None and time.monotonic() < life.signalled_at_s + 4 * GRACE_S:  # noqa: ASYNC110
-                await asyncio.sleep(0.05)
+            await _until(process, lambda: time.monotonic() > life.signalled_at_s + 4 * GRACE_S)
             life.exit_code = process.poll()
         finally:
             process.kill()
@@ -117,3 +116,9 @@ class Workers:
             msgspec.json.encode(setup) + b"\n"
         )  # not an argument: the URL may have a password
         return process
+
+
+async def _until(process: subprocess.Popen[bytes], condition: Callable[[], object]) -> None:
+    """Wait for a condition, or for the end of a process."""
+    while process.poll() is None and not condition():  # noqa: ASYNC110 - no event tells of these
+        await asyncio.sleep(0.05)
