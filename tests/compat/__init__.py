@@ -17,8 +17,12 @@ Each release has a folder here, named after its commit. So have two commits betw
     ec38c40     no          80b79b49
     1e0f204     no          964cd558
     05b4839f    yes         964cd558
+    ef8d5cf5    yes         964cd558
 
-The tests use only checked-in files. They need neither the git history nor the old release.
+05b4839f has stores with every model, and ef8d5cf5 has stores with jobs that wait.
+
+Most tests use only checked-in files. Those that run an old release beside this code take it from the git
+history, and skip without that.
 
 **If a test fails**, its message names the missing argument, field or setting. Restore that. Never edit a
 release's files to make a test pass. `offer.py` knows the modules in which these names are defined. If such a
@@ -28,7 +32,7 @@ module moves, update `offer.py`.
 
 1. Check out its commit elsewhere and set it up with all extras, as `make_data.py` describes.
 2. Create its folder, which takes a minute or two: `../old/.venv/bin/python tests/compat/make_data.py
-   tests/compat/COMMIT`. Then run `with_models.py`, as it describes.
+   tests/compat/COMMIT`. Then run `with_models.py` and `with_waits.py`, as they describe.
 3. Add it to the tables above, name it as `NEWEST` in `releases.py`, and commit the folder. Where a test takes
    seconds, `make test` runs it only for the oldest and the newest release, and `make test-slow` for the rest.
 """

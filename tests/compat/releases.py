@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 FOLDER = Path(__file__).parent
-OLDEST, NEWEST = "591387e", "05b4839f"
+OLDEST, NEWEST = "591387e", "ef8d5cf5"
 
 
 def with_file(name: str) -> list[Path]:

@@ -1,6 +1,6 @@
 """Programs with agent frameworks continue on the stores of earlier releases.
 
-A framework that is not installed is skipped here. `make test-integrations` runs this for each of them.
+A framework that is not installed is skipped here. `make test-all` installs them all.
 """
 
 from __future__ import annotations
@@ -27,6 +27,9 @@ PROGRAMS = [
     for package in json.loads((release / "frameworks.json").read_text())
 ]
 """Each release with each framework that it knows."""
+WITH_MCP = [
+    path for path in with_file("offer.json") if "mcp" in json.loads((path / "offer.json").read_text())
+]
 
 
 @pytest.mark.parametrize(("release", "package"), PROGRAMS)
@@ -55,7 +58,7 @@ def test_a_program_continues_in_each_kind_of_store(
 
 
 @pytest.mark.slow
-@releases
+@pytest.mark.parametrize("release", WITH_MCP, ids=lambda path: path.name)
 def test_the_mcp_server_has_its_tools_with_their_arguments(release: Path) -> None:
     pytest.importorskip("fastmcp", reason="needs the package fastmcp; see docs/development.md")
     check_kept(release.name, json.loads((release / "offer.json").read_text())["mcp"], offer.mcp_tools())

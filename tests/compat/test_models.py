@@ -14,7 +14,7 @@ from tests.compat.lost import check_kept
 from tests.compat.releases import each_with
 from tests.support.etcd_server import needs_etcd
 
-releases = pytest.mark.parametrize("release", each_with("models.json"))
+releases = pytest.mark.parametrize("release", each_with("models.json", quick=("05b4839f",)))
 forms = pytest.mark.parametrize("form", with_models.FORMS)
 places = pytest.mark.parametrize("place", ["embedded", "backup", pytest.param("etcd", marks=needs_etcd)])
 

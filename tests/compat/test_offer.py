@@ -39,7 +39,7 @@ def offered(release: Path, topic: str) -> Any:
         for path, default in NEW_DEFAULTS.items():
             before[path]["default"] = default
     if topic == "loggers":
-        before.remove("raftstate.node.files.state_swap")  # it never logged anything
+        return [name for name in before if name != "raftstate.node.files.state_swap"]  # it never logged
     return before
 
 
