@@ -21,7 +21,10 @@ from typing import NamedTuple
 from tests.proofs.mutants.failures import SKIPPED
 
 ROOT = Path(__file__).resolve().parents[3]
-_NOT_COPIED = (".git", ".venv", "__pycache__", ".*_cache", ".hypothesis", "build", "dist", "*.egg-info")
+_NOT_COPIED = (
+    *(".git", ".venv", "__pycache__", ".*_cache", ".hypothesis", "build", "dist", "*.egg-info"),
+    *("out", "site"),  # out/ has an environment for each framework
+)
 
 _FAULT_FREE_LIMIT_S = 180
 _TESTS_LIMIT_S = 600
