@@ -12,6 +12,7 @@ FIND_PYTHON := for p in python3.14 python3.13 python3.12 python3.11 python3; do 
 
 .DEFAULT_GOAL := help
 .PHONY: help setup demo docker test test-slow test-keys test-all prove chaos coverage verify fix proto docs site bench record-sim record-chaos test-peers test-ui test-postgres test-integrations mutants cases release clean
+.PHONY: all-quick all-gate all-slow all-postgres all-keys all-integrations postgres-tests postgres-comparison
 
 help:  ## List the targets.
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 18
@@ -51,8 +52,9 @@ docker: $(VENV)/.dev  ## Kill, cut off and upgrade three nodes in containers und
 # at a time, in the order that tests/conftest.py gives them.
 PYTEST := $(PY) -m pytest -q -n 4 --dist loadfile --no-loadscope-reorder
 
+# ONLY="not processes" narrows the tests by their marks.
 test: $(VENV)/.dev  ## Run the tests: under five minutes.
-	@$(PYTEST) -m 'not gate and not slow and not prove' $(ARGS)
+	@$(PYTEST) -m 'not gate and not slow and not prove$(if $(ONLY), and ($(ONLY)))' $(ARGS)
 
 # ARGS="--one-in 3 --draw TEXT" takes a third of them.
 test-slow: $(VENV)/.dev  ## Run what `make test` leaves out for its length: more kinds of damage, kills and changes of members.
@@ -69,9 +71,23 @@ WITH_KEYS := --with-keys tests/models tests/system/twins tests/integrations
 test-keys: $(VENV)/.all  ## Run the tests of the models and integrations on encrypted stores.
 	@$(PYTEST) -m 'not slow and not prove' $(WITH_KEYS) $(ARGS)
 
-test-all: $(VENV)/.all  ## Run every test except proofs and mutants (an hour). A skip fails unless tests/support/skips.py lists it.
-	@$(PYTEST) --strict-skips -m 'not prove'
-	@$(PYTEST) --strict-skips -m 'not prove' $(WITH_KEYS)
+# The first four parts have each test once. A part that fails does not stop the others.
+PART := quick gate slow postgres keys integrations
+all-quick: MARKS := not gate and not slow and not postgres
+all-gate: MARKS := gate and not slow and not postgres
+all-slow: MARKS := slow and not postgres
+all-postgres: MARKS := postgres
+
+test-all: $(VENV)/.all  ## Run every test except proofs and mutants (an hour), or PART="quick gate slow postgres keys integrations".
+	@$(MAKE) --no-print-directory --keep-going $(addprefix all-,$(PART))
+
+all-quick all-gate all-slow all-postgres: $(VENV)/.all
+	@$(PYTEST) --strict-skips -m '$(MARKS) and not prove' $(ARGS)
+
+all-keys: $(VENV)/.all
+	@$(PYTEST) --strict-skips -m 'not prove' $(WITH_KEYS) $(ARGS)
+
+all-integrations: $(VENV)/.all
 	@$(PY) -m tests.integrations
 
 MINUTES ?= 60
@@ -79,11 +95,8 @@ prove: $(VENV)/.dev  ## Run the long proofs, and then a random walk over real no
 	@$(PY) -m pytest -q -m prove
 	@$(PY) -m tests.proofs.prove --minutes $(MINUTES)
 
-# Without what is drawn at random and without etcd's transcripts: so that whatever the core can do is done by a test
-# that says what is expected of it, and the result is the same wherever this runs.
 coverage: $(VENV)/.dev  ## Show that the tests of the core reach every branch of it.
-	@$(BIN)/coverage run -m pytest -q -m 'not hypothesis' tests/server/raft tests/proofs/transcripts \
-	  --ignore tests/server/raft/test_random_schedules.py --ignore tests/proofs/transcripts/test_transcripts.py
+	@$(BIN)/coverage run -m pytest -q -m core tests/server/raft tests/proofs/transcripts $(ARGS)
 	@$(BIN)/coverage report
 
 chaos: $(VENV)/.dev  ## Cut off, kill and pause real nodes under load, for some five minutes; the reports are in out/.
@@ -104,8 +117,12 @@ test-peers: $(VENV)/.peers  ## Play the schedules on pysyncobj that are played o
 test-ui: $(VENV)/.dev  ## Run all tests of `raftstate ui`; those in a browser need Debian's chromium and chromium-driver.
 	@$(PY) -m pytest -q -m 'not prove' tests/ui
 
-test-postgres: $(VENV)/.all  ## Run the tests on PostgreSQL, and compare it with etcd; needs Debian's postgresql and pgbouncer.
+test-postgres: postgres-tests postgres-comparison  ## Run the tests on PostgreSQL, and compare it with etcd; needs Debian's postgresql and pgbouncer.
+
+postgres-tests: $(VENV)/.all
 	@$(PYTEST) -m 'postgres and not prove' $(ARGS)
+
+postgres-comparison: $(VENV)/.all
 	@$(PY) -m tests.proofs.differential --postgres --operations 1000 --batch 16 --seed 1
 
 # ARGS=openai-agents runs that one alone. ARGS=--postgres runs them on PostgreSQL.
@@ -118,13 +135,25 @@ cases: $(VENV)/.dev  ## List the cases, ways in which real systems broke, each w
 mutants: $(VENV)/.dev  ## Put each known bug back in, one at a time, and see that the checks catch it (an hour).
 	@$(PY) -m tests.mutants
 
-verify: $(VENV)/.dev  ## Lint, types and what is generated and stale; changes no tracked file.
+# Each check is a target, so that `make --keep-going verify` shows all failures.
+VERIFY := verify-lint verify-format verify-types verify-darwin verify-win32 verify-proto verify-docs
+.PHONY: $(VERIFY)
+verify: $(VERIFY)  ## Lint, types and what is generated and stale; changes no tracked file.
+$(VERIFY): $(VENV)/.dev
+
+verify-lint:
 	@$(BIN)/ruff check .
+verify-format:
 	@$(BIN)/ruff format --check .
+verify-types:
 	@$(BIN)/mypy
+verify-darwin:
 	@$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin
+verify-win32:
 	@$(BIN)/mypy --platform win32 --cache-dir .mypy_cache/win32 --follow-imports silent -p raftstate.protocol -p raftstate.client -p raftstate.models -m raftstate._connect
+verify-proto:
 	@$(PY) proto/generate.py --check
+verify-docs:
 	@$(PY) docs/generate.py --check
 
 fix: $(VENV)/.dev  ## Format, and mend what the linter can.

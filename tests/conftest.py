@@ -9,15 +9,15 @@ from collections.abc import Iterator
 from zlib import crc32
 
 import pytest
-from hypothesis import HealthCheck, settings
+from hypothesis import HealthCheck, is_hypothesis_test, settings
 
-from raftstate import supervisor
 from raftstate.encryption.keyring import KEYS_FILE_VARIABLE, KEYS_VARIABLE, new_master_key
 from raftstate.models.base import sigterm
 from tests.support.commands import run  # noqa: F401 (a fixture)
+from tests.support.ports import keep_to_own_ports
 from tests.support.postgres_server import postgres  # noqa: F401 (a fixture)
 
-pytest_plugins = ["tests.support.skips"]
+pytest_plugins = ["tests.support.results", "tests.support.skips"]
 
 # A deadline and that health check would fail a test because the machine is slow at the moment. CI draws the
 # same examples every time.
@@ -45,10 +45,22 @@ def pytest_configure(config: pytest.Config) -> None:
     os.environ.pop(KEYS_VARIABLE, None)
     if config.getoption("with_keys"):
         os.environ[KEYS_VARIABLE] = new_master_key("tests")
-    worker = os.environ.get("PYTEST_XDIST_WORKER", "")
-    if worker:
-        count = int(os.environ["PYTEST_XDIST_WORKER_COUNT"])
-        supervisor._FREE_PORTS = supervisor._FREE_PORTS[int(worker.removeprefix("gw")) :: count]
+    keep_to_own_ports()
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Set the marks by which the gate runs each test only once."""
+    # Coverage counts only tests that say what they expect, and that are the same everywhere. So it leaves out
+    # random ones, and etcd's transcripts.
+    if (
+        item.nodeid.startswith(("tests/server/raft/", "tests/proofs/transcripts/"))
+        and item.path.name not in ("test_random_schedules.py", "test_transcripts.py")
+        and not is_hypothesis_test(item.obj)
+    ):
+        item.add_marker("core")
+    urls = item._fixtureinfo.name2fixturedefs.get("url")
+    if urls and urls[-1].func.__module__ == "tests.integrations.conftest":
+        item.add_marker("any_store")
 
 
 @pytest.hookimpl(trylast=True)  # after -m has selected the tests

@@ -6,7 +6,9 @@ is killed repeatedly. With `--postgres`, they run on a PostgreSQL that ends all 
 
 from __future__ import annotations
 
+import argparse
 import os
+import shutil
 import subprocess
 import sys
 import tarfile
@@ -18,6 +20,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from raftstate.supervisor import LocalCluster
+from tests.support.ports import keep_to_own_ports
 from tests.support.postgres_server import PostgresServer
 
 ROOT = Path(__file__).resolve().parent.parent.parent
@@ -81,12 +84,14 @@ KILL_EVERY = 5
 TEST_PACKAGES = ("hypothesis", "pytest", "pytest-asyncio", "pytest-timeout")
 
 
-Store = Callable[[], AbstractContextManager[tuple[str, Callable[[], str]]]]
-"""Starts a store. Yields its URL, and a function that causes a fault and describes it."""
+Store = Callable[[Path | None], AbstractContextManager[tuple[str, Callable[[], str]]]]
+"""Starts a store. Yields its URL, and a function that causes a fault and describes it. At the end, it copies
+its logs into the folder, if one is given.
+"""
 
 
 @contextmanager
-def three_nodes() -> Iterator[tuple[str, Callable[[], str]]]:
+def three_nodes(logs: Path | None) -> Iterator[tuple[str, Callable[[], str]]]:
     """A `Store`. A fault restarts the node that was killed before, and kills the leader."""
     killed = ""
 
@@ -99,15 +104,21 @@ def three_nodes() -> Iterator[tuple[str, Callable[[], str]]]:
         return f"killed the leader, {killed}"
 
     with tempfile.TemporaryDirectory() as data, LocalCluster(Path(data), nodes=3, port=0) as cluster:
-        cluster.wait_for_leader()
-        yield cluster.url, kill
+        try:
+            cluster.wait_for_leader()
+            yield cluster.url, kill
+        finally:
+            for node in cluster.nodes if logs else ():
+                shutil.copyfile(node.log, logs / f"{node.name}.log")
 
 
 @contextmanager
-def postgres() -> Iterator[tuple[str, Callable[[], str]]]:
+def postgres(logs: Path | None) -> Iterator[tuple[str, Callable[[], str]]]:
     """A `Store`. A fault ends all its connections."""
     with PostgresServer() as server:
         yield server.new_url(), lambda: f"ended {server.end_connections()} connections"
+        if logs:
+            shutil.copyfile(server.folder / "log", logs / "postgres.log")
 
 
 def install(name: str, *packages: str) -> Path:
@@ -117,7 +128,12 @@ def install(name: str, *packages: str) -> Path:
     if not python.exists():
         venv.create(folder, with_pip=True)
     pins = ("-c", str(ROOT / "constraints.txt"))
-    _pip(python, "install", *pins, "-e", f"{ROOT}[{name}]", *TEST_PACKAGES, *packages)
+    # pip writes into the folder that it builds from, and the gate installs several frameworks at once.
+    with tempfile.TemporaryDirectory() as source:
+        shutil.copytree(ROOT / "raftstate", Path(source, "raftstate"))
+        for file in ("pyproject.toml", "README.md", "LICENSE"):
+            shutil.copy(ROOT / file, source)
+        _pip(python, "install", *pins, f"{source}[{name}]", *TEST_PACKAGES, *packages)
     return python
 
 
@@ -138,8 +154,8 @@ def fetch(python: Path, package: str) -> Path:
     return folder
 
 
-def run(name: str, framework: Framework, store: Store) -> bool:
-    """Return whether all tests of a framework pass."""
+def run(name: str, framework: Framework, store: Store, results: Path | None, *, only_on_store: bool) -> bool:
+    """Return whether all tests of a framework pass. `main` explains the options."""
     print(f"== {name}", flush=True)
     python = install(name, *framework.packages, *(["psycopg[binary]"] if store is postgres else []))
     tests = map(str, sorted(ROOT.glob(framework.tests)))
@@ -153,27 +169,31 @@ def run(name: str, framework: Framework, store: Store) -> bool:
     )
     # "integrations" also matches each program in the docs that imports one: its test's id ends so.
     chosen = "integrations or _agent or frameworks or objects"
-    ours = (*tests, *shared, "-k", chosen)
-    passes = run_tests(store, python, ROOT, *ours)
+    ours = (*tests, "-m", "any_store") if only_on_store else (*tests, *shared, "-k", chosen)
+    of_ours, of_suite = (results and results / f"{name}-{part}" for part in ("ours", "suite"))
+    passes = run_tests(store, python, ROOT, of_ours, *ours)
     if framework.source:
         folder = fetch(python, framework.source)
         plugin = ("-p", framework.plugin) if framework.plugin else ()
-        passes = run_tests(store, python, folder, *plugin, *framework.suite) and passes
+        passes = run_tests(store, python, folder, of_suite, *plugin, *framework.suite) and passes
     elif framework.suite:
         # Without raftstate's pytest settings, which disable the plugins that these suites need.
         options = ("-c", os.devnull, "--rootdir", ".")
-        passes = run_tests(store, python, SUITES, *options, *framework.suite) and passes
+        passes = run_tests(store, python, SUITES, of_suite, *options, *framework.suite) and passes
     return passes
 
 
-def run_tests(store: Store, python: Path, folder: Path, *arguments: str) -> bool:
+def run_tests(store: Store, python: Path, folder: Path, results: Path | None, *arguments: str) -> bool:
     """Run pytest on a store, and return whether all tests passed.
 
     After the first test, and then after every `KILL_EVERY` tests, cause a fault. Meanwhile the next test is
     running.
     """
-    command = [python, "-m", "pytest", "-v", "-rs", "-p", "no:cacheprovider", *arguments]
-    with store() as (url, cause_fault):
+    command = [python, "-m", "pytest", "-v", "-ra", "-p", "no:cacheprovider", *arguments]
+    if results:
+        results.mkdir(parents=True, exist_ok=True)
+        command.append(f"--junitxml={results.absolute() / 'junit.xml'}")
+    with store(results) as (url, cause_fault):
         environment = os.environ | {"RAFTSTATE_TEST_URL": url, "PYTHONPATH": str(SUITES)}
         passed = 0
         with subprocess.Popen(
@@ -196,8 +216,17 @@ def _pip(python: Path, *arguments: str) -> None:
 
 def main() -> int:
     """Run the frameworks that the command line names, or all. Return the exit code."""
-    store = postgres if "--postgres" in sys.argv else three_nodes
-    names = [each for each in sys.argv[1:] if each != "--postgres"] or list(FRAMEWORKS)
+    parser = argparse.ArgumentParser(prog="python -m tests.integrations", description=__doc__)
+    parser.add_argument("names", nargs="*", metavar="NAME")
+    parser.add_argument("--postgres", action="store_true")
+    parser.add_argument(
+        "--only-on-store", action="store_true", help="leave out the tests that use a store of their own"
+    )
+    parser.add_argument("--results", type=Path, metavar="FOLDER", help="keep junit.xml and the store's logs")
+    options = parser.parse_args()
+    keep_to_own_ports()
+    store = postgres if options.postgres else three_nodes
+    names = options.names or list(FRAMEWORKS)
     unknown = set(names) - set(FRAMEWORKS)
     if unknown:
         print(
@@ -206,7 +235,11 @@ def main() -> int:
         )
         return 2
     FOLDER.mkdir(parents=True, exist_ok=True)
-    failed = [name for name in names if not run(name, FRAMEWORKS[name], store)]
+    failed = [
+        name
+        for name in names
+        if not run(name, FRAMEWORKS[name], store, options.results, only_on_store=options.only_on_store)
+    ]
     print(
         f"{len(names) - len(failed)} of {len(names)} frameworks passed"
         + "".join(f"; {name} failed" for name in failed)

@@ -94,6 +94,8 @@ class PostgresServer:
 
     def __exit__(self, *exception: object) -> None:
         self._end(signal.SIGQUIT)
+        if any(exception) and (self.folder / "log").exists():
+            print("PostgreSQL logged:", (self.folder / "log").read_text(errors="replace")[-20_000:])
         shutil.rmtree(self.folder)
 
     @property

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 ALLOWED = {
-    "only root can": "`.ci/run` runs these once more, as root",
+    "only root can": "`.ci/run` runs these as root, in its step `root`",
     "root has all rights on files": "`.ci/run` runs these as an ordinary user",
     "no transcripts in": "etcd's transcripts are not part of this repository",
     "no recorded streams in": "the providers' recorded streams are not part of this repository",

@@ -1,0 +1,242 @@
+"""Runs the steps of the gate. `.ci/run` installs the tools, and then starts this.
+
+A failed step doesn't stop the others, unless they need it. Each step's output, its junit.xml and the logs of
+its failed tests are kept in out/gate/STEP. The run ends with the time of each step, and with what has failed.
+
+The checks are the same every time: all samples and seeds are fixed, and nothing is repeated after a failure.
+No test runs twice on the same engine. `make test-all` and `make prove` run the rest.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+import time
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor, as_completed
+from pathlib import Path
+from queue import SimpleQueue
+from typing import NamedTuple
+
+ROOT = Path(__file__).resolve().parent.parent
+AT_ONCE = 3
+"""How many steps of a stage run side by side. They often wait, so three keep two cores busy."""
+
+
+class Step(NamedTuple):
+    """One command, without a shell. `{results}` in it stands for the step's folder.
+
+    Attributes:
+        is_needed: later stages can't run without it. So it also runs if only later steps are named.
+        as_root: only root runs it.
+    """
+
+    name: str
+    command: str
+    is_needed: bool = False
+    as_root: bool = False
+
+
+PYTHON = ".venv/bin/python"
+KEPT = "--strict-skips --results={results}"
+PYTEST = f"{PYTHON} -m pytest -q {KEPT}"
+BY_FILE = "--dist loadfile --no-loadscope-reorder"
+# The steps `coverage` and `postgres` run the tests with these marks.
+OTHERS = "not core and not postgres"
+SLOW = f"slow and not prove and {OTHERS}"
+ALL_SLOW = ("tests/ui", "tests/compat", "tests/system/examples")
+"""The gate runs all slow tests in these folders, and a sample of the others."""
+FRAMEWORKS = ("langgraph", "django", "pydantic-ai", "openai-agents", "fastmcp", "claude-agent-sdk")
+
+# Stages run one after the other. A step that fills both cores has a stage to itself. Long steps come first.
+STAGES: list[list[Step]] = [
+    [Step("setup", "make setup .venv/.site", is_needed=True)],
+    [
+        Step("verify", "make --keep-going verify"),
+        Step("etcd", f"{PYTHON} -m tests.proofs.differential --operations 2000 --batch 16 --seed 1"),
+        Step("sim", f"{PYTHON} -m chaos sim --seeds 10 --seed-base 1"),
+        Step("coverage", f"make coverage ARGS='{KEPT}'"),
+        Step("collect", f"{PYTHON} -m pytest --collect-only -qq"),  # the tests load without the frameworks
+        Step("site", "make site"),
+        Step("cases", "make cases"),
+        Step("demo", "make demo"),
+    ],
+    # While pip changes .venv, only a step with an environment of its own can run.
+    [Step("frameworks", "make .venv/.all", is_needed=True), Step("lowest", f"{PYTHON} .ci/lowest.py")],
+    [Step("test", f"make test ONLY='{OTHERS}' ARGS='{KEPT}'")],
+    [Step("gate", f"{PYTEST} -n 4 {BY_FILE} -m 'gate and not slow and not prove and {OTHERS}'")],
+    [Step("slow", f"{PYTEST} -n 2 {BY_FILE} -m '{SLOW}' {' '.join(ALL_SLOW)}")],
+    [Step("sample", f"{PYTEST} -n 4 -m '{SLOW}' --one-in 16 --ignore {' --ignore '.join(ALL_SLOW)}")],
+    [Step("keys", f"make test-keys ARGS='{KEPT}'")],
+    [Step("postgres", f"make --keep-going test-postgres ARGS='{KEPT}'")],
+    [
+        Step("mutants", f"{PYTHON} -m tests.mutants --by unit --sample 6"),
+        *(
+            Step(name, f"{PYTHON} -m tests.integrations {name} --only-on-store --results={{results}}")
+            for name in FRAMEWORKS
+        ),
+        Step(
+            "frameworks-on-postgres",
+            f"{PYTEST} --on-postgres -m 'any_store and not slow and not prove' --one-in 8 tests/integrations",
+        ),
+        Step("mutants-fit", f"{PYTHON} -m tests.mutants --dry-run"),
+    ],
+    # One test at a time: while one has a mount namespace of its own, another can't mount its disk again.
+    [
+        Step(
+            "root",
+            f"{PYTHON} -B -m pytest -q -p no:cacheprovider {KEPT} -m 'root and not prove'",
+            as_root=True,
+        )
+    ],
+]
+
+
+class Result(NamedTuple):
+    """How a step has ended. `code`: its exit code."""
+
+    step: Step
+    code: int
+    seconds: float
+    output: str
+
+
+def chosen(stages: list[list[Step]], names: Sequence[str]) -> list[list[Step]]:
+    """Return the stages with only the named steps, and the earlier steps that they need."""
+    last = max(number for number, stage in enumerate(stages) if any(step.name in names for step in stage))
+    return [
+        [step for step in stage if step.name in names or (step.is_needed and number < last)]
+        for number, stage in enumerate(stages[: last + 1])
+    ]
+
+
+def run_step(step: Step, results: Path, as_user: Sequence[str], ports: SimpleQueue[str]) -> Result:
+    """Run a step, and keep its output. `ports`: the shares of the ports that no other step has."""
+    folder = results / step.name
+    folder.mkdir()
+    if as_user:
+        os.chown(folder, ROOT.stat().st_uid, ROOT.stat().st_gid)
+    # A relative path, because make would split one that has spaces.
+    command = [word.replace("{results}", os.path.relpath(folder, ROOT)) for word in shlex.split(step.command)]
+    print(f"== {step.name} begins: {shlex.join(command)}\n", end="", flush=True)
+    share, began = ports.get(), time.monotonic()
+    with (folder / "output.txt").open("w") as output:
+        try:
+            code = subprocess.call(
+                command if step.as_root else [*as_user, *command],
+                cwd=ROOT,
+                env=os.environ | {"GATE_PORTS": share},
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+            )
+        except OSError as error:
+            print(error, file=output)
+            code = 127
+    ports.put(share)
+    text = (folder / "output.txt").read_text(errors="replace")
+    return Result(step, code, time.monotonic() - began, text)
+
+
+def run_stage(stage: list[Step], results: Path, as_user: Sequence[str]) -> dict[str, Result]:
+    """Run steps side by side, and print the output of each when it ends. Return their results by name."""
+    count, ports, ended = min(len(stage), AT_ONCE), SimpleQueue(), {}
+    for number in range(count):
+        ports.put(f"{number}/{count}")
+    threads = ThreadPoolExecutor(count)
+    try:
+        for done in as_completed([threads.submit(run_step, step, results, as_user, ports) for step in stage]):
+            step, code, seconds, output = done.result()
+            ended[step.name] = done.result()
+            last = f"== {step.name} {'FAILED' if code else 'passed'} after {seconds:.0f} s"
+            print(f"== output of {step.name}\n{output}{last}\n", end="", flush=True)
+    finally:
+        threads.shutdown(cancel_futures=True)  # after Ctrl-C, no further step begins
+    return ended
+
+
+def failed_tests(output: str) -> list[str]:
+    """Return the lines of pytest's summaries that name a failed test."""
+    summaries = re.findall(r"^=+ short test summary info =+$(.*?)(?=^=|\Z)", output, re.MULTILINE | re.DOTALL)
+    return re.findall(r"^(?:FAILED|ERROR) \S.*", "".join(summaries), re.MULTILINE)
+
+
+def summary(steps: list[Step], ended: dict[str, Result], seconds: float, results: Path) -> str:
+    """Return the time of each step, and then all that has failed."""
+    lines = ["== steps"]
+    for step in steps:
+        result = ended.get(step.name)
+        if result is None:
+            lines.append(f"{step.name:24}          not run")
+        else:
+            lines.append(f"{step.name:24} {result.seconds:6.0f} s {'FAILED' if result.code else 'ok'}")
+    lines.append(f"== took {seconds / 60:.1f} minutes; the results are in {results}")
+    failed = [result for result in ended.values() if result.code]
+    for result in failed:
+        name = result.step.name
+        lines.append(f"== {name} FAILED with exit code {result.code}: {results / name / 'output.txt'}")
+        lines += [
+            f"   {line[:400]}" for line in failed_tests(result.output) or result.output.splitlines()[-5:]
+        ]
+    names = " ".join(result.step.name for result in failed)
+    lines.append(f"== FAILED: {names}" if failed else "== all steps passed")
+    return "\n".join(lines) + "\n"
+
+
+def run(
+    stages: list[list[Step]], results: Path, as_user: Sequence[str] = (), copy: Path | None = None
+) -> int:
+    """Run the stages, and return the exit code.
+
+    Args:
+        stages: the steps to run.
+        results: the folder for the results. Those of an earlier run are deleted.
+        as_user: the words that run a command as the owner of this clone; empty: as this user.
+        copy: where to copy the results at the end.
+    """
+    for folder in filter(None, (results, copy)):
+        if folder.exists():
+            shutil.rmtree(folder)
+    results.mkdir(parents=True)
+    print(f"== the results go to {results}", flush=True)
+    began, ended = time.monotonic(), {}
+    for stage in filter(None, stages):
+        ended |= run_stage(stage, results, as_user)
+        if any(step.is_needed and ended[step.name].code for step in stage):
+            break
+    steps = [step for stage in stages for step in stage]
+    text = summary(steps, ended, time.monotonic() - began, copy or results)
+    (results / "summary.txt").write_text(text)
+    print(text, end="", flush=True)
+    if copy is not None:
+        shutil.copytree(results, copy, symlinks=True)
+    return 1 if any(result.code for result in ended.values()) else 0
+
+
+def main() -> int:
+    """Run the steps that the command line names, or all."""
+    steps = {step.name: step for stage in STAGES for step in stage}
+    parser = argparse.ArgumentParser(prog=".ci/run", description=__doc__)
+    parser.add_argument("names", nargs="*", metavar="STEP", help=f"default: all. They are {', '.join(steps)}")
+    parser.add_argument("--as-user", type=shlex.split, default=[], help=argparse.SUPPRESS)
+    parser.add_argument("--copy-to", type=Path, help=argparse.SUPPRESS)
+    options = parser.parse_args()
+    possible = [name for name, step in steps.items() if os.geteuid() == 0 or not step.as_root]
+    for name in options.names:
+        if name not in steps:
+            parser.error(f"there is no step {name}; there are {', '.join(steps)}")
+        if name not in possible:
+            parser.error(f"only root can run the step {name}")
+    if not options.names and possible != list(steps):
+        print("== SKIPPED: the step `root`, because only root can run it")
+    stages = chosen(STAGES, options.names or possible)
+    return run(stages, ROOT / "out" / "gate", options.as_user, options.copy_to)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
