@@ -44,6 +44,7 @@ nav:
       - models/workflows.md
       - models/jobs.md
       - models/waits.md
+      - models/payments.md
       - models/conversations.md
       - models/live-chats.md
       - models/agents.md

@@ -104,7 +104,7 @@ def api_pages() -> dict[str, str]:
         entry.heading.removeprefix("class "): f"{page}.md#{_anchor(entry.heading)}"
         for page in ("client", "models")
         for entry in pages[page][2]
-        if entry.heading not in (*FIRST[:2], "where")
+        if entry.heading not in (*FIRST[:2], "idempotency_key", "where")
     }
     links |= {
         entry.heading.removeprefix("langgraph.Async"): f"integrations.md#{_anchor(entry.heading)}"
