@@ -136,6 +136,14 @@ TITLES: dict[int, str] = {
     109: "a node reuses the check of a batch only for the very same bytes",
     110: "a worker that has read its next jobs in advance still takes a more urgent one first",
     111: "the short way to read a live value verifies its bytes, too",
+    # What a job can rely on
+    112: "a step that has returned does not run again, even if its result can't be stored",
+    113: "a try ends with its steps: one that runs beside a failing one finishes, and is stored",
+    114: "an outage is never an outcome: no handler of a job sees the store's passing errors",
+    115: "a replay gets the errors of the first run in their order",
+    116: "a job's timer does not wait behind its sibling's step",
+    117: "a message that was accepted is read, or its loss is told",
+    118: "retry() clears the error that a job has died of, unless a step has followed it",
 }
 """A new case gets the next free number, and stands below its topic. No number is used twice."""
 

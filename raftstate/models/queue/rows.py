@@ -409,12 +409,15 @@ class JobRows(Records[JobRecord]):
         return cleared
 
     async def _delete_listed(self, rows: Sequence[Row], timeout: float | None) -> int:
-        """Delete the jobs of some list rows in one transaction. Return their number; 0 if one has changed."""
+        """Delete the jobs of some list rows in one transaction. Return how many were deleted."""
         jobs = await self.of(rows, timeout=timeout)
         if len(jobs) < len(rows):
             await self.repair(row.key for row in rows)
         change = sum(await asyncio.gather(*(self.prepare(job, None, timeout) for job in jobs)), Change())
-        return len(jobs) if jobs and await self.commit(change, timeout) else 0
+        if jobs and await self.commit(change, timeout):
+            return len(jobs)
+        # Jobs of one tree can refuse each other, because each hands its children over to the one above.
+        return sum([await self.move(job, None, None, timeout) for job in jobs if job.parent is not None])
 
     async def _clear_limits(self, timeout: float | None) -> None:
         """Delete claims and starts that no longer count, and the row of the limits if nothing needs it."""

@@ -16,7 +16,7 @@ import math
 import os
 import socket
 from collections import Counter
-from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
@@ -37,7 +37,6 @@ from raftstate.models.base.outages import AGAIN_S, through_outages
 from raftstate.models.base.records import id_component, now_ms
 from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Lease, Row
-from raftstate.models.base.tuples import unpack
 from raftstate.models.queue import outcomes
 from raftstate.models.queue.finder import JobFinder
 from raftstate.models.queue.job import AsyncJob
@@ -47,6 +46,7 @@ from raftstate.models.queue.record import JobRecord, Rules, lists_of
 from raftstate.models.queue.recorder import Recorder
 from raftstate.models.queue.retention import announce_keep, chosen_keep_s
 from raftstate.models.queue.rows import RUNNING, JobRows, log
+from raftstate.models.queue.running import RunningJob, stop_unless_among
 from raftstate.models.queue.waits.cancelling import finish_cancels
 from raftstate.models.queue.waits.record import Ending
 from raftstate.protocol.compare import where
@@ -61,32 +61,6 @@ _FORGOTTEN_S = 0.5
 _REFUSALS_MAX = 5
 _SET_ASIDE_S = 60.0
 """For how long a worker leaves a job alone that it can't take."""
-
-
-class _Attempt:
-    """A job that runs here, in `task`."""
-
-    task: asyncio.Task[None]
-
-    def __init__(self, job: AsyncJob) -> None:
-        self.job = job
-        self.may_interrupt = True
-        """False once it was interrupted, or its function has ended."""
-
-    def stop(self) -> None:
-        """Interrupt the function, unless it has ended."""
-        self.job.is_stopped = True
-        if self.may_interrupt:
-            self.may_interrupt = False
-            self.task.cancel()
-
-
-def _stop_unless_among(tries: Iterable[_Attempt], claims: list[Row]) -> None:
-    # Jobs that are claimed together have the same token.
-    held = {(unpack(row.key)[-1], row.mod_revision) for row in claims}
-    for each in tries:
-        if (id_component(each.job.id, "job"), each.job.token) not in held:
-            each.stop()
 
 
 class JobRunner:
@@ -122,7 +96,7 @@ class JobRunner:
         self._chores = () if chore is None else (chore,)
         self._lease: Lease = rows.store.lease(ttl_s)
         self._loop = asyncio.get_running_loop()
-        self._tries: dict[str, _Attempt] = {}
+        self._tries: dict[str, RunningJob] = {}
         self._only_to_record: set[str] = set()
         """The ids of tries that are done, and have made room for the next jobs."""
         self._fatal: set[str] = set()
@@ -349,7 +323,7 @@ class JobRunner:
         looks = self._looks
         if (revision := await self._move_while_alive(job, mine, beside)) and self._has_lease():
             mine = replace(mine, revision=revision)
-            each = self._tries[job.id] = _Attempt(AsyncJob(rows, self._rules, mine, data))
+            each = self._tries[job.id] = RunningJob(AsyncJob(rows, self._rules, mine, data))
             each.job.token, each.job._run.worker = revision, self._pool
             each.task = self._spawn(self._run(each, mine))
             each.task.add_done_callback(lambda _: self._forget(job.id))
@@ -379,8 +353,8 @@ class JobRunner:
             return False
         return True
 
-    async def _stop_if_taken(self, *tries: _Attempt) -> None:
-        _stop_unless_among(tries, await self._claims(self._id))
+    async def _stop_if_taken(self, *tries: RunningJob) -> None:
+        stop_unless_among(tries, await self._claims(self._id))
 
     async def _move_while_alive(self, old: JobRecord, new: JobRecord, beside: Change) -> int:
         """Take a job or give it back, unless this worker's lease has ended. Return the revision, or 0."""
@@ -413,36 +387,17 @@ class JobRunner:
 
     # ---- running a job
 
-    async def _run(self, each: _Attempt, job: JobRecord) -> None:
-        await self._pool.ready()
-        limit, run, outcome = asyncio.timeout(self._rules.timeout_s), each.job._run, None
-
+    async def _run(self, each: RunningJob, job: JobRecord) -> None:
         async def record_late(result: bytes) -> None:
-            if not limit.expired() and not run.knows_of_stop and run.outcome(result) is result:
-                await self._retrying(partial(self._recorder.record_late, job, result, each.job._data))
+            await self._retrying(partial(self._recorder.record_late, job, result, each.job._data))
 
         try:
-            with suppress(TimeoutError):
-                async with limit:
-                    outcome = await self._pool.call(each.job, record_late)
-                    if limit.expired():
-                        outcome = None if isinstance(outcome, Failure) else outcome
-                    elif run.has_calls:
-                        await run.finish(self._rules.timeout_s is not None)
+            outcome = await each.run(self._pool, self._rules.timeout_s, record_late)
         except SystemExit:  # it comes from a signal's handler, so it must go on
             self._fatal.add(job.id)
             raise
-        except asyncio.CancelledError:
-            if each.may_interrupt:  # it is not stopped, but its worker has ended
-                raise
-        was_stopped, each.job.is_stopped, each.may_interrupt = run.is_stopped, True, False
-        if run.has_calls:
-            await run.close()
-        if was_stopped:
-            return  # it may have left its work half done
         if outcome is None:
-            outcome = Failure(f"it took longer than {self._rules.timeout_s} s")
-        outcome = run.outcome(outcome)
+            return  # it may have left its work half done
         if isinstance(outcome, Ending):
             await self._retrying(partial(self._recorder.record_ending, job, outcome, each.job._data))
             return
@@ -485,7 +440,7 @@ class JobRunner:
             await self._read_limits()
         running = await self._claims()
         # Look at each claim itself: one that came after these reads is not in them.
-        _stop_unless_among(tries, [row for row in running if rows.elements(row.key)[1] == self._id])
+        stop_unless_among(tries, [row for row in running if rows.elements(row.key)[1] == self._id])
         of_dead = [row for row in running if rows.elements(row.key)[1] not in workers]
         orphans = await rows.of(of_dead)
         await asyncio.gather(*map(self._put_back, orphans))

@@ -16,6 +16,7 @@ from tests.proofs.mutants import (
     membership,
     models,
     short_ways,
+    steps,
 )
 from tests.proofs.mutants.mutant import Mutant
 
@@ -31,6 +32,7 @@ MUTANTS: tuple[Mutant, ...] = tuple(
             *first_start.MUTANTS,
             *models.MUTANTS,
             *short_ways.MUTANTS,
+            *steps.MUTANTS,
         ),
         key=lambda mutant: mutant.case,
     )

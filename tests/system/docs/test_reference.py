@@ -10,8 +10,8 @@ from raftstate import models
 from tests.system.docs.pages import MANUAL, ROOT
 
 PUBLIC = re.compile(
-    r"raftstate\.(connect|connect_async|idempotency_key|where|testing|queue|service|v1"  # also a logger, a unit, the contract
-    r"|client|model|operation|outcome|(checkpoint|step)\.duration|workflow\.runs"  # of tracing.md
+    r"raftstate\.(connect|connect_async|where|testing|queue|service|v1"  # also a logger, a unit, the contract
+    r"|idempotency_key|client|model|operation|outcome|(checkpoint|step)\.duration|workflow\.runs"  # of tracing.md
     r"|models(\.agent_drawing|\.memory_index)?|integrations(\.[a-z]\w+(\.client)?)?)"
 )
 

@@ -11,7 +11,7 @@ from typing import Any, cast
 
 import msgspec
 
-from raftstate.errors import InvalidArgumentError, JobFailedError
+from raftstate.errors import JobFailedError
 from raftstate.models.base.failures import Failure, add_note, failure_of, loaded_class, made_again
 from raftstate.models.codec import codec
 from raftstate.models.queue.waits.http_parts import Headers, HttpPart, StoredHttp, headers_in
@@ -50,7 +50,8 @@ class Caught(msgspec.Struct, frozen=True, omit_defaults=True):
         built_in = {name: getattr(error, name, None) for name in _BUILT_IN if _is_built_in(error, name)}
         named = {name: value for name, value in built_in.items() if value is not None} | vars(error)
         for name, value in list(named.items())[:_ATTRIBUTES_MAX]:
-            caught._add(name, value)
+            with suppress(Exception):  # it is no data, or it refuses to be read
+                caught._add(name, value)
         if depth:  # the outermost traceback shows them all
             caught = msgspec.structs.replace(
                 caught, failure=msgspec.structs.replace(caught.failure, traceback="")
@@ -71,12 +72,11 @@ class Caught(msgspec.Struct, frozen=True, omit_defaults=True):
         elif not is_plain and name in ("headers", "hdrs") and (headers := headers_in(value)) is not None:
             self.headers[name] = headers
         else:
-            with suppress(InvalidArgumentError):  # it is no data
-                encoded = codec.encode(value, as_fields=True)
-                room = _ALL_BYTES_MAX - sum(map(len, self.attributes.values()))
-                if len(encoded) <= min(room, _ATTRIBUTE_BYTES_MAX):
-                    self.attributes[name] = encoded
-                    self.types.update({} if is_plain else {name: _path(type(value))})
+            encoded = codec.encode(value, as_fields=True)
+            room = _ALL_BYTES_MAX - sum(map(len, self.attributes.values()))
+            if len(encoded) <= min(room, _ATTRIBUTE_BYTES_MAX):
+                self.attributes[name] = encoded
+                self.types.update({} if is_plain else {name: _path(type(value))})
 
     def exception(self) -> Exception:
         """Return the exception. If this process has not imported its class, it has the nearest base."""
@@ -103,7 +103,7 @@ class Caught(msgspec.Struct, frozen=True, omit_defaults=True):
     def _value(self, name: str) -> Any:
         module, _, qualified = self.types.get(name, ":").partition(":")
         if (kind := loaded_class(module, qualified)) is not None:
-            with suppress(InvalidArgumentError):  # the class has changed, so plain data are all there is
+            with suppress(Exception):  # the class has changed, so plain data are all there is
                 return codec.decode(self.attributes[name], kind)
         return codec.decode(self.attributes[name])
 

@@ -1,0 +1,247 @@
+"""A replay goes the way of the first run, and `retry()` gets past what a job has died of."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+from dataclasses import dataclass
+from datetime import timedelta
+from decimal import Decimal
+from enum import Enum
+
+import httpx
+import pytest
+
+import raftstate
+from raftstate.models import AsyncJob, AsyncQueue
+from tests.models.queue import test_waits
+from tests.models.queue.test_waits import DAY, fail, settle, waits_of
+
+pytestmark = pytest.mark.gate
+store, queue = test_waits.store, test_waits.queue
+
+
+class Reason(Enum):
+    NO_FUNDS = 51
+
+
+@dataclass
+class Card:
+    status: int
+
+
+class DeclinedError(Exception):
+    def __init__(self, reason: Reason) -> None:
+        super().__init__(f"declined: {reason.name}")
+        self.reason, self.amount, self.card = reason, Decimal("9.99"), Card(3)
+
+
+def refusal() -> httpx.HTTPStatusError:
+    request = httpx.Request("POST", "http://127.0.0.1/pay", headers={"Authorization": "secret"})
+    headers = {"Retry-After": "7", "Set-Cookie": "secret"}
+    response = httpx.Response(429, headers=headers, json={"code": "slow"}, request=request)
+    return httpx.HTTPStatusError("too many", request=request, response=response)
+
+
+def caused() -> Exception:
+    error = RuntimeError("outer")
+    error.__cause__ = KeyError("inner")
+    return error
+
+
+READS = {
+    "http": (
+        refusal(),
+        lambda e: (
+            e.response.status_code,
+            e.response.headers["retry-after"],
+            e.response.json(),
+            e.request.method,
+        ),
+    ),
+    "own": (DeclinedError(Reason.NO_FUNDS), lambda e: (e.reason, e.amount, e.card, str(e))),
+    "file": (OSError(errno.ENOENT, "no file", "a.txt"), lambda e: (e.errno, e.filename, str(e))),
+    "group": (
+        ExceptionGroup("two", [KeyError(1), OSError()]),
+        lambda e: (str(e), [*map(type, e.exceptions)]),
+    ),
+    "cause": (caused(), lambda e: repr(e.__cause__)),
+}
+
+
+@pytest.mark.parametrize("source", ["step", "child"])
+@pytest.mark.parametrize("kind", READS)
+async def test_an_error_comes_back_with_its_class_and_its_data(
+    store: raftstate.AsyncClient, queue: AsyncQueue, kind: str, source: str
+) -> None:
+    (error, read), seen = READS[kind], []
+
+    async def run(job: AsyncJob) -> None:
+        if job.parent:
+            raise error
+        try:
+            if source == "step":
+                await job.step("pay", fail, error)
+            await job.join("paid", [await job.start("pay", queue)])
+        except type(error) as got:
+            seen.append(read(got))
+            await job.sleep("back off", DAY)
+
+    job = await queue.add()
+    await settle(queue, run, 2 * DAY)
+    assert (await job.result(0), seen) == (None, [read(error)] * 2)
+    assert not any(b"secret" in row.value for row in (await store.range(*queue._rows.span())).kvs)
+
+
+async def test_a_child_s_error_with_its_own_constructor_is_a_job_failed_error_too(queue: AsyncQueue) -> None:
+    seen = []
+
+    async def run(job: AsyncJob) -> None:
+        if job.parent:
+            raise DeclinedError(Reason.NO_FUNDS)
+        try:
+            await job.join("paid", [await job.start("pay", queue)])
+        except raftstate.JobFailedError as error:  # as programs of earlier releases do
+            seen.append(isinstance(error, DeclinedError) and "has failed for good" in error.message)
+            await job.sleep("back off", DAY)
+
+    await queue.add()
+    await settle(queue, run, 2 * DAY)
+    assert seen == [True, True]
+
+
+@pytest.mark.case(115)
+async def test_errors_come_back_in_the_order_in_which_they_happened(queue: AsyncQueue) -> None:
+    caught, is_caught = [], asyncio.Event()
+
+    async def late() -> None:
+        await is_caught.wait()
+        raise KeyError
+
+    async def run(job: AsyncJob) -> None:
+        try:
+            await asyncio.gather(job.step("late", late), job.step("early", fail, OSError()))
+        except (KeyError, OSError) as error:
+            caught.append(type(error))
+            is_caught.set()
+            await job.sleep("back off", DAY)
+
+    await queue.add()
+    await settle(queue, run, 2 * DAY)
+    assert caught == [OSError, OSError]
+
+
+async def test_a_time_that_is_over_counts_as_none(queue: AsyncQueue) -> None:
+    times = iter([DAY, -DAY])
+
+    async def run(job: AsyncJob) -> object:
+        left = next(times)
+        await job.start("later", "below", delay=left)
+        await job.sleep("until then", left)
+        return await job.receive("word", timeout=left.total_seconds(), default="late")
+
+    job = await queue.add()
+    await settle(queue, run, 2 * DAY)
+    assert await job.result(0) == "late"
+
+
+async def test_only_a_retry_logs_again(store: raftstate.AsyncClient) -> None:
+    queue, errors = store.queue("q", wait=0), [OSError()]
+
+    async def leg(job: AsyncJob, name: str, days: int) -> None:
+        await job.step(f"book {name}", int)
+        await job.log(f"{name} waits")
+        await job.sleep(name, days * DAY)
+        await job.log(f"{name} is over")
+
+    async def run(job: AsyncJob) -> None:
+        await job.log("begins")
+        await asyncio.gather(leg(job, "a", 1), leg(job, "b", 2))
+        await job.log("ends")
+        if errors:
+            raise errors.pop()
+
+    job = await queue.add()
+    await settle(queue, run, 3 * DAY)
+    lines = await job.logs()
+    once = ["a is over", "a waits", "b is over", "b waits", "begins", "ends"]
+    assert [sorted(line.message for line in lines if line.attempt == n) for n in (1, 2)] == [once, once]
+
+
+# ---- retry()
+
+
+async def state_after_retry(queue: AsyncQueue, job: AsyncJob, run: test_waits.Function) -> str:
+    await settle(queue, run, 2 * DAY)
+    await job.refresh()
+    assert job.status == "dead"
+    assert await job.retry()
+    await settle(queue, run)
+    await job.refresh()
+    return job.status
+
+
+async def test_retry_lets_a_wait_that_has_timed_out_wait_again(queue: AsyncQueue) -> None:
+    async def run(job: AsyncJob) -> object:
+        await job.receive("optional", timeout=timedelta(hours=1), default=None)
+        try:
+            return await job.receive("approval", timeout=DAY)
+        except raftstate.WaitTimeoutError as error:
+            raise LookupError("nobody has approved") from error
+
+    job = await queue.add()
+    assert (await state_after_retry(queue, job, run), await waits_of(job)) == ("waiting", ["approval"])
+
+
+async def test_retry_repeats_a_step_whose_result_could_not_be_stored(queue: AsyncQueue) -> None:
+    results = iter([{1}, [1]])
+    assert (
+        await state_after_retry(queue, await queue.add(), lambda job: job.step("a", next, results)) == "done"
+    )
+
+
+async def test_retry_takes_the_dead_children_along(queue: AsyncQueue) -> None:
+    ran = []
+
+    async def run(job: AsyncJob) -> None:
+        ran.append(job.data)
+        if job.data == "top":
+            await job.join("all", [await job.start(name, queue, name) for name in ("middle", "a", "fine")])
+        elif job.data == "middle":
+            await job.join("all", [await job.start("b", queue, "b")])
+        elif job.data != "fine" and ran.count(job.data) == 1:
+            raise OSError
+
+    assert await state_after_retry(queue, await queue.add("top"), run) == "done"
+    assert [ran.count(name) for name in ("a", "b", "fine")] == [2, 2, 1]
+
+
+@pytest.mark.case(118)
+@pytest.mark.parametrize(("undoes", "status"), [(False, "done"), (True, "dead")])
+async def test_retry_clears_no_error_that_a_step_has_followed(
+    queue: AsyncQueue, caplog: pytest.LogCaptureFixture, undoes: bool, status: str
+) -> None:
+    errors = [OSError()]
+
+    async def run(job: AsyncJob) -> None:
+        try:
+            ship = job.step("ship", lambda: fail(errors.pop()) if errors else None)
+            await asyncio.gather(ship, job.step("sibling", int))
+        except OSError:
+            if undoes:
+                await job.step("refund", int)
+            await job.sleep("cool down", DAY)
+            raise
+
+    assert await state_after_retry(queue, await queue.add(), run) == status
+    assert ("may have undone its work" in caplog.text) == undoes
+
+
+async def test_retry_says_that_a_kept_error_stays(
+    queue: AsyncQueue, caplog: pytest.LogCaptureFixture
+) -> None:
+    def run(job: AsyncJob) -> object:
+        return job.with_options(keep_errors=KeyError).step("charge", fail, KeyError())
+
+    assert await state_after_retry(queue, await queue.add(), run) == "dead"
+    assert "will fail again: keep_errors= has stored the error of step 'charge'" in caplog.text

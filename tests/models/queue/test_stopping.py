@@ -1,0 +1,158 @@
+"""A worker stops between steps, a cancel reaches all jobs below, and the worker's `keep` holds."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import subprocess
+import sys
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+
+import raftstate
+from raftstate.models import AsyncJob, AsyncQueue
+from tests.models.queue import queues, test_waits
+from tests.models.queue.test_waits import DAY, fail, settle
+
+pytestmark = pytest.mark.gate
+store, queue, clock = test_waits.store, test_waits.queue, queues.clock
+
+
+async def test_a_stop_cuts_no_step_of_a_task_group_and_parks_none_behind_a_wait(queue: AsyncQueue) -> None:
+    effects, has_begun = [], asyncio.Event()
+
+    async def slow(job: AsyncJob) -> None:
+        effects.append("slow")
+        has_begun.set()
+        await asyncio.sleep(0.2)
+        await job.step("inner", effects.append, "inner")
+
+    async def later(job: AsyncJob) -> None:
+        await job.step("stop", lambda: has_begun.wait())
+        worker.stop()
+        await job.step("later", effects.append, "later")
+
+    async def run(job: AsyncJob) -> None:
+        await job.log("begins")
+        async with asyncio.TaskGroup() as group:
+            for work in (job.step("slow", slow, job), later(job), job.receive("word")):
+                group.create_task(work)
+
+    job = await queue.add()
+    async with queue.worker(run, grace=600) as worker:
+        await worker.wait()
+    await job.refresh()
+    assert (effects, job.status, job.tries, job.waiting_for) == (["slow", "inner"], "waiting", 0, ())
+    await settle(queue, run)
+    assert (effects, len(await job.logs())) == (["slow", "inner", "later"], 1)
+
+
+async def test_a_stop_changes_neither_a_fallback_nor_a_retry(store: raftstate.AsyncClient) -> None:
+    queue, effects = store.queue("q", retries=1, wait=0), []
+
+    def charge() -> None:
+        effects.append("charge")
+        if effects == ["charge"]:
+            worker.stop()
+            fail(OSError())
+
+    async def run(job: AsyncJob) -> None:
+        try:
+            await job.step("charge", charge)
+        except OSError:
+            await job.step("report", effects.append, "report")
+            raise
+
+    job = await queue.add()
+    async with queue.worker(run, grace=600) as worker:
+        await worker.wait()
+    assert effects == ["charge"]
+    await settle(queue, run)
+    assert (effects, await job.result(0)) == (["charge", "report", "charge"], None)
+
+
+TWO_WORKERS = """
+import os, sys, time
+import raftstate
+
+def pay(name):
+    print(name, flush=True)
+    while not os.path.exists("go"):
+        time.sleep(0.01)
+
+def run(job):
+    for number in range(2):
+        job.step(f"pay {number}", pay, f"{job.queue} {number}")
+
+class Signalled:
+    def __enter__(self): ...
+    def __exit__(self, *_):
+        open("go", "w").close()
+        time.sleep(0.5)  # the workers' blocks have not ended yet
+
+if __name__ == "__main__":
+    with raftstate.connect(sys.argv[1], timeout=60) as store:
+        how = {"ttl": 600, "grace": 600}
+        with store.queue("a").worker(run, **how), store.queue("b").worker(run, processes=1, **how) as last:
+            with Signalled():
+                last.wait()
+"""
+
+
+@pytest.mark.processes
+def test_sigterm_stops_all_workers_of_a_process_between_their_steps(tmp_path: Path) -> None:
+    url = f"embedded:{tmp_path / 'store'}"
+    (tmp_path / "pay.py").write_text(TWO_WORKERS)
+    with raftstate.connect(url, timeout=60) as client:
+        jobs = [client.queue(name).add() for name in "abab"]
+        with subprocess.Popen(
+            [sys.executable, "pay.py", url], cwd=tmp_path, stdout=subprocess.PIPE
+        ) as worker:
+            begun = [worker.stdout.readline() for _ in range(2)]
+            worker.send_signal(signal.SIGTERM)
+            assert (worker.stdout.read(), worker.wait()) == (b"", 128 + signal.SIGTERM)
+        assert sorted(begun) == [b"a 0\n", b"b 0\n"]
+        steps = [[event.name for event in job.timeline() if event.kind == "step"] for job in jobs]
+        assert steps == [["pay 0"], ["pay 0"], [], []]
+        assert {(job.status, job.tries) for job in jobs} == {("waiting", 0)}
+
+
+@pytest.mark.parametrize("order", [(1, 2), (2, 1), "at once"], ids=str)
+async def test_a_cancel_reaches_the_jobs_below_two_that_are_gone(
+    store: raftstate.AsyncClient, queue: AsyncQueue, clock: queues.Clock, order: object
+) -> None:
+    async def run(job: AsyncJob) -> None:
+        for name in range({0: 1, 1: 1, 2: 30}.get(job.data, 0)):
+            await job.start(str(name), queue, job.data + 1)
+        if job.data in (0, 3):
+            await job.receive("never")
+
+    top = await queue.add(0)
+    await queue.work(run, until_empty=True)
+    middle = {job.data: job async for job in queue.jobs(status="done")}
+    if order == "at once":
+        clock.now_s += 2 * 86_400
+        await store.upkeep()
+    else:
+        for level in order:
+            await middle[level].delete()
+    assert [await queue._rows.stored(job.id) for job in middle.values()] == [None, None]
+    await top.cancel()
+    assert [job.status async for job in queue.jobs()] == ["cancelled"] * 31
+
+
+@pytest.mark.parametrize("worker_has", ["run it", "a lease"])
+async def test_a_cancelled_job_is_kept_as_long_as_its_worker_says(
+    store: raftstate.AsyncClient, worker_has: str
+) -> None:
+    at_worker, at_web = store.queue("q", keep=90 * DAY), store.queue("q")
+    job = await at_web.add(delay=DAY if worker_has == "a lease" else 0)
+    if worker_has == "run it":
+        await settle(at_worker, lambda job: job.receive("never"))
+        await job.cancel()
+    else:
+        async with at_worker.worker(queues.echo):
+            await job.cancel()
+    assert timedelta(milliseconds=job._record.until_ms - job._record.ended_ms) == 90 * DAY
