@@ -24,8 +24,10 @@ from typing import Any, NamedTuple
 from raftstate._util import job_process
 from raftstate._util.inherited import leave_to_parent
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError, RaftstateError
+from raftstate.models.base.change import Change
 from raftstate.models.base.failures import Failure
 from raftstate.models.base.middleware import send
+from raftstate.models.base.store import Store
 from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.pool import STOP_S, Calls, Late, Pool, cannot_start
 from raftstate.models.queue.record import JobRecord, Rules
@@ -125,6 +127,8 @@ class _Child:
         self.outcome: asyncio.Future[bytes | Failure | Ending] = asyncio.get_running_loop().create_future()
         """That of its start, and then of its present order."""
         self.job: AsyncJob | None = None
+        self.unconfirmed: dict[bytes, Change] = {}
+        """The job's commits that the store has not answered, by the first key that each writes."""
 
     async def serve(self, setup: Setup) -> None:
         """Answer the child, until it closes its socket."""
@@ -150,10 +154,17 @@ class _Child:
         store = self.job._rows.store
         try:
             if request.method == "send":
-                return await send(store, *request.args)
+                return await self._commit(store, *request.args)
             return await getattr(store, request.method)(*request.args, **request.named)
         except RaftstateError as error:
             return error
+
+    async def _commit(self, store: Store, change: Change, *others: Any) -> object:
+        key = change.operations[0].key if change.operations else b""
+        self.unconfirmed[key] = change
+        done = await send(store, change, *others)
+        self.unconfirmed.pop(key, None)
+        return done
 
     def send(self, message: object) -> None:
         """Send a message. None tells the child to end."""
@@ -280,12 +291,14 @@ class ProcessPool(Pool):
         await self.ready()
         child = self._idle.pop()
         child.calls += not has_ended
+        child.unconfirmed.clear()
         child.job, child.outcome = job, asyncio.get_running_loop().create_future()
         child.send(Order(job._rules, job._record, job._data, job.token, has_ended))
         try:
             outcome = await child.outcome
         except asyncio.CancelledError:
             child.kill()
+            await job._run.send_again(list(child.unconfirmed.values()))
             raise
         self._release(child)
         return outcome

@@ -11,8 +11,8 @@ from tests.system.docs.pages import MANUAL, ROOT
 
 PUBLIC = re.compile(
     r"raftstate\.(connect|connect_async|where|testing|queue|service|v1"  # also a logger, a unit, the contract
-    r"|idempotency_key|client|model|operation|outcome|(checkpoint|step)\.duration|workflow\.runs"  # of tracing.md
-    r"|models(\.agent_drawing|\.memory_index)?|integrations(\.[a-z]\w+(\.client)?)?)"
+    r"|client|model|operation|outcome|(checkpoint|step)\.duration|workflow\.runs"  # of tracing.md
+    r"|idempotency_key|models(\.agent_drawing|\.memory_index)?|integrations(\.[a-z]\w+(\.client)?)?)"
 )
 
 

@@ -18,6 +18,7 @@ from raftstate.errors import (
     ConflictError,
     DataLossError,
     FailedPreconditionError,
+    InvalidArgumentError,
     JobCancelledError,
     RaftstateError,
 )
@@ -138,6 +139,11 @@ class JobRun:
         return self._queue.on(OutageProofStore(self._queue.store, self._leave_if_stopped))
 
     @cached_property
+    def _lasting_rows(self) -> JobRows:
+        """The same, but they go on after that."""
+        return self._queue.on(OutageProofStore(self._queue.store, self._note_outage))
+
+    @cached_property
     def keys(self) -> JobKeys:
         """The keys of its rows."""
         return self._queue.keys_of(self.record)
@@ -200,7 +206,7 @@ class JobRun:
         """
         if not self.token:
             self.require_claim()
-        rows, mine = self._queue.on(OutageProofStore(self._queue.store, self._note_outage)), self.record
+        rows, mine = self._lasting_rows, self.record
         if await rows.commit(self._held(Change((), puts))):
             self._has_met_outage &= self.is_stopped
         else:
@@ -210,6 +216,14 @@ class JobRun:
                 if await rows.commit(late.owned_by(mine.sealed_for)):
                     break
         self.require_claim()
+
+    async def send_again(self, commits: list[Change]) -> None:
+        """Finish the commits of a child process that was killed in an outage, such as a step's result."""
+        held = self._held(Change()).compares[0]
+        for change in commits:
+            if held in change.compares:  # other commits may do harm twice
+                with suppress(InvalidArgumentError):  # the child has got this refusal already
+                    await self._lasting_rows.commit(change)
 
     def entry(self, entry: Entry) -> Put:
         """Return the row that adds something to the timeline."""
