@@ -24,6 +24,7 @@ class Failure(msgspec.Struct, frozen=True, omit_defaults=True):
 
     `module`, `name`: the class of the exception; empty: there was none. `arguments`: empty if they can't be
     kept. `is_final`: the job must not run again. `details`: the data of a dead job's exception.
+    `not_before_ms`: a step was asked to wait until then, so the next try must not come earlier.
     """
 
     text: str
@@ -33,6 +34,7 @@ class Failure(msgspec.Struct, frozen=True, omit_defaults=True):
     arguments: bytes = b""
     is_final: bool = False
     details: bytes = b""
+    not_before_ms: int = 0
 
 
 def failure_of(error: BaseException) -> Failure:
@@ -75,7 +77,7 @@ def _storable(text: str) -> str:
 
 def add_note(error: Exception, note: str) -> None:
     """Do what `error.add_note` does, also for a frozen dataclass."""
-    vars(error)["__notes__"] = [*getattr(error, "__notes__", ()), note]
+    vars(error)["__notes__"] = [*vars(error).get("__notes__", ()), note]
 
 
 def loaded_class(module: str, name: str) -> type[Any] | None:

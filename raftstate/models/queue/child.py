@@ -14,6 +14,7 @@ import socket
 import sys
 import threading
 from collections.abc import Coroutine, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
 from functools import cache
 from types import ModuleType
@@ -30,7 +31,7 @@ from raftstate.models.queue.failures import encoded_result, raised
 from raftstate.models.queue.forks import ForksEnd, flush
 from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.pool import Calls, observed
-from raftstate.models.queue.processes import LENGTH, Last, Order, Request, Setup, framed
+from raftstate.models.queue.processes import LENGTH, Early, Last, Order, Request, Setup, framed
 from raftstate.models.queue.rows import JobRows
 from raftstate.models.queue.sync import Job
 from raftstate.models.queue.waits.record import Ending
@@ -84,22 +85,27 @@ class _ParentStore(MiddlewareStore):
         self.job: AsyncJob | None = None
 
     async def get(self, key: bytes, /, **named: Any) -> Any:
-        return self._ask(Request("get", (key,), named))
+        return await self._ask(Request("get", (key,), named))
 
     async def range(self, start: bytes, end: bytes, /, **named: Any) -> Any:
-        return self._ask(Request("range", (start, end), named))
+        return await self._ask(Request("range", (start, end), named))
 
     def watch(self, *_: Any, **__: Any) -> Any:
         raise FailedPreconditionError("a job can't wait for itself, or follow itself")
 
     async def _send(self, change: Change, otherwise: Sequence[Any], timeout: float | None) -> Any:
-        return self._ask(Request("send", (change, timeout, otherwise), {}))
+        return await self._ask(Request("send", (change, timeout, otherwise), {}))
 
-    @property
-    def is_stopping(self) -> bool:
-        return bool(self._ask(Request("is_stopping", (), {})))
+    async def has_stopped(self) -> bool:
+        return bool(await self._ask(Request("has_stopped", (), {})))
 
-    def _ask(self, request: Request) -> Any:
+    async def _ask(self, request: Request) -> Any:
+        """A slow store must not hold up the job's other tasks, so a thread waits for the answer."""
+        with _starting:
+            asker = _asker_of(os.getpid())
+        return await asyncio.get_running_loop().run_in_executor(asker, self._ask_and_wait, request)
+
+    def _ask_and_wait(self, request: Request) -> Any:
         with self._parent.lock:
             if self._parent.job is not self.job:
                 raise FailedPreconditionError("the function of this job has returned; nothing was done")
@@ -108,6 +114,12 @@ class _ParentStore(MiddlewareStore):
         if isinstance(answer, RaftstateError):
             raise answer
         return answer
+
+
+@cache
+def _asker_of(pid: int) -> ThreadPoolExecutor:
+    """Return a thread of its own, because a job's steps may fill the loop's default pool."""
+    return ThreadPoolExecutor(1, "raftstate-parent")
 
 
 def _die_with_parent() -> None:
@@ -193,6 +205,7 @@ def _do(
     acting_for.set(order.record.sealed_for)
     is_async = inspect.iscoroutinefunction(calls.on_end if order.has_ended else calls.function)
     run = job._run
+    run.thread = 0 if is_async else threading.get_ident()
     try:
         given = job if is_async else Job(job, _run_here)
         with ForksEnd(), observed(job, order.has_ended):
@@ -202,6 +215,9 @@ def _do(
             outcome = encoded_result(result)
     except BaseException as error:  # noqa: BLE001 - it is recorded
         outcome = raised(run.left_with(error))
+    if run.has_calls and run.calls.steps.attempts:
+        with parent.lock:
+            parent.send(Early(run.outcome(outcome)))
     has_step = run.has_calls and (runner.run if is_async else _run_here)(_finish(job))
     with parent.lock:
         parent.job = None
@@ -212,7 +228,7 @@ def _do(
 async def _finish(job: AsyncJob) -> bool:
     """End a run whose function has ended. Return whether a step had to be given up."""
     await job._run.finish(job._rules.timeout_s is not None)
-    has_step = bool(job._run.calls.steps.attempts)
+    has_step = job._run.calls.steps.has_any
     await job._run.close()
     return has_step
 

@@ -66,10 +66,9 @@ def exception_of(failure: Failure, what: str) -> Exception:
         if error is not None:
             caught.completed(error)
         elif loaded_class(failure.module, failure.name) is not None:
-            error = caught.completed(caught.without_constructor(is_of_child=True))
+            error = caught.stand_in(message, is_of_child=True)
             for name, value in vars(JobFailedError(message)).items():
                 vars(error).setdefault(name, value)
-            add_note(error, message)
     if error is None:
         error = JobFailedError(message)
     if failure.traceback:

@@ -330,7 +330,11 @@ class AsyncJob(WorkerCalls):
             if await self._rows.move(job, again, Change((), marks) + remedy.change, timeout):
                 self._record = again
                 for obstacle in filter(None, obstacles):
-                    log.warning("%s will fail again: %s. Add a new job in its place", self._what, obstacle)
+                    log.warning(
+                        "%s will probably fail again: %s. A new job would repeat all its steps",
+                        self._what,
+                        obstacle,
+                    )
                 return True
         return False
 

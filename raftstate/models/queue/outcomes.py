@@ -43,7 +43,13 @@ def after(rules: Rules, job: JobRecord, outcome: bytes | Failure) -> JobRecord:
     pause_s = min(rules.wait_s * 2.0 ** min(counted - 1, 60), max(rules.wait_s, _PAUSE_S_MAX))
     # Jobs that have failed together should not all come back together.
     due_ms = now_ms() + int(pause_s * random.uniform(1_000, 1_250)) if pause_s else 0
-    return replace(job, status="waiting", worker=0, due_ms=due_ms, was_due_ms=0)
+    job = replace(job, status="waiting", worker=0, due_ms=due_ms, was_due_ms=0)
+    return not_before(job, outcome.not_before_ms)
+
+
+def not_before(job: JobRecord, at_ms: int) -> JobRecord:
+    """Return a waiting job as it begins no earlier than at this time."""
+    return replace(job, due_ms=at_ms) if at_ms > max(job.due_ms, now_ms()) else job
 
 
 def with_retries_back(job: JobRecord) -> JobRecord:

@@ -75,6 +75,10 @@ class Pool(ABC):
     def idle(self) -> int:
         """How many calls could begin at once."""
 
+    async def has_stopped(self) -> bool:
+        """Return `is_stopping`. A child process has to ask for that."""
+        return self.is_stopping
+
     @abstractmethod
     async def start(self) -> None:
         """Get ready for calls. Call `close` afterwards, even if this fails."""

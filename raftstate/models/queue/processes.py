@@ -58,11 +58,17 @@ class Order(NamedTuple):
 
 
 class Request(NamedTuple):
-    """A child's call to the store: "get", "range" or "send". Or to its worker: "is_stopping"."""
+    """A child's call to the store: "get", "range" or "send". Or to its worker: "has_stopped"."""
 
     method: str
     args: tuple[Any, ...]
     named: dict[str, Any]
+
+
+class Early(NamedTuple):
+    """The outcome of a function whose steps still run. It counts if the job's timeout ends them."""
+
+    outcome: bytes | Failure | Ending
 
 
 class Last(NamedTuple):
@@ -141,6 +147,9 @@ class _Child:
                 if isinstance(message, Request):
                     self.send(await self._answer(message))
                     continue
+                if isinstance(message, Early) and self.job is not None:
+                    self.job._run.early_outcome = message.outcome
+                    continue
                 if isinstance(message, Last):
                     self.is_gone, message = True, message.outcome
                     self.kill()
@@ -149,8 +158,8 @@ class _Child:
 
     async def _answer(self, request: Request) -> object:
         assert self.job is not None
-        if request.method == "is_stopping":
-            return (worker := self.job._run.worker) is not None and worker.is_stopping
+        if request.method == "has_stopped":
+            return (worker := self.job._run.worker) is not None and await worker.has_stopped()
         store = self.job._rows.store
         try:
             if request.method == "send":

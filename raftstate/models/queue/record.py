@@ -109,7 +109,7 @@ class JobRecord(Record, frozen=True, omit_defaults=True):
     trace: str = ""
     """The context of the span that has added it; see `telemetry.carried`."""
     resumes_after: tuple[str, ...] | None = None
-    """The waits that were open when its last run was left. None: that run has failed, or there was none."""
+    """The calls that were open when its last run was left. None: that run has failed, or there was none."""
     timed_wait: str | None = None
     """The wait that `wake` ends, while a message on another topic replays the job."""
     keep_s: float | None = None

@@ -44,7 +44,8 @@ class Recorder:
     async def record_ending(self, job: JobRecord, ending: Ending, data: bytes) -> None:
         """Park a job, give it back, let it begin anew, or end it as cancelled; unless it was taken."""
         if isinstance(ending, Requeued):
-            await self._rows.move(job, replace(outcomes.requeued(job), resumes_after=ending.waits))
+            back = replace(outcomes.requeued(job), resumes_after=ending.calls)
+            await self._rows.move(job, outcomes.not_before(back, ending.not_before_ms))
         elif isinstance(ending, Tidied):
             await self.record(job, job.noted("cancelled").ended("cancelled", self._rules.keep_s), data)
         else:

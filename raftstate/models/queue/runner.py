@@ -147,6 +147,10 @@ class JobRunner:
                 self._taking.cancel()
                 await asyncio.wait([self._taking])
                 await self._until_none_runs(grace_s)
+                if grace_s and (cut := [id for id, each in self._tries.items() if each.may_interrupt]):
+                    log.warning(
+                        "queue %r: `grace` is over, so these jobs go back: %.200s", self._rules.name, cut
+                    )
                 for each in self._tries.values():
                     each.stop()
                 await self._until_none_runs(self._ttl_s)
@@ -471,6 +475,7 @@ class JobRunner:
         error = await self._lease.wait_ended()
         taking.cancel()
         for each in self._tries.values():
+            each.job._run.note_lost_lease()
             if outcomes.holds_others_back(each.job._record):
                 each.stop()
         await self._until_none_runs(None)

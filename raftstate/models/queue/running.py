@@ -59,6 +59,7 @@ class RunningJob:
             await run.close()
         if was_stopped:
             return None
+        outcome = run.early_outcome if outcome is None else outcome
         return run.outcome(Failure(f"it took longer than {timeout_s} s") if outcome is None else outcome)
 
 

@@ -122,6 +122,7 @@ class ThreadPool(Pool):
         return outcome
 
     def _for_job(self, job: AsyncJob, has_ended: bool) -> object:
+        job._run.thread = threading.get_ident()
         try:
             with observed(job, has_ended):
                 return self._calls.for_job(self._for_threads(job), has_ended)

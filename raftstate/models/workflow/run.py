@@ -245,7 +245,7 @@ class AsyncWorkflowRun(AsyncWorkflow, StepRunner):
             return False
         return True
 
-    async def _before_attempt(self) -> None:
+    async def _before_attempt(self, name: str) -> None:
         if self._running.is_closed:
             raise ConflictError(f"the block that has claimed {self._what} has ended, so no more steps begin")
 

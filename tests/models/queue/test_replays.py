@@ -59,11 +59,17 @@ READS = {
             e.request.method,
         ),
     ),
-    "own": (DeclinedError(Reason.NO_FUNDS), lambda e: (e.reason, e.amount, e.card, str(e))),
-    "file": (OSError(errno.ENOENT, "no file", "a.txt"), lambda e: (e.errno, e.filename, str(e))),
+    "own": (
+        DeclinedError(Reason.NO_FUNDS),
+        lambda e: (e.reason, e.amount, e.card, str(e).endswith("declined: NO_FUNDS")),
+    ),
+    "file": (
+        OSError(errno.ENOENT, "no file", "a.txt"),
+        lambda e: (e.errno, e.filename, str(e).endswith("'a.txt'")),
+    ),
     "group": (
         ExceptionGroup("two", [KeyError(1), OSError()]),
-        lambda e: (str(e), [*map(type, e.exceptions)]),
+        lambda e: (e.message, [*map(type, e.exceptions)]),
     ),
     "cause": (caused(), lambda e: repr(e.__cause__)),
 }
@@ -244,4 +250,4 @@ async def test_retry_says_that_a_kept_error_stays(
         return job.with_options(keep_errors=KeyError).step("charge", fail, KeyError())
 
     assert await state_after_retry(queue, await queue.add(), run) == "dead"
-    assert "will fail again: keep_errors= has stored the error of step 'charge'" in caplog.text
+    assert "will probably fail again: keep_errors= has stored the error of step 'charge'" in caplog.text

@@ -18,7 +18,7 @@ MUTANTS = (
     Mutant(
         95,
         "a try writes steps without its fencing token",
-        Edit("raftstate/models/queue/waits/run.py", "Change((held,)) + ", "Change() + "),
+        Edit("raftstate/models/queue/waits/claim.py", "Change((held,)) + ", "Change() + "),
         caught_by="test_a_try_that_was_taken_over_writes_no_step",
     ),
     Mutant(
@@ -39,7 +39,7 @@ MUTANTS = (
         98,
         "a job's log and steps are sealed under the store's key",
         Edit(
-            "raftstate/models/queue/waits/run.py",
+            "raftstate/models/queue/waits/claim.py",
             "change.owned_by(self.record.sealed_for)",
             "change",
         ),

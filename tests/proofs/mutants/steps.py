@@ -25,7 +25,7 @@ MUTANTS = (
         114,
         "only the results of steps wait out an outage",
         Edit(
-            f"{_WAITS}/run.py",
+            f"{_WAITS}/claim.py",
             "OutageProofStore(self._queue.store, self._leave_if_stopped)",
             "self._queue.store",
         ),

@@ -49,6 +49,8 @@ class StepRunner:
         """The task that holds the claim."""
         self._begun: dict[str, float] = {}
         self._attempt_begun: dict[str, float] = {}
+        self._within: dict[str, list[str]] = {}
+        """The names that the last attempt of a step has used. Its next attempt may use them again."""
         self._code: dict[str, object] = {}
         """The code of the steps that this run has asked for, and that have no result."""
 
@@ -73,7 +75,7 @@ class StepRunner:
     async def _store_attempt(self, name: str, number: int, seconds: float, failure: Failure) -> None:
         raise NotImplementedError
 
-    async def _before_attempt(self) -> None:
+    async def _before_attempt(self, name: str) -> None:
         """Raise if no step may begin any more. Steps within others don't ask."""
         raise NotImplementedError
 
@@ -150,8 +152,10 @@ class StepRunner:
 
     async def _begin_attempt(self, name: str) -> None:
         if not self._running.is_in_step(other_than=name):
-            await self._before_attempt()
+            await self._before_attempt(name)
         self._require_claim()  # don't start work whose result can't be stored
+        for inner in self._within.pop(name, ()):
+            self.forget_step(inner)
         self._running.attempts[name] = self.options.timeout_s is not None
         self._attempt_begun[name] = time.monotonic()
 
@@ -235,6 +239,9 @@ class StepRunner:
                 field="name",
             )
         self._begun[name] = time.monotonic()
+        for outer in open_steps.get():
+            if outer.of is self._running:
+                self._within.setdefault(outer.name, []).append(name)
 
     async def begin_step(self, name: str, function: object) -> Kept | None:
         """Return the step's stored result. None: call the function now."""
@@ -267,6 +274,15 @@ class StepRunner:
         if kept.error is not None:
             raise kept.failure()
         return kept
+
+    async def _end_late(self, name: str, result: object) -> None:
+        """Store what a thread has returned after its timeout, unless the step has begun again."""
+        if name in self._begun:
+            return
+        try:
+            await self.end_step(name, result)
+        except RaftstateError as error:
+            log.warning("step %.200r of %s has returned after its timeout: %s", name, self._what, error)
 
     async def _store_encoded(self, name: str, encoded: bytes, seconds: float | None) -> Kept:
         try:

@@ -8,6 +8,7 @@ import logging
 import time
 from collections.abc import Callable, Coroutine
 from contextvars import ContextVar
+from threading import Thread
 from typing import Any, NamedTuple
 from uuid import UUID
 
@@ -73,12 +74,19 @@ class RunningSteps:
         """Whether the run's own code has ended. Then only steps within others may begin."""
         self.attempts: dict[str, bool] = {}
         """The steps whose functions run, and whether each has a timeout. Threads remove their own."""
+        self.overdue: list[Thread] = []
+        """The threads of steps that have passed their timeouts."""
         self._unstored: dict[str, Storing] = {}
         self._storing: dict[str, asyncio.Task[Kept]] = {}
 
     def is_in_step(self, other_than: str | None = None) -> bool:
         """Return whether the current code runs within one of these steps."""
         return any(each.of is self and each.name != other_than for each in open_steps.get())
+
+    @property
+    def has_any(self) -> bool:
+        """Whether a function still runs."""
+        return bool(self.attempts) or any(each.is_alive() for each in self.overdue)
 
     # ---- results
 

@@ -59,8 +59,10 @@ def _attempt(steps: StepRunner, run: Run, name: str, attempt: int, function: Cal
     limit_s = steps.options.timeout_s
     while True:
         attempt += 1
-        outcome = _outcome(function) if limit_s is None else _outcome_within(limit_s, function)
-        if outcome is None:  # the old call may still be running, so there is no retry
+        outcome = (
+            _outcome(function) if limit_s is None else _outcome_within(limit_s, steps, run, name, function)
+        )
+        if outcome.is_late:  # the old call may still be running, so there is no retry
             overdue = steps.options.overdue(name)
             run(steps._note_attempt(name, attempt, overdue))
             raise overdue
@@ -74,6 +76,7 @@ def _attempt(steps: StepRunner, run: Run, name: str, attempt: int, function: Cal
 class _Outcome(NamedTuple):
     result: Any
     error: BaseException | None
+    is_late: bool = False
 
 
 def _outcome(function: Callable[[], Any]) -> _Outcome:
@@ -83,12 +86,28 @@ def _outcome(function: Callable[[], Any]) -> _Outcome:
         return _Outcome(None, error)
 
 
-def _outcome_within(limit_s: float, function: Callable[[], Any]) -> _Outcome | None:
-    """Call a function on a thread. Return None if it does not finish in time."""
+def _outcome_within(
+    limit_s: float, steps: StepRunner, run: Run, name: str, function: Callable[[], Any]
+) -> _Outcome:
+    """Call a function on a thread. If it returns only after the limit, its result is still stored."""
     ended: SimpleQueue[_Outcome] = SimpleQueue()
-    context = contextvars.copy_context()
-    threading.Thread(target=lambda: ended.put(context.run(_outcome, function)), daemon=True).start()
+    is_given_up: SimpleQueue[bool] = SimpleQueue()
+
+    def call() -> None:
+        ended.put(outcome := _outcome(function))
+        if is_given_up.get() and outcome.error is None:
+            # The job or the client may have ended, and nobody waits for this thread.
+            _outcome(lambda: run(steps._end_late(name, outcome.result)))
+
+    thread = threading.Thread(target=contextvars.copy_context().run, args=(call,), daemon=True)
+    thread.start()
+    is_late = False
     try:
         return ended.get(timeout=limit_s)
     except Empty:
-        return None
+        is_late = True
+        steps._running.overdue.append(thread)
+        steps.forget_step(name)
+    finally:
+        is_given_up.put(is_late)
+    return _Outcome(None, None, is_late=True)

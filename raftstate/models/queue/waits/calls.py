@@ -95,16 +95,13 @@ class WorkerCalls:
         """
         run = self._run
         key = self._rows.key_in(run.record.id, "log", run.token, next(run.numbers))
-        await self._report(Put(key, encode_line(message, level, type, self._record.tries)))
+        await run.report(Put(key, encode_line(message, level, type, self._record.tries)))
 
     async def progress(self, value: object) -> None:
         """Store how far the job has come: plain data, such as 0.4. See `last_progress`."""
-        await self._report(Put(self._rows.key_in(self._record.id, "progress"), codec.encode(value, "value")))
-
-    async def _report(self, row: Put) -> None:
-        self._run.require_claim()
-        if not self._run.is_replaying:
-            await self._run.write(row)
+        await self._run.report(
+            Put(self._rows.key_in(self._record.id, "progress"), codec.encode(value, "value"))
+        )
 
     # ---- steps
 
@@ -139,7 +136,8 @@ class WorkerCalls:
 
         Args:
             name: the step's name. A run may use it once, for a step, a wait or a child.
-            function: a coroutine function or a plain one. It must return plain data.
+            function: a coroutine function or a plain one. It must return plain data. A plain one blocks the
+                event loop, and no timeout can end it; call a slow one with `asyncio.to_thread`.
             args: its arguments.
             kwargs: its keyword arguments.
 
@@ -152,7 +150,7 @@ class WorkerCalls:
         """Return a list with the stored result of a step; empty: it is still to be done."""
         with self._run.calling():
             if (kept := await self._steps.begin_step(name, self.end_step)) is None:
-                await self._run.end_replay()
+                await self._run.end_replay(name)
         return [] if kept is None else [kept.result()]
 
     async def end_step(self, name: str, result: object) -> Any:
@@ -283,6 +281,7 @@ class WorkerCalls:
         encoded, run = adding.encoded_data(data), self._run
         with self._steps.named_call("again()", "wait"):
             await run.replay("again()")
+            await run.end_replay("again()")
             await run.check_cancel("again()")
             await run.until_quiet()
         run.suspend(Tidied() if run.is_cancelled else Again(encoded))

@@ -4,10 +4,9 @@ so takes the same branch.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
-from functools import cache
-from typing import Any, cast
+from typing import Any, NoReturn
 
 import msgspec
 
@@ -17,7 +16,7 @@ from raftstate.models.codec import codec
 from raftstate.models.queue.waits.http_parts import Headers, HttpPart, StoredHttp, headers_in
 
 _ATTRIBUTE_BYTES_MAX, _ALL_BYTES_MAX, _ATTRIBUTES_MAX = 8_000, 24_000, 30
-_MEMBERS_MAX, _DEPTH_MAX = 8, 2
+_MEMBERS_MAX, _DEPTH_MAX, _HTTP_PARTS_MAX = 8, 2, 3
 _BUILT_IN = "errno", "strerror", "filename", "filename2", "name", "path"
 """Attributes of Python's own exceptions, which `vars` does not show."""
 _AS_THEY_ARE = type(None), bool, int, float, str, bytes, list, dict
@@ -66,8 +65,9 @@ class Caught(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def _add(self, name: str, value: object) -> None:
         is_plain = type(value) in _AS_THEY_ARE
+        msgspec.msgpack.encode(name)  # what can't be encoded must fail here, where it costs one attribute
         if not is_plain and (part := HttpPart.of(value)) is not None and not _has_fields(value):
-            if len(self.http) < 3:
+            if len(self.http) < _HTTP_PARTS_MAX and msgspec.msgpack.encode(part):
                 self.http[name] = part
         elif not is_plain and name in ("headers", "hdrs") and (headers := headers_in(value)) is not None:
             self.headers[name] = headers
@@ -80,11 +80,22 @@ class Caught(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def exception(self) -> Exception:
         """Return the exception. If this process has not imported its class, it has the nearest base."""
-        is_of_child = _path(JobFailedError) in self.classes
+        text, is_of_child = self.failure.text.partition(": ")[2], _path(JobFailedError) in self.classes
         error = made_again(self.failure)
-        if error is None or is_of_child != isinstance(error, JobFailedError):
-            error = self.without_constructor(is_of_child)
-        return self.completed(error)
+        if error is not None and is_of_child == isinstance(error, JobFailedError):
+            return self.completed(error)
+        if not is_of_child:
+            with suppress(Exception):  # its methods need attributes that are not stored
+                error = self.completed(self._without_constructor(lambda kind: kind))
+                if str(error).startswith(text) and not hasattr(error, "no such attribute"):
+                    return error
+        return self.stand_in(text, is_of_child)
+
+    def stand_in(self, text: str, is_of_child: bool) -> Exception:
+        """Return the exception, of a subclass with this text; see `_stand_in_for`."""
+        error = self.completed(self._without_constructor(lambda kind: _stand_in_for(kind, is_of_child)))
+        vars(error)["_stored_text"] = text
+        return error
 
     def completed(self, error: Exception) -> Exception:
         """Give an exception the stored attributes, and return it."""
@@ -107,14 +118,14 @@ class Caught(msgspec.Struct, frozen=True, omit_defaults=True):
                 return codec.decode(self.attributes[name], kind)
         return codec.decode(self.attributes[name])
 
-    def without_constructor(self, is_of_child: bool) -> Exception:
-        """Return the exception without its attributes. `is_of_child`: make it a `JobFailedError`, too."""
+    def _without_constructor(self, class_for: Callable[[type[Exception]], type[Exception]]) -> Exception:
+        stand_ins = set(_stand_ins.values())
         # A class that a function defines exists once for each call. The newest comes last.
-        known = {_path(each): each for each in _with_subclasses(Exception) if "_is_mixed" not in vars(each)}
+        known = {_path(each): each for each in _with_subclasses(Exception) if each not in stand_ins}
         text = self.failure.text.partition(": ")[2]
         for kind in (known[path] for path in self.classes if path in known):
-            with suppress(TypeError):  # it wants other arguments, or can't be mixed; so a base is next
-                made = _also_job_failed(kind) if is_of_child else kind
+            with suppress(TypeError):  # it wants other arguments, or has no subclasses; so a base is next
+                made = class_for(kind)
                 if issubclass(made, ExceptionGroup):
                     members = [each.exception() for each in self.members] or [Exception(text)]
                     return made(text.rpartition(" (")[0], members)
@@ -137,17 +148,37 @@ def _is_built_in(error: Exception, name: str) -> bool:
 
 def _has_fields(value: object) -> bool:
     """Return whether this is a program's own data, even if it has a status."""
-    return any(hasattr(value, name) for name in ("__dataclass_fields__", "__struct_fields__", "model_dump"))
+    return any(
+        hasattr(type(value), name) for name in ("__dataclass_fields__", "__struct_fields__", "model_dump")
+    )
 
 
-@cache
-def _also_job_failed(kind: Any) -> type[Exception]:
-    """Return a subclass for both handlers: earlier releases raise JobFailedError in place of this class."""
-    if issubclass(kind, JobFailedError):
-        return cast(type[Exception], kind)
-    names = {"__module__": kind.__module__, "__qualname__": kind.__qualname__, "_is_mixed": True}
-    bases = (JobFailedError,) if issubclass(JobFailedError, kind) else (kind, JobFailedError)
-    return type(kind.__name__, bases, names)
+_stand_ins: dict[tuple[type, bool], type[Exception]] = {}
+
+
+def _stand_in_for(kind: type[Exception], is_of_child: bool) -> type[Exception]:
+    """Return a subclass whose instances work without a constructor.
+
+    For the error of another job it is a JobFailedError, too: earlier releases raise that in its place.
+    """
+
+    def text(error: Exception) -> str:
+        return str(vars(error).get("_stored_text", ""))
+
+    def missing(error: Exception, name: str) -> NoReturn:
+        raise AttributeError(f"this {kind.__name__} was stored, and has no attribute {name!r} any more")
+
+    def pickled(error: Exception) -> tuple[type, tuple[str]]:
+        return JobFailedError if is_of_child else Exception, (text(error),)
+
+    if (kind, is_of_child) not in _stand_ins:
+        bases: tuple[type, ...] = (kind,)
+        if is_of_child and not issubclass(kind, JobFailedError):
+            bases = (JobFailedError,) if issubclass(JobFailedError, kind) else (kind, JobFailedError)
+        names = {"__module__": kind.__module__, "__qualname__": kind.__qualname__}
+        methods = {"__str__": text, "__getattr__": missing, "__reduce__": pickled}
+        _stand_ins[kind, is_of_child] = type(kind.__name__, bases, {**names, **methods})
+    return _stand_ins[kind, is_of_child]
 
 
 def _path(kind: type) -> str:

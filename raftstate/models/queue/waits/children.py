@@ -48,7 +48,7 @@ async def start(
         await run.replay(name)
         key = run.keys.named("step child", name)
         while (row := await run.stored(key)) is None:
-            await run.end_replay()
+            await run.end_replay(name)
             change = await run.check_cancel(name)
             await _refuse_held_group(run, rows, child)
             child, change = await adding.restricted(rows, child, None), change + rows.same_limits

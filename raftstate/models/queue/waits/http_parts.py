@@ -41,9 +41,9 @@ class Headers(Mapping[str, str]):
 
 def headers_in(headers: Any) -> dict[str, str] | None:
     """Return what is stored of headers; None: these are none."""
-    if not callable(getattr(headers, "items", None)):
+    if not callable(getattr(type(headers), "items", None)):
         return None
-    pairs = [(str(name).lower(), str(value)) for name, value in headers.items()]
+    pairs = [(_text(name).lower(), _text(value)) for name, value in headers.items()]
     kept = [pair for pair in pairs if pair[0] not in _SECRET_HEADERS]
     return dict([pair for pair in kept if max(map(len, pair)) <= _HEADER_LENGTH_MAX][:_HEADERS_MAX])
 
@@ -64,13 +64,18 @@ class HttpPart(msgspec.Struct, frozen=True, omit_defaults=True):
         if not is_response and (url is None or not isinstance(_read(value, "method"), str)):
             return None
         found = {name: _read(value, name) for name in _FIELDS} | {"url": url and str(url)[:2_000]}
-        fields = {name: each for name, each in found.items() if isinstance(each, int | str)}
+        fields: dict[str, int | str] = {name: each for name, each in found.items() if isinstance(each, int)}
+        fields |= {name: _text(each) for name, each in found.items() if isinstance(each, str)}
         if not is_response:
             return cls(fields)
         # Only a body that was read already: `content` would wait for the network.
         body = _read(value, "_content")
         body = body[:_BODY_BYTES_MAX] if isinstance(body, bytes) else None
         return cls(fields, bool(value), headers_in(_read(value, "headers")), body)
+
+
+def _text(value: object) -> str:
+    return str(value).encode(errors="backslashreplace").decode()
 
 
 def _read(value: object, name: str) -> Any:

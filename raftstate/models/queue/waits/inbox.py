@@ -114,7 +114,8 @@ async def send(
             if any(row is not None for row in sent):
                 return False
             if not job.is_under_way:
-                raise FailedPreconditionError(f"{what} is {job.status}, so it takes no message")
+                hint = "; retry it first" if job.status == "dead" else ""
+                raise FailedPreconditionError(f"{what} is {job.status}, so it takes no message{hint}")
             if await deliver(job, count):
                 return True
 

@@ -32,16 +32,16 @@ from raftstate.errors import InvalidArgumentError
 from raftstate.models.base.records import id_component
 from raftstate.models.base.tuples import Element, pack
 
-_NAME_LENGTH_MAX = 1_000
+NAME_LENGTH_MAX = 1_000
 """Records hold the names of waits, children and topics whole."""
 
 
 def check_name(name: str, what: str, field: str = "name") -> None:
     """Raise InvalidArgumentError unless this can name a wait, a child or a topic."""
     id_component(name, what, field)
-    if len(name) > _NAME_LENGTH_MAX:
+    if len(name) > NAME_LENGTH_MAX:
         raise InvalidArgumentError(
-            f"the {what}'s {field} has {len(name):,} characters; the limit is {_NAME_LENGTH_MAX:,}",
+            f"the {what}'s {field} has {len(name):,} characters; the limit is {NAME_LENGTH_MAX:,}",
             field=field,
         )
 

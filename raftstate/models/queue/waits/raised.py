@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Collection, Iterator
+from contextvars import ContextVar
 from dataclasses import dataclass
 
 import msgspec
@@ -53,6 +54,10 @@ class Raised:
         return msgspec.structs.replace(Caught.of(self.error), order=self.order, is_held=is_held)
 
 
+_reached: ContextVar[tuple[Raised, ...]] = ContextVar("raftstate_errors", default=())
+"""The errors that the current task has got, or the task that has started it. A handler may start tasks."""
+
+
 class RaisedErrors:
     """The errors of one run. Threads add to its lists without a lock."""
 
@@ -80,12 +85,14 @@ class RaisedErrors:
         self.counts[name] += is_counted
         self._all.append(raised)
         self._unfollowed.append(raised)
+        if task is not None:
+            _reached.set((*(each for each in _reached.get() if not each.is_followed), raised))
         return raised
 
-    def note_work(self, task: asyncio.Task[object] | None, alive: Collection[object]) -> None:
-        """Take note that a task begins a step or a child. That follows the errors that have reached it."""
+    def note_work(self, alive: Collection[object]) -> None:
+        """Take note that a step or a child begins. That follows all errors but those in sibling tasks."""
         for each in list(self._unfollowed):
-            if each.task is task or each.task not in alive:
+            if each.task not in alive or each in _reached.get():
                 each.is_followed = True
         self._unfollowed = [each for each in self._unfollowed if not each.is_followed]
 

@@ -117,9 +117,13 @@ class Tidied(NamedTuple):
 
 
 class Requeued(NamedTuple):
-    """The worker is stopping, or has lost its lease. `waits`: the names of those that were open."""
+    """The worker is stopping, or has lost its lease.
 
-    waits: tuple[str, ...] = ()
+    `calls`: the names of those that were open. `not_before_ms`: see `Failure`.
+    """
+
+    calls: tuple[str, ...] = ()
+    not_before_ms: int = 0
 
 
 Ending = Parked | Again | Tidied | Requeued

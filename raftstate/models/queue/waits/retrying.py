@@ -25,7 +25,7 @@ _CAUSES_MAX = 20
 
 
 class Remedy(NamedTuple):
-    """What a retry takes. `children`: those to retry first. `obstacles`: why the job will fail again."""
+    """What a retry takes. `children`: those to retry first. `obstacles`: why the job may fail again."""
 
     deletes: list[Delete]
     children: list[JobLink]
@@ -54,6 +54,7 @@ async def remedy_for(rows: JobRows, job: JobRecord, timeout: float | None) -> Re
 
 async def _add(remedy: Remedy, rows: JobRows, job: JobRecord, cause: Cause, timeout: float | None) -> None:
     keys, name, get = rows.keys_of(job), cause.name, rows.store.get
+    remedy.obstacles.clear()  # a later error came while the job handled these, and a retry may get past that
     stored = []
     if cause.number is not None:
         stored.append(await get(keys.named("step caught", name, cause.number), timeout=timeout))

@@ -1,4 +1,4 @@
-"""One run of a job's function: its claim, its stored rows, and how it ends."""
+"""One run of a job's function: its replay, its cancel, and how it ends."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import cached_property
-from itertools import count
 from typing import Any, NoReturn, Protocol
 
 import msgspec
@@ -17,50 +16,41 @@ from raftstate._util.loop_lock import LoopLock
 from raftstate.errors import (
     ConflictError,
     DataLossError,
-    FailedPreconditionError,
-    InvalidArgumentError,
     JobCancelledError,
-    RaftstateError,
 )
 from raftstate.models.base.change import Change, unmoved
 from raftstate.models.base.failures import Failure
-from raftstate.models.base.outages import OutageProofStore
-from raftstate.models.base.records import now_ms
 from raftstate.models.base.scan import PART_KEYS
+from raftstate.models.base.steps.kept import is_final
 from raftstate.models.base.steps.running import RunningSteps
-from raftstate.models.base.steps.stored import StoredRows
 from raftstate.models.base.store import Row
 from raftstate.models.codec import codec
+from raftstate.models.queue.failures import raised as raised_by
 from raftstate.models.queue.record import JobRecord
 from raftstate.models.queue.rows import JobRows, log
 from raftstate.models.queue.waits.caught import Caught
-from raftstate.models.queue.waits.keys import JobKeys
+from raftstate.models.queue.waits.claim import JobClaim, Suspended
+from raftstate.models.queue.waits.keys import NAME_LENGTH_MAX
 from raftstate.models.queue.waits.raised import Causes, Raised, RaisedErrors
 from raftstate.models.queue.waits.record import Ending, Parked, Requeued, Tidied
+from raftstate.models.queue.waits.replay import Replay
 from raftstate.models.queue.waits.tasks import LINGER_S, JobTasks
 from raftstate.models.queue.waits.timeline import Entry
-from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Delete, Put
 
 _ERRORS_AT_ONCE = 3
 """An etcd takes 1.5 MB in a transaction."""
+_REFUSED_MAX = 30
+"""The job's record holds their names."""
 _TURN_S = 2.0
 """How long a stored error waits for an earlier one. New code may never make the earlier call."""
-
-
-class Suspended(BaseException):
-    """Leaves the function of a job that goes on later. It is no `Exception`, so handlers let it pass."""
-
-    outcome = "suspended"
-    """For the span of the function."""
 
 
 class Worker(Protocol):
     """What a run knows of its worker."""
 
-    @property
-    def is_stopping(self) -> bool:
-        """Whether no new step may begin."""
+    async def has_stopped(self) -> bool:
+        """Return whether no new step may begin."""
 
 
 class _Calls:
@@ -74,52 +64,42 @@ class _Calls:
         self.errors = RaisedErrors()
         self.open_waits: dict[str, Parked] = {}
         """The waits that can't end yet, by their names."""
+        self.pauses: set[str] = set()
+        """The names of the waits between attempts."""
+        self.refused: list[str] = []
+        """The steps that did not begin, because the worker is stopping."""
+        self.replay = Replay(job.resumes_after)
         self.told: set[str] = set()
         """The calls that have raised `JobCancelledError`."""
 
 
-class JobRun:
-    """A job while its function runs. Without a `token`, the job is not this process's to write to."""
+class JobRun(JobClaim):
+    """A job while its function runs."""
 
-    token = 0
     worker: Worker | None = None
-    is_stopped = False
-    knows_of_stop = False
-    """Whether the function may have ended early, because it has seen `is_stopped`."""
     task: asyncio.Task[Any] | None = None
     """That of the function."""
-    ending: Ending | None = None
-    """Is set when `Suspended` is raised."""
     is_cancelled = False
     """Whether this run or an earlier one has got `JobCancelledError`."""
     looks = 0
     """How many open waits are looking at the store again."""
+    thread = 0
+    """That of the function, if it is no coroutine."""
+    own_steps = 0
+    """How many steps that thread is in."""
+    not_before_ms = 0
+    """The end of the last pause that a step's `wait` function has asked for."""
+    early_outcome: bytes | Failure | Ending | None = None
+    """What the function has come to in a child process, whose steps still run."""
     _error: BaseException | None = None
-    _has_met_outage = False
-    """Since its last write."""
+    _late_failure: Failure | None = None
     _is_loaded = False
-    _is_leaving = False
     _cancelled_at: str | None = None
 
     def __init__(self, rows: JobRows, record: JobRecord) -> None:
-        self._queue = rows
-        self.record = record
-        self.numbers = count(1)
-        """Orders the lines of the log, and the timeline."""
-        self.is_replaying = record.resumes_after is not None
-        """Whether the function repeats a part whose log and progress an earlier run has written."""
+        super().__init__(rows, record)
         self._calls: list[_Calls] = []
         """Its first item is made at the first named call. Threads may race for that."""
-
-    @property
-    def queue_name(self) -> str:
-        """The name of the job's queue."""
-        return str(self._queue.name)
-
-    @property
-    def what(self) -> str:
-        """The job's name in messages."""
-        return f"job {self.record.id!r:.80} of queue {self._queue.name!r:.80}"
 
     @property
     def has_calls(self) -> bool:
@@ -134,111 +114,10 @@ class JobRun:
         return self._calls[0]
 
     @cached_property
-    def rows(self) -> JobRows:
-        """The queue. Its requests outlast an outage, until the try is stopped."""
-        return self._queue.on(OutageProofStore(self._queue.store, self._leave_if_stopped))
-
-    @cached_property
-    def _lasting_rows(self) -> JobRows:
-        """The same, but they go on after that."""
-        return self._queue.on(OutageProofStore(self._queue.store, self._note_outage))
-
-    @cached_property
-    def keys(self) -> JobKeys:
-        """The keys of its rows."""
-        return self._queue.keys_of(self.record)
-
-    @cached_property
-    def _stored(self) -> StoredRows:
-        return StoredRows(self.keys.steps, is_only_writer=True)
-
-    @cached_property
     def _loading(self) -> LoopLock:
         return LoopLock()
 
-    # ---- the claim
-
-    def require_claim(self) -> None:
-        """Raise unless this is the job's worker, as far as it knows."""
-        if not self.token:
-            raise FailedPreconditionError(f"only the worker that runs {self.what} can write to it")
-        if self.is_stopped:
-            self.knows_of_stop = True
-            if self._has_met_outage:  # that may have cost the claim, and no handler may act on an outage
-                self.suspend(Requeued())
-            raise ConflictError(f"{self.what} is no longer with this worker; nothing was written")
-
-    def _note_outage(self, error: RaftstateError) -> None:
-        if not self._has_met_outage:
-            log.warning("%s waits for the store: %s", self.what, error)
-        self._has_met_outage = True
-
-    def _leave_if_stopped(self, error: RaftstateError) -> None:
-        self._note_outage(error)
-        self.require_claim()
-
-    def _held(self, change: Change) -> Change:
-        held = where(self._queue.key_of(self.record.id)).mod_revision == self.token
-        return Change((held,)) + change.owned_by(self.record.sealed_for)
-
-    async def commit(self, change: Change) -> bool:
-        """Apply a change under the claim. Return False if one of its own compares has failed.
-
-        That may be the doing of this change itself, if its first answer was lost.
-        """
-        self.require_claim()
-        if await self.rows.commit(self._held(change)):
-            self._has_met_outage = False
-            return True
-        row = await self.rows.store.get(self.rows.key_of(self.record.id)) if change.compares else None
-        self.is_stopped |= row is None or row.mod_revision != self.token
-        self.require_claim()
-        return False
-
-    async def write(self, *puts: Put) -> None:
-        """Store rows under the claim."""
-        await self.commit(Change((), puts))
-
-    async def write_result(self, *puts: Put) -> None:
-        """Store the result of a step, however long an outage lasts.
-
-        That also works after the try has ended, until the next one begins. Otherwise that would repeat it.
-        """
-        if not self.token:
-            self.require_claim()
-        rows, mine = self._lasting_rows, self.record
-        if await rows.commit(self._held(Change((), puts))):
-            self._has_met_outage &= self.is_stopped
-        else:
-            self.is_stopped, tried = True, 0
-            while (now := await rows.stored(mine.id)) and now.revision != tried and now.follows(mine):
-                tried, late = now.revision, Change((rows.unmoved(now),), puts)
-                if await rows.commit(late.owned_by(mine.sealed_for)):
-                    break
-        self.require_claim()
-
-    async def send_again(self, commits: list[Change]) -> None:
-        """Finish the commits of a child process that was killed in an outage, such as a step's result."""
-        held = self._held(Change()).compares[0]
-        for change in commits:
-            if held in change.compares:  # other commits may do harm twice
-                with suppress(InvalidArgumentError):  # the child has got this refusal already
-                    await self._lasting_rows.commit(change)
-
-    def entry(self, entry: Entry) -> Put:
-        """Return the row that adds something to the timeline."""
-        key = self.keys.of_run("timeline", now_ms(), self.token, next(self.numbers))
-        return Put(key, msgspec.msgpack.encode(entry))
-
     # ---- what earlier runs have stored
-
-    async def stored(self, key: bytes) -> Row | None:
-        """Return a row that only this run can write while it lasts."""
-        return await self._stored.get(self.rows.store, key)
-
-    async def read_ahead(self) -> dict[bytes, Row]:
-        """Return rows as they were when the run began. Some may be left out."""
-        return await self._stored.ahead(self.rows.store)
 
     async def replay(self, name: str, children: tuple[str, ...] = ()) -> None:
         """Raise what this call has raised in an earlier run, if the function has gone on from there."""
@@ -248,8 +127,8 @@ class JobRun:
         key = self.keys.named("step caught", name, errors.counts[name])
         if (row := await self.stored(key)) is not None:
             caught = codec.decode_row(row.value, Caught, f"an error of {self.what}")
-            if name in (self.record.resumes_after or ()):
-                await self.end_replay()
+            if self.calls.replay.was_open(name):
+                await self.end_replay(name)
             if caught.is_held:
                 await self.commit(Change((), (Delete(key),)))
             await self._until_turn_of(caught.order)
@@ -295,11 +174,24 @@ class JobRun:
             while rows := (await read(start, end, limit=PART_KEYS, keys_only=True, skip_count=True)).kvs:
                 await self.commit(Change((), (Delete(start, range_end=rows[-1].key + b"\x00"),)))
 
-    async def end_replay(self) -> None:
-        """Call this before anything that no earlier run has done. Other tasks finish their replay first."""
-        if self.is_replaying:
-            await self.calls.tasks.until_still()
-            self.is_replaying = False
+    # ---- the log and the progress
+
+    async def report(self, row: Put) -> None:
+        """Write a line of the log, or the progress, unless this is a replay."""
+        self.require_claim()
+        if self.record.resumes_after is not None and self.calls.replay.is_on:
+            self.calls.replay.hold(self.calls.tasks.current(), row)
+        else:
+            await self.write(row)
+
+    async def end_replay(self, name: str) -> None:
+        """Call this when a call gets further than in earlier runs. Other tasks finish their replay first."""
+        replay, tasks = self.calls.replay, self.calls.tasks
+        if replay.is_on:
+            await tasks.until_still()
+            replay.is_on = False
+            for row in replay.rows_before(tasks.current(), name):
+                await self.write(row)
 
     # ---- errors that the function catches
 
@@ -336,7 +228,7 @@ class JobRun:
             return Change()
         if await self.rows.store.get(self.keys.tidy) is None:
             return Change((unmoved(self.keys.tidy, None),))
-        await self.end_replay()
+        await self.end_replay(name)
         key, mine = self.keys.of_run("step cancelled"), codec.encode(name)
         await self.store_caught(self.caught)
         puts = Put(key, mine), self.entry(Entry("cancel", name))
@@ -354,7 +246,7 @@ class JobRun:
             return
         cancel = await self.rows.store.get(self.keys.of_run("step cancelled"))
         if cancel is not None and wait.create_revision < cancel.create_revision:
-            await self.end_replay()
+            await self.end_replay(name)
             self.note_error(name, error := self._cancellation(name))
             await self.store_caught(self.caught)
             raise error
@@ -374,6 +266,8 @@ class JobRun:
         self.require_claim()
         if self.calls.steps.is_closed and not is_in_step:
             raise Suspended
+        if self.calls.replay.is_on:
+            self.calls.replay.note_call(self.calls.tasks.current())
         with self.calls.tasks.calling(is_in_step):
             yield
 
@@ -401,26 +295,28 @@ class JobRun:
                     seen = None if is_busy or self.looks else tasks.changes
                     await asyncio.sleep(LINGER_S)
                 elif caught := self.caught:
-                    await self.store_caught(caught, is_held=self._is_leaving)
+                    await self.store_caught(caught, is_held=bool(self.calls.refused))
                 else:
                     break
         return True
 
-    async def leave_if_stopping(self) -> None:
+    async def leave_if_stopping(self, name: str) -> None:
         """In place of a new step, give the job back if its worker is stopping.
 
         Other steps end first, because a task group would cancel them halfway.
         """
-        if self.worker is not None and self.worker.is_stopping:
-            self._is_leaving = True
+        if self.worker is not None and await self.worker.has_stopped():
+            self.calls.refused.append(name)
             await self.until_quiet()
             self.suspend(Requeued())
 
     def suspend(self, ending: Ending) -> NoReturn:
         """Leave the function. From now on, all its named calls do the same."""
         if self.ending is None:
-            # A step that was refused must not wait for the end of its sibling's wait.
-            self.ending = Requeued(tuple(self.calls.open_waits)) if self._is_leaving else ending
+            self.ending = ending
+            if refused := self.calls.refused:  # they must not wait for the end of a sibling's wait
+                names = *self.calls.open_waits, *(name[:NAME_LENGTH_MAX] for name in refused[:_REFUSED_MAX])
+                self.ending = Requeued(names, self.not_before_ms)
         raise Suspended
 
     # ---- the end
@@ -436,12 +332,22 @@ class JobRun:
 
     async def finish(self, has_timeout: bool) -> None:
         """After the function's end, let its steps finish. `has_timeout`: the worker limits that."""
-        await self.calls.steps.finish(lambda: not self.is_stopped, has_timeout=has_timeout)
-        causes = [] if self._error is None else self.calls.errors.causes_of(self._error)
-        if causes and self.ending is None:
-            row = msgspec.msgpack.encode(Causes(self.record.started_ms, causes))
-            with suppress(ConflictError, Suspended):  # the job was taken, so this try does not count
-                await self.write(Put(self.keys.of_run("step causes"), row))
+        calls, known = self.calls, len(self.calls.tasks.errors)
+        await calls.steps.finish(lambda: not self.is_stopped, has_timeout=has_timeout)
+        if self.ending is not None:
+            return
+        rows = calls.replay.last_rows(None)
+        if self._error is not None:
+            await calls.tasks.until_still()
+            # A sibling that failed first must not make the job repeat a step that was refused for good.
+            for final in list(filter(is_final, calls.tasks.errors_after(self._error, known)))[:1]:
+                self._error, self._late_failure = final, raised_by(final)
+            if causes := calls.errors.causes_of(self._error):
+                row = msgspec.msgpack.encode(Causes(self.record.started_ms, causes))
+                rows.append(Put(self.keys.of_run("step causes"), row))
+        with suppress(ConflictError, Suspended):  # the job was taken, so this try does not count
+            for each in rows:
+                await self.write(each)
 
     async def close(self) -> None:
         """Cancel the function's other tasks, and wait until the results of its steps are stored."""
@@ -458,4 +364,8 @@ class JobRun:
                 )
             return self.ending
         is_told = isinstance(of_function, Failure) and of_function.name == JobCancelledError.__name__
-        return Tidied() if self.is_cancelled and (is_told or isinstance(of_function, bytes)) else of_function
+        if self.is_cancelled and (is_told or isinstance(of_function, bytes)):
+            return Tidied()
+        if isinstance(of_function, Failure) and self.not_before_ms:
+            of_function = msgspec.structs.replace(of_function, not_before_ms=self.not_before_ms)
+        return self._late_failure or of_function

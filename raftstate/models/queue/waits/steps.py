@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -52,8 +53,7 @@ class JobSteps(StepRunner):
             yield
 
     def _note_work(self) -> None:
-        calls = self.run.calls
-        calls.errors.note_work(calls.tasks.current(), calls.tasks.others)
+        self.run.calls.errors.note_work(self.run.calls.tasks.others)
 
     def _use_name(self, name: str) -> None:
         super()._use_name(name)
@@ -81,6 +81,9 @@ class JobSteps(StepRunner):
 
     @contextmanager
     def _attempting(self, name: str) -> Iterator[None]:
+        is_own = threading.get_ident() == self.run.thread
+        if is_own:
+            self.run.own_steps += 1
         try:
             with KeepingError(super()._attempting(name)):
                 yield
@@ -91,6 +94,9 @@ class JobSteps(StepRunner):
             else:
                 self.run.note_error(name, error)
             raise
+        finally:
+            if is_own:
+                self.run.own_steps -= 1
 
     def _result_of(self, kept: Kept) -> Any:
         if kept.error is None:
@@ -110,10 +116,13 @@ class JobSteps(StepRunner):
         await run.check_cancel(name)
         return None
 
-    async def _before_attempt(self) -> None:
-        await self.run.end_replay()
-        await self.run.leave_if_stopping()
-        self.run.require_function()
+    async def _before_attempt(self, name: str) -> None:
+        run = self.run
+        await run.end_replay(name)
+        # A step of the function's thread may have given this one to a pool, which passes no context on.
+        if not run.own_steps or self._running.is_in_step():
+            await run.leave_if_stopping(name)
+        run.require_function()
 
     async def _store_result(
         self, name: str, encoded: bytes, error: str | None, seconds: float | None
@@ -140,7 +149,7 @@ class JobSteps(StepRunner):
         if self._running.is_in_step() or (row := await self.run.stored(self._pause_key(name))) is None:
             return 0
         pause = codec.decode_row(row.value, StepPause, f"the pause of step {name!r:.80}")
-        await wait(self.run, pause.wait, nothing, self.run.caught)
+        await self._wait(pause.wait)
         return pause.attempt
 
     async def _pause(self, name: str, attempt: int, pause_s: float) -> None:
@@ -149,8 +158,10 @@ class JobSteps(StepRunner):
             await asyncio.sleep(pause_s)
         elif suspend_after_s is None or pause_s < suspend_after_s:
             end_s = time.monotonic() + pause_s
+            if callable(self.options.wait):  # the service has asked for this, so it outlasts the try
+                run.not_before_ms = max(run.not_before_ms, now_ms() + int(min(pause_s, _PAUSE_S_MAX) * 1_000))
             while (left_s := end_s - time.monotonic()) > 0:
-                await self._before_attempt()
+                await self._before_attempt(name)
                 await asyncio.sleep(min(left_s, POLL_S))
         else:
             run.require_function()
@@ -164,4 +175,8 @@ class JobSteps(StepRunner):
                 Put(key, msgspec.msgpack.encode(new)),
                 run.entry(Entry("wait", told)),
             )
-            await wait(run, new, nothing, run.caught)
+            await self._wait(new)
+
+    async def _wait(self, pause: WaitRecord) -> None:
+        self.run.calls.pauses.add(pause.name)
+        await wait(self.run, pause, nothing, [])

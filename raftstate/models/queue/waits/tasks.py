@@ -13,6 +13,8 @@ LINGER_S = 0.02
 """Tasks or threads that share a job count as idle when none of them has made a call for this long."""
 _HANDLER_S = 60.0
 """After one of its tasks has failed, the function has this long to get to its next call or its end."""
+_LOCK_S = 1.0
+"""The same if it waits for a lock, an event or a queue. Mostly, a task with an open wait is behind that."""
 _CANCEL_S = 1.0
 """How long the end of a try waits for the tasks that it has cancelled."""
 
@@ -49,7 +51,7 @@ class JobTasks:
         if not is_in_step:
             self.is_shared |= bool(self.calls)
             if (task := self.current()) is not None and task not in self.others:
-                self.is_shared = True  # in a child process, calls never overlap
+                self.is_shared = True
                 self.others.add(task)
                 task.add_done_callback(self._ended)
         self.calls.append(None)
@@ -88,13 +90,24 @@ class JobTasks:
         # `gather` raises one task's error and leaves the others. So their waits say nothing of the function.
         if self._main is None or self._siblings.isdisjoint(self._idle):
             return False
-        return time.monotonic() < self._busy_s + _HANDLER_S and not self._awaits_only_waits(self._main)
+        return time.monotonic() < self._busy_s + self._time_for_s(self._main)
 
-    def _awaits_only_waits(self, awaited: asyncio.Future[Any]) -> bool:
+    def _time_for_s(self, awaited: asyncio.Future[Any]) -> float:
+        """Return how long a task or a future gets to go on by itself: not at all, if it only awaits waits."""
         if awaited.done() or awaited in self._idle:
-            return awaited is not self._main or awaited in self._idle
-        parts = _parts_of(awaited)
-        return parts is not None and all(map(self._awaits_only_waits, parts))
+            return 0
+        if isinstance(awaited, asyncio.Task) and _awaits_lock(awaited):
+            return _LOCK_S
+        if (parts := _parts_of(awaited)) is not None:
+            return max(map(self._time_for_s, parts), default=0)
+        return _HANDLER_S
+
+    def errors_after(self, error: BaseException, known: int) -> list[Exception]:
+        """Return the errors of tasks that came too late for the function, which has ended with `error`.
+
+        `known`: how many there were at its end.
+        """
+        return self.errors[next((at + 1 for at, each in enumerate(self.errors) if each is error), known) :]
 
     async def until_still(self) -> None:
         """Wait until the other tasks have got as far as they can without a new step or wait."""
@@ -125,8 +138,17 @@ def _parts_of(awaited: asyncio.Future[Any]) -> Iterable[asyncio.Future[Any]] | N
             return getattr(frame.f_locals.get("self"), "_tasks", None)
         if module == "asyncio.tasks" and frame.f_code.co_name == "_wait":
             return frame.f_locals.get("fs")
+        if module == "asyncio.tasks" and asyncio.isfuture(limited := frame.f_locals.get("fut")):
+            return [limited]  # `wait_for`
     inner = getattr(awaited, "_fut_waiter", None)
     return None if inner is None else [inner]
+
+
+def _awaits_lock(task: Task) -> bool:
+    """Return whether a task waits for a lock, an event or a queue. anyio does so for sockets, too."""
+    modules = [frame.f_globals.get("__name__", "") for frame in _frames(task)]
+    is_anyio = any(each.startswith("anyio.") for each in modules)
+    return not is_anyio and bool({"asyncio.locks", "asyncio.queues"} & set(modules[-1:]))
 
 
 def _frames(task: Task) -> Iterator[FrameType]:

@@ -25,6 +25,7 @@ from raftstate.models.queue.waits.keys import below
 from raftstate.models.queue.waits.raised import Raised
 from raftstate.models.queue.waits.record import NEVER_MS, Parked, WaitRecord
 from raftstate.models.queue.waits.run import JobRun
+from raftstate.models.queue.waits.tasks import LINGER_S
 from raftstate.models.queue.waits.timeline import Entry
 from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Delete, Put
@@ -71,7 +72,7 @@ async def wait(run: JobRun, new: WaitRecord, look: Looking, caught: list[Raised]
         run: the job.
         new: the wait, if it begins now.
         look: looks for what ends it.
-        caught: the errors before the call. A later one may be on its way out of the function.
+        caught: the errors before the call, which the function has caught.
     """
     name, open_waits = new.name, run.calls.open_waits
     if new.until_ms >= _LAST_DAY_MS:
@@ -79,24 +80,27 @@ async def wait(run: JobRun, new: WaitRecord, look: Looking, caught: list[Raised]
     key = run.keys.named("step wait", name)
     row = await run.stored(key)
     if row is None:
-        await run.end_replay()
+        await run.end_replay(name)
     if (found := _stored(run, row, new)).ended_ms:
-        if name in (run.record.resumes_after or ()):
-            await run.end_replay()
+        if run.calls.replay.was_open(name):
+            await run.end_replay(name)
         is_what_woke_it = run.record.tries == 1 and 0 < run.record.was_due_ms <= found.ended_ms
         return _reported(run, found) if is_what_woke_it else found
+    if caught and run.calls.tasks.is_shared:
+        await asyncio.sleep(LINGER_S)  # a sibling's error may be on its way out of the function
+        run.require_function()
     await run.store_caught(caught)
     parked = await _until_ended_or_long(run, row, new, look)
     try:
         while isinstance(parked, Parked):
-            if name not in open_waits and len(open_waits) >= WAITS_MAX:
+            if len({*open_waits, name} - run.calls.pauses) > WAITS_MAX:
                 raise InvalidArgumentError(
                     f"{run.what} has more than {WAITS_MAX} waits at once; wait for one after the other, or"
                     " start children"
                 )
             open_waits[name], now_s = parked, time.monotonic()
             if await run.until_quiet(now_s + (parked.waits[0].until_ms - now_ms()) / 1_000, now_s + POLL_S):
-                run.suspend(_together(list(open_waits.values())))
+                run.suspend(_together(open_waits, run.calls.pauses))
             # Another task keeps the job at its worker, so nothing else would wake this one.
             run.looks += 1
             try:
@@ -106,11 +110,15 @@ async def wait(run: JobRun, new: WaitRecord, look: Looking, caught: list[Raised]
                 run.looks -= 1
     finally:
         open_waits.pop(name, None)
-    await run.end_replay()
+    await run.end_replay(name)
     return _reported(run, parked)
 
 
-def _together(waits: list[Parked]) -> Parked:
+def _together(named: dict[str, Parked], pauses: set[str]) -> Parked:
+    """Return all open waits as one. Of many pauses between attempts, the earliest ones wake the job."""
+    waits = [each for name, each in named.items() if name not in pauses]
+    timed = sorted((named[name] for name in pauses & named.keys()), key=lambda each: each.waits[0].until_ms)
+    waits += timed[: max(1, WAITS_MAX - len(waits))]
     compares = dict.fromkeys(each for parked in waits for each in parked.unchanged)
     return Parked(tuple(each for parked in waits for each in parked.waits), tuple(compares))
 

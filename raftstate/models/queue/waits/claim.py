@@ -1,0 +1,172 @@
+"""The claim of a job whose function runs: its reads and its fenced writes, which outlast outages."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import cached_property
+from itertools import count
+
+import msgspec
+
+from raftstate.errors import (
+    ConflictError,
+    FailedPreconditionError,
+    InvalidArgumentError,
+    RaftstateError,
+)
+from raftstate.models.base.change import Change
+from raftstate.models.base.outages import OutageProofStore
+from raftstate.models.base.records import now_ms
+from raftstate.models.base.steps.stored import StoredRows
+from raftstate.models.base.store import Row
+from raftstate.models.queue.record import JobRecord
+from raftstate.models.queue.rows import JobRows, log
+from raftstate.models.queue.waits.keys import JobKeys
+from raftstate.models.queue.waits.record import Ending, Requeued
+from raftstate.models.queue.waits.timeline import Entry
+from raftstate.protocol.compare import where
+from raftstate.protocol.operations import Put
+
+
+class Suspended(BaseException):
+    """Leaves the function of a job that goes on later. It is no `Exception`, so handlers let it pass."""
+
+    outcome = "suspended"
+    """For the span of the function."""
+
+
+class JobClaim:
+    """The rows of a job, for its function. Without a `token`, the job is not this process's to write to."""
+
+    token = 0
+    is_stopped = False
+    knows_of_stop = False
+    """Whether the function may have ended early, because it has seen `is_stopped`."""
+    ending: Ending | None = None
+    """Is set when `Suspended` is raised."""
+    _has_met_outage = False
+    """Since its last write."""
+
+    def __init__(self, rows: JobRows, record: JobRecord) -> None:
+        self._queue = rows
+        self.record = record
+        self.numbers = count(1)
+        """Orders the lines of the log, and the timeline."""
+
+    @property
+    def queue_name(self) -> str:
+        """The name of the job's queue."""
+        return str(self._queue.name)
+
+    @property
+    def what(self) -> str:
+        """The job's name in messages."""
+        return f"job {self.record.id!r:.80} of queue {self._queue.name!r:.80}"
+
+    @cached_property
+    def rows(self) -> JobRows:
+        """The queue. Its requests outlast an outage, until the try is stopped."""
+        return self._queue.on(OutageProofStore(self._queue.store, self._leave_if_stopped))
+
+    @cached_property
+    def _lasting_rows(self) -> JobRows:
+        """The same, but they go on after that."""
+        return self._queue.on(OutageProofStore(self._queue.store, self._note_outage))
+
+    @cached_property
+    def keys(self) -> JobKeys:
+        """The keys of its rows."""
+        return self._queue.keys_of(self.record)
+
+    @cached_property
+    def _stored(self) -> StoredRows:
+        return StoredRows(self.keys.steps, is_only_writer=True)
+
+    # ---- writing
+
+    def require_claim(self) -> None:
+        """Raise unless this is the job's worker, as far as it knows."""
+        if not self.token:
+            raise FailedPreconditionError(f"only the worker that runs {self.what} can write to it")
+        if self.is_stopped:
+            self.knows_of_stop = True
+            if self._has_met_outage:  # that may have cost the claim, and no handler may act on an outage
+                self.ending = Requeued() if self.ending is None else self.ending
+                raise Suspended
+            raise ConflictError(f"{self.what} is no longer with this worker; nothing was written")
+
+    def note_lost_lease(self) -> None:
+        """Take note that the worker could not renew its lease."""
+        self._has_met_outage = True
+
+    def _note_outage(self, error: RaftstateError) -> None:
+        if not self._has_met_outage:
+            log.warning("%s waits for the store: %s", self.what, error)
+        self._has_met_outage = True
+
+    def _leave_if_stopped(self, error: RaftstateError) -> None:
+        self._note_outage(error)
+        self.require_claim()
+
+    def _held(self, change: Change) -> Change:
+        held = where(self._queue.key_of(self.record.id)).mod_revision == self.token
+        return Change((held,)) + change.owned_by(self.record.sealed_for)
+
+    async def commit(self, change: Change) -> bool:
+        """Apply a change under the claim. Return False if one of its own compares has failed.
+
+        That may be the doing of this change itself, if its first answer was lost.
+        """
+        self.require_claim()
+        if await self.rows.commit(self._held(change)):
+            self._has_met_outage = False
+            return True
+        row = await self.rows.store.get(self.rows.key_of(self.record.id)) if change.compares else None
+        self.is_stopped |= row is None or row.mod_revision != self.token
+        self.require_claim()
+        return False
+
+    async def write(self, *puts: Put) -> None:
+        """Store rows under the claim."""
+        await self.commit(Change((), puts))
+
+    async def write_result(self, *puts: Put) -> None:
+        """Store the result of a step, however long an outage lasts.
+
+        That also works after the try has ended, until the next one begins. Otherwise that would repeat it.
+        """
+        if not self.token:
+            self.require_claim()
+        rows, mine = self._lasting_rows, self.record
+        if await rows.commit(self._held(Change((), puts))):
+            self._has_met_outage &= self.is_stopped
+        else:
+            self.is_stopped, tried = True, 0
+            while (now := await rows.stored(mine.id)) and now.revision != tried and now.follows(mine):
+                tried, late = now.revision, Change((rows.unmoved(now),), puts)
+                if await rows.commit(late.owned_by(mine.sealed_for)):
+                    break
+        self.require_claim()
+
+    async def send_again(self, commits: list[Change]) -> None:
+        """Finish the commits of a child process that was killed in an outage, such as a step's result."""
+        held = self._held(Change()).compares[0]
+        for change in commits:
+            if held in change.compares:  # other commits may do harm twice
+                with suppress(InvalidArgumentError):  # the child has got this refusal already
+                    await self._lasting_rows.commit(change)
+
+    def entry(self, entry: Entry) -> Put:
+        """Return the row that adds something to the timeline."""
+        key = self.keys.of_run("timeline", now_ms(), self.token, next(self.numbers))
+        return Put(key, msgspec.msgpack.encode(entry))
+
+    # ---- what earlier runs have stored
+
+    async def stored(self, key: bytes) -> Row | None:
+        """Return a row that only this run can write while it lasts."""
+        return await self._stored.get(self.rows.store, key)
+
+    async def read_ahead(self) -> dict[bytes, Row]:
+        """Return rows as they were when the run began. Some may be left out."""
+        return await self._stored.ahead(self.rows.store)
