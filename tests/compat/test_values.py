@@ -35,7 +35,8 @@ def test_pickled_values_of_an_earlier_release_can_be_loaded(release: Path) -> No
         (OLDEST, "KeyValue"),
         (OLDEST, "Checkpoint"),
         *(
-            pytest.param(NEWEST, name, marks=pytest.mark.slow)
+            pytest.param(release, name, marks=pytest.mark.slow)
+            for release in ("05b4839f", NEWEST)
             for name in ("KeyValue", "Checkpoint", "Transition")
         ),
     ],
