@@ -70,7 +70,7 @@ STAGES: list[list[Step]] = [
     [Step("frameworks", "make .venv/.all", is_needed=True), Step("lowest", f"{PYTHON} .ci/lowest.py")],
     [Step("test", f"make test ONLY='{OTHERS}' ARGS='{KEPT}'")],
     [Step("gate", f"{PYTEST} -n 4 {BY_FILE} -m 'gate and not slow and not prove and {OTHERS}'")],
-    [Step("slow", f"{PYTEST} -n 2 {BY_FILE} -m '{SLOW}' {' '.join(ALL_SLOW)}")],
+    [Step("slow", f"{PYTEST} -n 3 {BY_FILE} -m '{SLOW}' {' '.join(ALL_SLOW)}")],
     [Step("sample", f"{PYTEST} -n 4 -m '{SLOW}' --one-in 16 --ignore {' --ignore '.join(ALL_SLOW)}")],
     [Step("keys", f"make test-keys ARGS='{KEPT}'")],
     [Step("postgres", f"make --keep-going test-postgres ARGS='{KEPT}'")],

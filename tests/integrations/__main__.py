@@ -144,7 +144,8 @@ def fetch(python: Path, package: str) -> Path:
     folder = FOLDER / f"{package}-{version}"
     if not folder.exists():
         with tempfile.TemporaryDirectory(dir=FOLDER) as new:
-            _pip(python, "download", "--no-deps", "--no-binary", ":all:", "-d", new, f"{package}=={version}")
+            # With ":all:", pip would also build the build tools from their sources.
+            _pip(python, "download", "--no-deps", "--no-binary", package, "-d", new, f"{package}=={version}")
             [archive] = Path(new).glob("*.tar.gz")
             with tarfile.open(archive) as source:
                 # Python 3.11.4 and later have this filter.
