@@ -150,6 +150,11 @@ def test_no_page_of_a_checkpoint_is_written_to_before_the_next_one_is_durable(
         data, meta = (store.path / "data.mdb").read_bytes(), published(store).meta
         return {page: data[page * 4096 : (page + 1) * 4096] for page in pages_seen(data, meta)}
 
+    def changed(pages: dict[int, bytes]) -> list[int]:
+        """Return only their numbers: pytest takes minutes to show how the bytes differ."""
+        data = (store.path / "data.mdb").read_bytes()
+        return [page for page, before in pages.items() if data[page * 4096 : (page + 1) * 4096] != before]
+
     write(30)
     store.checkpoint(1)
     write(30)
@@ -163,13 +168,11 @@ def test_no_page_of_a_checkpoint_is_written_to_before_the_next_one_is_durable(
     checkpoint = store.begin_checkpoint(3)
     write(30)
     checkpoint.sync()
-    data = (store.path / "data.mdb").read_bytes()
-    assert {page: data[page * 4096 : (page + 1) * 4096] for page in pages} == pages
+    assert changed(pages) == []
     pages = protected_pages()
     checkpoint.finish()
     write(30)
-    data = (store.path / "data.mdb").read_bytes()
-    assert {page: data[page * 4096 : (page + 1) * 4096] for page in pages} == pages
+    assert changed(pages) == []
     store.close(clean=False)
 
 
