@@ -75,11 +75,11 @@ STAGES: list[list[Step]] = [
     [Step("keys", f"make test-keys ARGS='{KEPT}'")],
     [Step("postgres", f"make --keep-going test-postgres ARGS='{KEPT}'")],
     [
-        Step("mutants", f"{PYTHON} -m tests.mutants --by unit --sample 6"),
         *(
             Step(name, f"{PYTHON} -m tests.integrations {name} --only-on-store --results={{results}}")
             for name in FRAMEWORKS
         ),
+        Step("mutants", f"{PYTHON} -m tests.mutants --by unit --sample 6"),
         Step(
             "frameworks-on-postgres",
             f"{PYTEST} --on-postgres -m 'any_store and not slow and not prove' --one-in 8 tests/integrations",
@@ -163,7 +163,7 @@ def run_stage(stage: list[Step], results: Path, as_user: Sequence[str]) -> dict[
 def failed_tests(output: str) -> list[str]:
     """Return the lines of pytest's summaries that name a failed test."""
     summaries = re.findall(r"^=+ short test summary info =+$(.*?)(?=^=|\Z)", output, re.MULTILINE | re.DOTALL)
-    return re.findall(r"^(?:FAILED|ERROR) \S.*", "".join(summaries), re.MULTILINE)
+    return re.findall(r"^(?:FAILED |ERROR |SUBFAILED)\S.*", "".join(summaries), re.MULTILINE)
 
 
 def summary(steps: list[Step], ended: dict[str, Result], seconds: float, results: Path) -> str:
