@@ -193,7 +193,9 @@ def _lines_are_logged_once(history: History) -> Findings:
     for line in (name for name, part in history.parts.items() if isinstance(part, Log)):
         count, calls = history.played.lines.count(line), history.notes("called", name=line)
         runs = [note for note in history.notes("entered") if note.run in {call.run for call in calls}]
-        if count > 1 + sum(not history.has_only_waited(run) for run in runs[:-1]):
+        # A try can be lost before its function begins. Then no note tells of it.
+        retries = history.played.lost_tries + sum(not history.has_only_waited(run) for run in runs[:-1])
+        if count > 1 + retries:
             yield "a replay logged a line again", f"{line} is there {count} times"
         if not count and any(
             not history.may_have_lost_claim(n) for n in history.notes("answered", name=line)

@@ -27,6 +27,7 @@ T = TypeVar("T")
 
 CANCELLED = "cancelled"
 _AT_ONCE = 200
+_ATTEMPTS_KEPT = 20
 _STUCK_S = 120.0
 """The run gives up if no program has ended for this long."""
 _OUTAGES = raftstate.NoLeaderError, raftstate.DeadlineError, raftstate.IndefiniteError
@@ -37,7 +38,7 @@ class Played:
     """A program, and what has come of it.
 
     `end`: that of its first job: OK, CANCELLED, or an error's name. None: one of its jobs has not ended.
-    `lines`: the logs of all its jobs.
+    `lines`: the logs of all its jobs. `lost_tries`: how many of their tries may have ended with a lost claim.
     """
 
     number: int
@@ -45,6 +46,7 @@ class Played:
     end: str | None = None
     lines: list[str] = field(default_factory=list)
     notes: list[Note] = field(default_factory=list)
+    lost_tries: int = 0
 
 
 class Results(NamedTuple):
@@ -142,18 +144,20 @@ class _Play:
             await _answer(job.retry)
             await _send_messages(job, program, draw)
             end = await _end_of(job)
-        played.lines = await self._all_lines(job)
+        await self._read_jobs(job, played)
         played.end = end
 
-    async def _all_lines(self, job: AsyncJob) -> list[str]:
-        """Wait for a job and all jobs below it, and return their logs."""
+    async def _read_jobs(self, job: AsyncJob, played: Played) -> None:
+        """Wait for a job and all jobs below it, and read their logs and attempts."""
         await _end_of(job)
-        lines = [line.message for line in await _answer(job.logs)]
+        played.lines += [line.message for line in await _answer(job.logs)]
+        attempts = await _answer(job.attempts)
+        played.lost_tries += sum(each.outcome == "lost" for each in attempts) + (
+            len(attempts) == _ATTEMPTS_KEPT
+        )
         for link in await _answer(job.children):
-            lines += await self._all_lines(
-                await _answer(partial(self._client.queue(link.queue).job, link.id))
-            )
-        return lines
+            child = await _answer(partial(self._client.queue(link.queue).job, link.id))
+            await self._read_jobs(child, played)
 
 
 async def _answer(call: Callable[[], Awaitable[T]]) -> T:

@@ -69,11 +69,12 @@ class Workers:
             for number in itertools.count():
                 if self.is_over:
                     return
-                fate = draw.choice(["sigterm"] * 8 + ["kill", "pause"])
+                fate = draw.choice(["sigterm"] * 6 + ["kill", "pause"])
                 if not number or "kill" in self._without:
                     fate = "sigterm"
                 # The first life is short, so that any run has a SIGTERM.
                 length = draw.uniform(0.2, 1) * longest if number else 0
+                length /= 1 if fate == "sigterm" else 5  # most runs should have no excuse
                 length = math.inf if "sigterm" in self._without else length
                 life = Life(self._folder / f"{way}-{number}", has_short_lease=fate != "sigterm")
                 self.lives[life.file.name], is_leaving = life, asyncio.Event()
