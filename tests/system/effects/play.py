@@ -69,16 +69,23 @@ def play(
     for name in ("programs", "workers"):
         (folder / name).mkdir(parents=True)
     with ENGINES[engine](folder / "store") as store:
-        return asyncio.run(_Play(store, folder, seed, without, tell).all(programs, stalls))
+        workers = Workers(store.url, folder / "workers", seed, without, len(programs))
+        game = _Play(store, workers, folder, seed, tell, may_retry="retry" not in without)
+        return asyncio.run(game.all(programs, stalls))
 
 
 class _Play:
     def __init__(
-        self, store: Store, folder: Path, seed: int, without: Collection[str], tell: Callable[[str], None]
+        self,
+        store: Store,
+        workers: Workers,
+        folder: Path,
+        seed: int,
+        tell: Callable[[str], None],
+        may_retry: bool,
     ) -> None:
-        self._store, self._folder, self._seed, self._tell = store, folder, seed, tell
-        self._workers = Workers(store.url, folder / "workers", seed, without)
-        self._may_retry = "retry" not in without
+        self._store, self._workers, self._folder = store, workers, folder
+        self._seed, self._tell, self._may_retry = seed, tell, may_retry
         self._played: list[Played] = []
         self._stalls = 0
 
@@ -100,7 +107,7 @@ class _Play:
             self._client = client
             await client.queue("none").stats()  # so that no worker has to prepare the store
             for way in {program.way for program in programs}:
-                group.create_task(self._workers.keep_running(way, len(programs)))
+                group.create_task(self._workers.keep_running(way))
             players = [group.create_task(one_by_one()) for _ in range(_AT_ONCE)]
             await self._watch(len(programs), stalls)
             for player in players:

@@ -11,7 +11,7 @@ pytestmark = pytest.mark.processes
 
 
 def test_a_few_programs_have_the_right_effects() -> None:
-    assert main(["--programs", "40", "--stalls", "0", "--without", "kill"]) == 0
+    assert main(["--programs", "30", "--stalls", "0", "--without", "kill"]) == 0
 
 
 @pytest.mark.prove

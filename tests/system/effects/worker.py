@@ -7,6 +7,7 @@ or until its stdin is closed.
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import sys
 import threading
@@ -26,16 +27,12 @@ from tests.system.effects.programs import ASYNC_WAYS
 
 GRACE_S = 40.0
 _RULES: dict[str, Any] = {"retries": 2, "wait": 0.02, "timeout": None, "keep": 86_400, "keep_dead": 86_400}
-_SIZES = {
-    "threads": ({"threads": 24}, {"threads": 8}),
-    "tasks": ({"tasks": 64}, {"tasks": 16}),
-    "processes": ({"processes": 2}, {"processes": 1}),
-    "async-processes": ({"processes": 3}, {"processes": 1}),
-}
+_SIZES = {"threads": (24, 8), "tasks": (64, 16), "processes": (2, 1), "async-processes": (3, 1)}
+"""How many first jobs, and how many children, a worker of the full size runs at once."""
 
 
 class Setup(msgspec.Struct):
-    """`file`: that of the worker's notes; its name is the worker's."""
+    """`file`: that of the worker's notes; its name is the worker's. `scale`: its share of the full size."""
 
     url: str
     way: str
@@ -43,6 +40,11 @@ class Setup(msgspec.Struct):
     seed: str
     ttl_s: float
     fault_rate: float
+    scale: float
+
+    def sizes(self) -> list[dict[str, int]]:
+        argument = self.way.removeprefix("async-")
+        return [{argument: math.ceil(size * self.scale)} for size in _SIZES[self.way]]
 
     def note(self, kind: str, detail: str = "") -> None:
         write_note(Path(self.file), Note(kind, detail=detail))
@@ -63,7 +65,7 @@ def _begin_faults(setup: Setup, stores: list[FaultyStore]) -> None:
 def _work(setup: Setup) -> None:
     with raftstate.connect(setup.url) as store, ExitStack() as workers:
         stores, queues = _queues(setup, store._async)
-        for inner, size in zip(queues, _SIZES[setup.way], strict=True):
+        for inner, size in zip(queues, setup.sizes(), strict=True):
             queue = Queue(inner, store._run)
             workers.enter_context(queue.worker(plain_function, ttl=setup.ttl_s, grace=GRACE_S, **size))
         try:
@@ -77,7 +79,7 @@ def _work(setup: Setup) -> None:
 async def _work_async(setup: Setup) -> None:
     async with raftstate.connect_async(setup.url) as store, AsyncExitStack() as workers:
         stores, queues = _queues(setup, store)
-        for queue, size in zip(queues, _SIZES[setup.way], strict=True):
+        for queue, size in zip(queues, setup.sizes(), strict=True):
             worker = queue.worker(coroutine_function, ttl=setup.ttl_s, grace=GRACE_S, **size)
             await workers.enter_async_context(worker)
         try:

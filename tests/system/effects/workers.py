@@ -54,17 +54,19 @@ class Life:
 class Workers:
     """A life is measured in programs that end. By the clock, a slow machine would do nothing but restart."""
 
-    def __init__(self, url: str, folder: Path, seed: int, without: Collection[str]) -> None:
+    def __init__(self, url: str, folder: Path, seed: int, without: Collection[str], programs: int) -> None:
         self._url, self._folder, self._seed, self._without = url, folder, seed, without
+        self._programs = programs
         self.lives: dict[str, Life] = {}
         self.programs_ended = 0
         self.is_over = False
         """Set this to let `keep_running` stop its workers and return."""
 
-    async def keep_running(self, way: str, programs: int) -> None:
-        """`programs`: how many the run has, in all ways."""
+    async def keep_running(self, way: str) -> None:
         draw = random.Random(f"{self._seed}/{way}")
-        longest = max(60, programs / 8) * (3 if "processes" in way else 1)  # children take long to start
+        longest = max(60, self._programs / 8) * (
+            3 if "processes" in way else 1
+        )  # children take long to start
         async with asyncio.TaskGroup() as group:
             for number in itertools.count():
                 if self.is_over:
@@ -109,7 +111,8 @@ class Workers:
     def _start(self, way: str, life: Life) -> subprocess.Popen[bytes]:
         ttl_s = _SHORT_TTL_S if life.has_short_lease else _TTL_S
         rate = 0 if "faults" in self._without else _FAULT_RATE
-        setup = Setup(self._url, way, str(life.file), f"{self._seed}/{life.file.name}", ttl_s, rate)
+        scale = 0.125 if life.has_short_lease else min(1, self._programs / 100)
+        setup = Setup(self._url, way, str(life.file), f"{self._seed}/{life.file.name}", ttl_s, rate, scale)
         command = [sys.executable, "-X", "faulthandler", "-m", "tests.system.effects.worker"]
         with life.file.with_suffix(".log").open("wb") as log:
             process = subprocess.Popen(command, stdin=subprocess.PIPE, stderr=log, cwd=ROOT, bufsize=0)
