@@ -192,9 +192,14 @@ def _lines_are_logged_once(history: History) -> Findings:
         return
     for line in (name for name, part in history.parts.items() if isinstance(part, Log)):
         count, calls = history.played.lines.count(line), history.notes("called", name=line)
-        runs = [note for note in history.notes("entered") if note.run in {call.run for call in calls}]
+        if not calls:
+            continue
+        runs = history.notes("entered", name=calls[0].run.partition("@")[0])
+        at = [number for number, run in enumerate(runs) if run.run in {call.run for call in calls}]
         # A try can be lost before its function begins. Then no note tells of it.
-        retries = history.played.lost_tries + sum(not history.has_only_waited(run) for run in runs[:-1])
+        retries = history.played.lost_tries + sum(
+            not history.has_only_waited(run) for run in runs[at[0] : at[-1]]
+        )
         if count > 1 + retries:
             yield "a replay logged a line again", f"{line} is there {count} times"
         if not count and any(

@@ -56,6 +56,7 @@ def broken_rules(*runs: str, worker: str = "steady", end: str = "ok", lines: int
         ([f"{CHARGED}, began mail key, failed mail"], {}, ["steps share an idempotency key"]),
         (["called log, left job waits", "called log"], {"lines": 2}, ["a replay logged a line again"]),
         (["called log, left job FlakyError", "called log"], {"lines": 2}, []),
+        (["called log, left job waits", "left job FlakyError", "called log"], {"lines": 2}, []),
         (["called log, answered log"], {"lines": 0}, ["a line is missing in the log"]),
         (["left job NonRetryableError", CHARGED], {}, ["a job ran again after NonRetryableError"]),
         ([CHARGED], {"end": "NoLeaderError"}, ["a job ended in a wrong way"]),

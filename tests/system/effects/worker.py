@@ -27,7 +27,7 @@ from tests.system.effects.programs import ASYNC_WAYS
 
 GRACE_S = 40.0
 _RULES: dict[str, Any] = {"retries": 2, "wait": 0.02, "timeout": None, "keep": 86_400, "keep_dead": 86_400}
-_SIZES = {"threads": (24, 8), "tasks": (64, 16), "processes": (2, 1), "async-processes": (3, 1)}
+_SIZES = {"threads": (24, 8), "tasks": (64, 16), "processes": (2, 1), "async-processes": (4, 1)}
 """How many first jobs, and how many children, a worker of the full size runs at once."""
 
 

@@ -111,7 +111,7 @@ class Workers:
     def _start(self, way: str, life: Life) -> subprocess.Popen[bytes]:
         ttl_s = _SHORT_TTL_S if life.has_short_lease else _TTL_S
         rate = 0 if "faults" in self._without else _FAULT_RATE
-        scale = 0.125 if life.has_short_lease else min(1, self._programs / 100)
+        scale = 0.125 if life.has_short_lease else min(1, self._programs / 120)
         setup = Setup(self._url, way, str(life.file), f"{self._seed}/{life.file.name}", ttl_s, rate, scale)
         command = [sys.executable, "-X", "faulthandler", "-m", "tests.system.effects.worker"]
         with life.file.with_suffix(".log").open("wb") as log:
