@@ -27,6 +27,7 @@ T = TypeVar("T")
 
 CANCELLED = "cancelled"
 _AT_ONCE = 200
+_ATTEMPTS_KEPT = 20
 _STUCK_S = 120.0
 """The run gives up if no program has ended for this long."""
 _OUTAGES = raftstate.NoLeaderError, raftstate.DeadlineError, raftstate.IndefiniteError
@@ -37,7 +38,7 @@ class Played:
     """A program, and what has come of it.
 
     `end`: that of its first job: OK, CANCELLED, or an error's name. None: one of its jobs has not ended.
-    `lines`: the logs of all its jobs.
+    `lines`: the logs of all its jobs. `lost_tries`: how many of their tries may have ended with a lost claim.
     """
 
     number: int
@@ -45,6 +46,7 @@ class Played:
     end: str | None = None
     lines: list[str] = field(default_factory=list)
     notes: list[Note] = field(default_factory=list)
+    lost_tries: int = 0
 
 
 class Results(NamedTuple):
@@ -67,16 +69,23 @@ def play(
     for name in ("programs", "workers"):
         (folder / name).mkdir(parents=True)
     with ENGINES[engine](folder / "store") as store:
-        return asyncio.run(_Play(store, folder, seed, without, tell).all(programs, stalls))
+        workers = Workers(store.url, folder / "workers", seed, without, len(programs))
+        game = _Play(store, workers, folder, seed, tell, may_retry="retry" not in without)
+        return asyncio.run(game.all(programs, stalls))
 
 
 class _Play:
     def __init__(
-        self, store: Store, folder: Path, seed: int, without: Collection[str], tell: Callable[[str], None]
+        self,
+        store: Store,
+        workers: Workers,
+        folder: Path,
+        seed: int,
+        tell: Callable[[str], None],
+        may_retry: bool,
     ) -> None:
-        self._store, self._folder, self._seed, self._tell = store, folder, seed, tell
-        self._workers = Workers(store.url, folder / "workers", seed, without)
-        self._may_retry = "retry" not in without
+        self._store, self._workers, self._folder = store, workers, folder
+        self._seed, self._tell, self._may_retry = seed, tell, may_retry
         self._played: list[Played] = []
         self._stalls = 0
 
@@ -98,7 +107,7 @@ class _Play:
             self._client = client
             await client.queue("none").stats()  # so that no worker has to prepare the store
             for way in {program.way for program in programs}:
-                group.create_task(self._workers.keep_running(way, len(programs)))
+                group.create_task(self._workers.keep_running(way))
             players = [group.create_task(one_by_one()) for _ in range(_AT_ONCE)]
             await self._watch(len(programs), stalls)
             for player in players:
@@ -142,18 +151,20 @@ class _Play:
             await _answer(job.retry)
             await _send_messages(job, program, draw)
             end = await _end_of(job)
-        played.lines = await self._all_lines(job)
+        await self._read_jobs(job, played)
         played.end = end
 
-    async def _all_lines(self, job: AsyncJob) -> list[str]:
-        """Wait for a job and all jobs below it, and return their logs."""
+    async def _read_jobs(self, job: AsyncJob, played: Played) -> None:
+        """Wait for a job and all jobs below it, and read their logs and attempts."""
         await _end_of(job)
-        lines = [line.message for line in await _answer(job.logs)]
+        played.lines += [line.message for line in await _answer(job.logs)]
+        attempts = await _answer(job.attempts)
+        played.lost_tries += sum(each.outcome == "lost" for each in attempts) + (
+            len(attempts) == _ATTEMPTS_KEPT
+        )
         for link in await _answer(job.children):
-            lines += await self._all_lines(
-                await _answer(partial(self._client.queue(link.queue).job, link.id))
-            )
-        return lines
+            child = await _answer(partial(self._client.queue(link.queue).job, link.id))
+            await self._read_jobs(child, played)
 
 
 async def _answer(call: Callable[[], Awaitable[T]]) -> T:
