@@ -11,6 +11,7 @@ If the worker dies, the next one runs the same code. Steps that have a result ar
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -39,7 +40,7 @@ from raftstate.integrations._shared.retry import RetryingStore
 from raftstate.integrations.pydantic_ai.events import JobWaiter, Waiter, wait_name
 from raftstate.models import AsyncJob, AsyncWorkflowRun
 from raftstate.models.base.steps.runner import StepRunner, last_step
-from raftstate.models.base.steps.running import open_steps
+from raftstate.models.base.steps.running import FINISH_S, open_steps
 from raftstate.models.workflow.run import with_store
 
 _counts: WeakKeyDictionary[object, Counter[str]] = WeakKeyDictionary()
@@ -71,6 +72,8 @@ class _Journal:
         self._counts = _counts.setdefault(self.claim, Counter())
         self._scopes: dict[str, str] = {}
         self._failed: dict[str, str] = {}
+        self._tool_calls: dict[str, object] = {}
+        """The steps of tool calls that are under way, each with the id of its agent's run."""
 
     def next_run_id(self, agent: str) -> str:
         """Return the id of an agent's next run.
@@ -107,10 +110,10 @@ class _Journal:
         if isinstance(id, CapabilityOperationId):
             arguments = to_json(cache_key[1], fallback=lambda value: type(value).__qualname__)
             name = f"{name} {xxh3_64_hexdigest(arguments)}"
-        scope = _scope.get()
+        scope, run_id = _scope.get(), None
         for part in cache_key:  # a context or an event may belong to a tool call
             if tool_call_id := getattr(part, "tool_call_id", None):
-                scope = _scope_of_call(scope, tool_call_id)
+                scope, run_id = _scope_of_call(scope, tool_call_id), getattr(part, "run_id", run_id)
         name += scope
         purpose = f"request of {cache_key[-1].run_id}" if isinstance(id, ModelRequestId) else name
         if purpose in self._failed:
@@ -134,7 +137,9 @@ class _Journal:
 
         last = last_step.get()
         try:
-            result = await run.step(name, attempt)
+            result = await (
+                run.step(name, attempt) if run_id is None else self._call(run, name, attempt, run_id)
+            )
             if prompt is not None and self._compare_prompts and result.get(_PROMPT, prompt) != prompt:
                 run.forget_step(name)  # so that another attempt gets the same error
                 raise FailedPreconditionError(
@@ -149,6 +154,20 @@ class _Journal:
             raise
         finally:
             last_step.set(last)
+
+    async def _call(self, run: StepRunner, name: str, attempt: Callable[[], Any], run_id: str) -> Any:
+        """Run the step of a tool call. If it fails, let its siblings finish: the agent would cancel them."""
+        self._tool_calls[name] = run_id
+        try:
+            return await run.step(name, attempt)
+        except Exception:
+            del self._tool_calls[name]
+            end_s = time.monotonic() + FINISH_S
+            while run_id in self._tool_calls.values() and time.monotonic() < end_s:  # noqa: ASYNC110 - rare
+                await asyncio.sleep(0.01)
+            raise
+        finally:
+            self._tool_calls.pop(name, None)
 
     def unique(self, name: str) -> str:
         """Return a name for a step that no other step of the agent's run has."""

@@ -60,7 +60,7 @@ async def test_a_handler_goes_on_beside_its_sibling_s_wait(queue: AsyncQueue) ->
     assert await job.result(0) == "released"
 
 
-@pytest.mark.parametrize("how", ["gather", "task", "group", "wait"])
+@pytest.mark.parametrize("how", ["gather", "task", "group", "wait", "wait_for", "event"])
 async def test_a_job_parks_once_the_error_of_a_sibling_is_handled(
     queue: AsyncQueue, monkeypatch: pytest.MonkeyPatch, how: str
 ) -> None:
@@ -72,6 +72,12 @@ async def test_a_job_parks_once_the_error_of_a_sibling_is_handled(
         async def gathered() -> None:
             await asyncio.gather(*both, return_exceptions=True)
 
+        if how == "wait_for":
+            await asyncio.wait_for(gathered(), 600)
+        if how == "event":
+            has_ended = asyncio.Event()
+            both[1].add_done_callback(lambda _: has_ended.set())
+            await has_ended.wait()
         if how == "group":
             async with asyncio.TaskGroup() as group:
                 group.create_task(gathered())

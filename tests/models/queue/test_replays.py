@@ -4,10 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import pickle
+import re
 from dataclasses import dataclass
 from datetime import timedelta
 from decimal import Decimal
+from email.message import Message
 from enum import Enum
+from types import SimpleNamespace
+from unittest.mock import Mock
+from urllib.error import HTTPError, URLError
 
 import httpx
 import pytest
@@ -174,6 +180,60 @@ async def test_only_a_retry_logs_again(store: raftstate.AsyncClient) -> None:
     assert [sorted(line.message for line in lines if line.attempt == n) for n in (1, 2)] == [once, once]
 
 
+async def test_a_replay_that_takes_another_way_writes_its_new_lines(queue: AsyncQueue) -> None:
+    async def run(job: AsyncJob) -> None:
+        if not next(answers):
+            await job.sleep("poll", DAY)
+        await job.log("it has come")
+        if job.data:
+            await job.step("load", int)
+
+    for has_step in (False, True):
+        answers, job = iter([False, True]), await queue.add(has_step)
+        await settle(queue, run, 2 * DAY)
+        assert [line.message for line in await job.logs()] == ["it has come"]
+
+
+def odd(**attributes: object) -> Exception:
+    error = RuntimeError("odd")
+    vars(error).update(attributes)
+    return error
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        HTTPError("http://127.0.0.1/", 404, "Not Found", Message(), None),
+        URLError(OSError("refused")),
+        odd(
+            headers={"x": "\udcff"}.items().mapping,
+            response=Mock(status_code=500),
+            request=SimpleNamespace(method="\udcff", url=1),
+        ),
+    ],
+    ids=lambda error: type(error).__name__,
+)
+async def test_an_error_with_odd_insides_can_be_replayed_printed_and_pickled(
+    queue: AsyncQueue, error: Exception
+) -> None:
+    seen = []
+
+    async def run(job: AsyncJob) -> None:
+        try:
+            await job.step("fetch", fail, error)
+        except type(error) as got:
+            seen.append(str(got))
+            await job.sleep("back off", DAY)
+            raise
+
+    job = await queue.add()
+    await settle(queue, run, 2 * DAY)
+    with pytest.raises(type(error), match=re.escape(str(error))) as raised:
+        await job.result(0)
+    assert seen == [str(error)] * 2
+    assert str(pickle.loads(pickle.dumps(raised.value))) == str(raised.value)
+
+
 # ---- retry()
 
 
@@ -251,3 +311,29 @@ async def test_retry_says_that_a_kept_error_stays(
 
     assert await state_after_retry(queue, await queue.add(), run) == "dead"
     assert "will probably fail again: keep_errors= has stored the error of step 'charge'" in caplog.text
+
+
+async def test_retry_clears_no_timeout_that_a_handler_s_own_task_has_followed(queue: AsyncQueue) -> None:
+    async def leg(job: AsyncJob) -> None:
+        try:
+            await job.receive("approval", timeout=DAY)
+        except raftstate.WaitTimeoutError:
+            await asyncio.gather(job.step("refund", int))
+            raise
+
+    assert await state_after_retry(queue, await queue.add(), lambda job: asyncio.gather(leg(job))) == "dead"
+
+
+async def test_retry_does_not_warn_if_only_the_handler_has_failed(
+    queue: AsyncQueue, caplog: pytest.LogCaptureFixture
+) -> None:
+    errors = [OSError()]
+
+    async def run(job: AsyncJob) -> None:
+        try:
+            await job.receive("approval", timeout=DAY)
+        except raftstate.WaitTimeoutError:
+            await job.step("refund", lambda: fail(errors.pop()) if errors else None)
+
+    assert await state_after_retry(queue, await queue.add(), run) == "done"
+    assert "fail again" not in caplog.text

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from datetime import timedelta
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -86,3 +88,86 @@ async def test_a_step_s_timeout_has_its_own_class(queue: AsyncQueue) -> None:
     await settle(queue, lambda job: job.with_options(timeout=0.001).step("slow", asyncio.Event().wait))
     with pytest.raises(raftstate.StepTimeoutError):
         await job.result(0)
+
+
+async def test_a_non_retryable_error_counts_although_a_sibling_has_failed_first(
+    store: raftstate.AsyncClient,
+) -> None:
+    queue, calls = store.queue("q", wait=0), []
+
+    async def charge() -> None:
+        calls.append(1)
+        await asyncio.sleep(0.1)
+        raise raftstate.NonRetryableError("declined")
+
+    async def mail() -> None:
+        while not calls:  # noqa: ASYNC110 - it has no event
+            await asyncio.sleep(0.001)
+        raise OSError
+
+    job = await queue.add()
+    await settle(queue, lambda job: asyncio.gather(job.step("charge", charge), job.step("mail", mail)))
+    await job.refresh()
+    assert (calls, job.error) == ([1], "NonRetryableError: declined")
+
+
+async def test_any_number_of_steps_can_pause_at_once(queue: AsyncQueue) -> None:
+    calls = []
+
+    def call(name: str) -> None:
+        calls.append(name)
+        if calls.count(name) == 1:
+            raise OSError
+
+    async def run(job: AsyncJob) -> None:
+        careful = job.with_options(retries=1, wait=5, suspend_after=1)
+        await asyncio.gather(*(careful.step(name, call, name) for name in map(str, range(33))))
+
+    job = await queue.add()
+    await settle(queue, run, DAY)
+    assert (await job.result(0), len(calls)) == (None, 66)
+
+
+@pytest.mark.parametrize("ended_by", ["a stop", "a sibling"])
+async def test_the_next_try_keeps_to_the_wait_that_a_service_has_asked_for(
+    store: raftstate.AsyncClient, ended_by: str
+) -> None:
+    queue, is_asked = store.queue("q", wait=0), asyncio.Event()
+
+    async def sibling() -> None:
+        await is_asked.wait()
+        worker.stop() if ended_by == "a stop" else fail(KeyError())
+
+    async def run(job: AsyncJob) -> None:
+        careful = job.with_options(retries=1, wait=lambda *_: is_asked.set() or DAY)
+        await asyncio.gather(careful.step("charge", fail, OSError()), sibling())
+
+    job = await queue.add()
+    async with queue.worker(run, grace=600) as worker:
+        while job.status != "waiting" or not job.started_at:
+            await job.refresh()
+    assert job.due_at - job.created_at >= DAY
+
+
+async def test_the_next_attempt_of_a_step_finds_its_inner_steps_done(queue: AsyncQueue) -> None:
+    effects = []
+
+    async def outer(job: AsyncJob) -> None:
+        await job.step("charge", effects.append, "charge")
+        effects.append("mail")
+        if effects.count("mail") == 1:
+            raise OSError
+
+    await queue.add()
+    await settle(queue, lambda job: job.with_options(retries=1, wait=0).step("outer", outer, job))
+    assert effects == ["charge", "mail", "mail"]
+
+
+def test_a_result_that_comes_after_the_step_s_timeout_is_stored(tmp_path: Path) -> None:
+    is_late = threading.Event()
+    with raftstate.connect(f"embedded:{tmp_path}", timeout=60) as store, store.workflow("w").claim() as run:
+        with pytest.raises(raftstate.StepTimeoutError):
+            run.with_options(timeout=0.01).step("charge", is_late.wait)
+        is_late.set()
+        run._async._running.overdue[0].join()
+        assert run.step("charge", fail, AssertionError()) is True

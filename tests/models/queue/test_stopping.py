@@ -6,6 +6,7 @@ import asyncio
 import signal
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from pathlib import Path
 
@@ -156,3 +157,17 @@ async def test_a_cancelled_job_is_kept_as_long_as_its_worker_says(
         async with at_worker.worker(queues.echo):
             await job.cancel()
     assert timedelta(milliseconds=job._record.until_ms - job._record.ended_ms) == 90 * DAY
+
+
+def test_a_stop_lets_the_steps_begin_that_a_step_gives_to_a_pool(tmp_path: Path) -> None:
+    def outer(job: raftstate.Job) -> int:
+        workers[0].stop()
+        with ThreadPoolExecutor() as pool:
+            return pool.submit(job.step, "inner", int, "7").result()
+
+    with raftstate.connect(f"embedded:{tmp_path}", timeout=60) as store:
+        job = store.queue("q").add()
+        workers = [store.queue("q").worker(lambda job: job.step("outer", outer, job), ttl=600, grace=60)]
+        with workers[0]:
+            workers[0].wait()
+        assert job.result(0) == 7

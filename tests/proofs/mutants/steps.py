@@ -34,7 +34,7 @@ MUTANTS = (
     Mutant(
         115,
         "a replay raises stored errors in the order of the calls",
-        Edit(f"{_WAITS}/run.py", "await self._until_turn_of(caught.order)", "pass"),
+        Edit(f"{_WAITS}/run.py", "caught.order, self.calls.tasks.is_shared", "caught.order, False"),
         caught_by="test_errors_come_back_in_the_order_in_which_they_happened",
     ),
     Mutant(

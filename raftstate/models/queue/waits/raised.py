@@ -9,12 +9,18 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Collection, Iterator
+from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 
 import msgspec
 
 from raftstate.models.queue.waits.caught import Caught
+
+_TURN_S = 2.0
+"""How long a stored error waits for an earlier one. New code may never make the earlier call."""
+_UNWIND_TURNS = 20
+"""An error takes two turns of the loop to get through each `gather`."""
 
 
 class Cause(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -65,16 +71,30 @@ class RaisedErrors:
         self.counts: Counter[str] = Counter()
         """How many errors each name has raised that a wait stores."""
         self.unstored: list[Raised] = []
-        self.orders_due: set[int] = set()
+        self._due: set[int] = set()
         """The orders of the stored errors that this run has not got yet."""
+        self._turn = asyncio.Event()
         self._all: list[Raised] = []
         self._unfollowed: list[Raised] = []
         self._last_order = 0
 
     def expect(self, orders: Collection[int]) -> None:
         """Take note of the errors that earlier runs have stored."""
-        self.orders_due = set(orders) - {0}
+        self._due = set(orders) - {0}
         self._last_order = max(orders, default=0)
+
+    async def take_turn(self, order: int, is_shared: bool) -> None:
+        """Before a stored error is raised, let the earlier ones of other tasks come."""
+        if is_shared and min(self._due, default=order) < order:
+            with suppress(TimeoutError):
+                while min(self._due, default=order) < order:
+                    async with asyncio.timeout(_TURN_S):
+                        await self._turn.wait()
+            for _ in range(_UNWIND_TURNS):
+                await asyncio.sleep(0)
+        self._due = {each for each in self._due if each > order}
+        self._turn.set()
+        self._turn = asyncio.Event()
 
     def add(
         self, name: str, error: Exception, task: asyncio.Task[object] | None, *, is_counted: bool = True

@@ -42,8 +42,6 @@ _ERRORS_AT_ONCE = 3
 """An etcd takes 1.5 MB in a transaction."""
 _REFUSED_MAX = 30
 """The job's record holds their names."""
-_TURN_S = 2.0
-"""How long a stored error waits for an earlier one. New code may never make the earlier call."""
 
 
 class Worker(Protocol):
@@ -131,7 +129,7 @@ class JobRun(JobClaim):
                 await self.end_replay(name)
             if caught.is_held:
                 await self.commit(Change((), (Delete(key),)))
-            await self._until_turn_of(caught.order)
+            await errors.take_turn(caught.order, self.calls.tasks.is_shared)
             raised = errors.add(name, caught.replayed(), self.calls.tasks.current())
             raised.children, raised.order = children, caught.order
             errors.unstored += [raised] if caught.is_held else []
@@ -141,15 +139,6 @@ class JobRun(JobClaim):
         if name == self._cancelled_at:
             self._cancelled_at = None
             raise self._cancellation(name)
-
-    async def _until_turn_of(self, order: int) -> None:
-        """Let the errors of other tasks come first, if they did so in the first run."""
-        due, end_s = self.calls.errors.orders_due, time.monotonic() + _TURN_S
-        while self.calls.tasks.is_shared and min(due, default=order) < order and time.monotonic() < end_s:
-            await asyncio.sleep(LINGER_S)
-            if min(due, default=order) >= order:
-                await asyncio.sleep(LINGER_S)  # the earlier one is on its way out of its task
-        due -= {each for each in due if each <= order}
 
     async def _load(self) -> None:
         async with self._loading.here():
