@@ -218,7 +218,7 @@ def _do(
     if run.has_calls and run.calls.steps.attempts:
         with parent.lock:
             parent.send(Early(run.outcome(outcome)))
-    has_step = run.has_calls and (runner.run if is_async else _run_here)(_finish(job))
+    has_step = (runner.run if is_async else _run_here)(_finish(job)) if run.has_calls or is_async else False
     with parent.lock:
         parent.job = None
     flush()
@@ -234,7 +234,7 @@ async def _finish(job: AsyncJob) -> bool:
 
 
 async def _as_task_of(job: AsyncJob, function: Coroutine[Any, Any, T]) -> T:
-    job._run.task = asyncio.current_task()
+    job._run.begin_task()
     return await function
 
 

@@ -170,7 +170,7 @@ class TaskPool(Pool):
     async def call(self, job: AsyncJob, late: Late | None, *, has_ended: bool = False) -> bytes | Failure:
         """See `Pool.call`."""
         acting_for.set(job._record.sealed_for)
-        job._run.task = asyncio.current_task()
+        job._run.begin_task()
         try:
             with ForksEnd(), observed(job, has_ended):
                 return encoded_result(await _awaited(self._calls.for_job(job, has_ended)))

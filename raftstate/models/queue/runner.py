@@ -401,7 +401,7 @@ class JobRunner:
             self._fatal.add(job.id)
             raise
         if outcome is None:
-            return  # it may have left its work half done
+            return
         if isinstance(outcome, Ending):
             await self._retrying(partial(self._recorder.record_ending, job, outcome, each.job._data))
             return

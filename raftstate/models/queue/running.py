@@ -47,9 +47,9 @@ class RunningJob:
             with suppress(TimeoutError):
                 async with limit:
                     outcome = await pool.call(self.job, late)
-                    if limit.expired():
-                        outcome = None if isinstance(outcome, Failure) else outcome
-                    elif run.has_calls:
+                    if run.is_stopped or (limit.expired() and isinstance(outcome, Failure)):
+                        outcome = None  # it may have left its work half done
+                    elif not limit.expired():
                         await run.finish(has_timeout=timeout_s is not None)
         except asyncio.CancelledError:
             if self.may_interrupt:  # `stop` has not sent this, so its worker has ended
@@ -57,9 +57,9 @@ class RunningJob:
         was_stopped, run.is_stopped, self.may_interrupt = run.is_stopped, True, False
         if run.has_calls:
             await run.close()
-        if was_stopped:
-            return None
         outcome = run.early_outcome if outcome is None else outcome
+        if outcome is None and was_stopped:
+            return None
         return run.outcome(Failure(f"it took longer than {timeout_s} s") if outcome is None else outcome)
 
 

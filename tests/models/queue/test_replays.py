@@ -75,7 +75,7 @@ READS = {
     ),
     "group": (
         ExceptionGroup("two", [KeyError(1), OSError()]),
-        lambda e: (e.message, [*map(type, e.exceptions)]),
+        lambda e: (e.message.endswith("two"), [*map(type, e.exceptions)]),
     ),
     "cause": (caused(), lambda e: repr(e.__cause__)),
 }

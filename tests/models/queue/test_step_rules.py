@@ -223,6 +223,36 @@ async def test_a_step_that_outlasts_its_minute_is_cancelled_and_other_tasks_are_
     assert (await job.result(0), tasks[0].cancelled(), tasks[1].cancel()) == ("done", True, True)
 
 
+async def test_a_task_group_that_is_left_behind_finishes_its_step_and_goes_no_further(
+    queue: AsyncQueue,
+) -> None:
+    effects, has_begun = [], asyncio.Event()
+
+    async def charge() -> None:
+        has_begun.set()
+        await asyncio.sleep(0.2)
+        effects.append("charge")
+
+    async def later(job: AsyncJob) -> None:
+        await has_begun.wait()
+        await asyncio.sleep(0.01)
+        await job.step("later", effects.append, "later")
+
+    async def left(job: AsyncJob) -> None:
+        async with asyncio.TaskGroup() as group:
+            for work in (job.step("charge", charge), job.receive("word"), later(job)):
+                group.create_task(work)
+        effects.append("after the group")
+
+    async def mail() -> None:
+        await has_begun.wait()
+        raise OSError
+
+    await queue.add()
+    await settle(queue, lambda job: asyncio.gather(left(job), mail()))
+    assert effects == ["charge"]
+
+
 def leaves_a_step(job: Job) -> int:
     running.FINISH_S = job.data
     has_begun = threading.Event()

@@ -74,6 +74,46 @@ async def test_a_stop_changes_neither_a_fallback_nor_a_retry(store: raftstate.As
     assert (effects, await job.result(0)) == (["charge", "report", "charge"], None)
 
 
+async def test_a_stop_in_the_handler_of_a_timeout_does_not_repeat_the_step(queue: AsyncQueue) -> None:
+    effects = []
+
+    async def run(job: AsyncJob) -> None:
+        async def ship() -> None:
+            effects.append("ship")
+            limit.reschedule(0)
+            await asyncio.sleep(600 if effects == ["ship"] else 0)
+
+        try:
+            async with asyncio.timeout(1 if effects else None) as limit:
+                await job.step("ship", ship)
+        except TimeoutError:
+            await job.step("refund", lambda: effects.append("refund") or worker.stop())
+            await job.step("mail", effects.append, "mail")
+
+    await queue.add()
+    async with queue.worker(run, grace=600) as worker:
+        await worker.wait()
+    await settle(queue, run)
+    assert effects == ["ship", "refund", "mail"]
+
+
+async def test_a_result_counts_although_the_worker_ends_before_a_step_that_was_left(
+    queue: AsyncQueue,
+) -> None:
+    tasks, has_begun, has_returned = [], asyncio.Event(), asyncio.Event()
+
+    async def run(job: AsyncJob) -> str:
+        tasks.append(asyncio.create_task(job.step("slow", lambda: has_begun.set() or asyncio.sleep(600))))
+        await has_begun.wait()
+        has_returned.set()
+        return "first"
+
+    job = await queue.add()
+    async with queue.worker(run, grace=0):
+        await has_returned.wait()
+    assert await job.result(0) == "first"
+
+
 TWO_WORKERS = """
 import os, sys, time
 import raftstate

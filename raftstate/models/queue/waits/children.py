@@ -49,6 +49,8 @@ async def start(
         key = run.keys.named("step child", name)
         while (row := await run.stored(key)) is None:
             await run.end_replay(name)
+            if not run.calls.steps.is_in_step():
+                await run.require_function()
             change = await run.check_cancel(name)
             await _refuse_held_group(run, rows, child)
             child, change = await adding.restricted(rows, child, None), change + rows.same_limits

@@ -22,7 +22,6 @@ from raftstate.models.base.store import Row
 from raftstate.models.queue.record import JobRecord
 from raftstate.models.queue.rows import JobRows, log
 from raftstate.models.queue.waits.keys import JobKeys
-from raftstate.models.queue.waits.record import Ending, Requeued
 from raftstate.models.queue.waits.timeline import Entry
 from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Put
@@ -42,8 +41,6 @@ class JobClaim:
     is_stopped = False
     knows_of_stop = False
     """Whether the function may have ended early, because it has seen `is_stopped`."""
-    ending: Ending | None = None
-    """Is set when `Suspended` is raised."""
     _has_met_outage = False
     """Since its last write."""
 
@@ -91,7 +88,6 @@ class JobClaim:
         if self.is_stopped:
             self.knows_of_stop = True
             if self._has_met_outage:  # that may have cost the claim, and no handler may act on an outage
-                self.ending = Requeued() if self.ending is None else self.ending
                 raise Suspended
             raise ConflictError(f"{self.what} is no longer with this worker; nothing was written")
 

@@ -13,6 +13,7 @@ stands before them. Those that begin with "step" are read as one interval.
     ("step failed", name)            an error of `keep_errors`
     ("step caught", name, number)    an error that the function has caught before a wait
     ("step causes",)                 the calls whose errors have ended a try; see `retrying`
+    ("step cut", name)               when the function has cancelled this step; a stopping worker stores it
     ("step pause", name, number)     the last pause between a step's attempts that has freed the worker
     ("step wait", name)              a wait with its deadline, and then with its result
     ("step waited",)                 is written whenever a try completes a wait

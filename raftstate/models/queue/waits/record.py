@@ -117,7 +117,7 @@ class Tidied(NamedTuple):
 
 
 class Requeued(NamedTuple):
-    """The worker is stopping, or has lost its lease.
+    """The worker is stopping.
 
     `calls`: the names of those that were open. `not_before_ms`: see `Failure`.
     """

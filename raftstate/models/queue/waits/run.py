@@ -7,6 +7,7 @@ import math
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from functools import cached_property
 from typing import Any, NoReturn, Protocol
 
@@ -34,14 +35,19 @@ from raftstate.models.queue.waits.keys import NAME_LENGTH_MAX
 from raftstate.models.queue.waits.raised import Causes, Raised, RaisedErrors
 from raftstate.models.queue.waits.record import Ending, Parked, Requeued, Tidied
 from raftstate.models.queue.waits.replay import Replay
-from raftstate.models.queue.waits.tasks import LINGER_S, JobTasks
+from raftstate.models.queue.waits.tasks import LINGER_S, JobTasks, tasks_in_groups
 from raftstate.models.queue.waits.timeline import Entry
 from raftstate.protocol.operations import Delete, Put
 
 _ERRORS_AT_ONCE = 3
 """An etcd takes 1.5 MB in a transaction."""
+_CUT_MARGIN_S = 2.0
+"""A replay is quicker than the first run, so it gets to a step with more of a timeout left."""
 _REFUSED_MAX = 30
 """The job's record holds their names."""
+
+_started_by: ContextVar[JobRun | None] = ContextVar("raftstate_job_run", default=None)
+"""The run whose coroutine function has started the current task."""
 
 
 class Worker(Protocol):
@@ -66,6 +72,9 @@ class _Calls:
         """The names of the waits between attempts."""
         self.refused: list[str] = []
         """The steps that did not begin, because the worker is stopping."""
+        self.cut: dict[str, float] = {}
+        """The steps that the function has cancelled halfway, and after how many seconds."""
+        self.storing = asyncio.Lock()
         self.replay = Replay(job.resumes_after)
         self.told: set[str] = set()
         """The calls that have raised `JobCancelledError`."""
@@ -77,6 +86,8 @@ class JobRun(JobClaim):
     worker: Worker | None = None
     task: asyncio.Task[Any] | None = None
     """That of the function."""
+    ending: Ending | None = None
+    """Is set when the function is suspended."""
     is_cancelled = False
     """Whether this run or an earlier one has got `JobCancelledError`."""
     looks = 0
@@ -91,6 +102,7 @@ class JobRun(JobClaim):
     """What the function has come to in a child process, whose steps still run."""
     _error: BaseException | None = None
     _late_failure: Failure | None = None
+    _has_finished = False
     _is_loaded = False
     _cancelled_at: str | None = None
 
@@ -98,6 +110,11 @@ class JobRun(JobClaim):
         super().__init__(rows, record)
         self._calls: list[_Calls] = []
         """Its first item is made at the first named call. Threads may race for that."""
+
+    def begin_task(self) -> None:
+        """Take note that the function runs in the current task."""
+        self.task = asyncio.current_task()
+        _started_by.set(self)
 
     @property
     def has_calls(self) -> bool:
@@ -167,6 +184,13 @@ class JobRun(JobClaim):
 
     async def report(self, row: Put) -> None:
         """Write a line of the log, or the progress, unless this is a replay."""
+        if (
+            self.task is not None
+            and asyncio.current_task() is not self.task
+            and not self.calls.steps.is_in_step()
+        ):
+            self._leave_if_left()
+            self.calls.tasks.add_current()
         self.require_claim()
         if self.record.resumes_after is not None and self.calls.replay.is_on:
             self.calls.replay.hold(self.calls.tasks.current(), row)
@@ -198,11 +222,12 @@ class JobRun(JobClaim):
     async def store_caught(self, caught: list[Raised], *, is_held: bool = False) -> None:
         """Store some of `caught`; see `Caught.is_held`."""
         unstored = self.calls.errors.unstored
-        for at in range(0, len(caught), _ERRORS_AT_ONCE):
-            some = caught[at : at + _ERRORS_AT_ONCE]
-            await self.write(*(self._row_of(each, is_held) for each in some))
-            for each in some:
-                with suppress(ValueError):  # another wait has stored it, too
+        async with self.calls.storing:  # many waits may want to store the same ones
+            due = [each for each in caught if each in unstored]
+            for at in range(0, len(due), _ERRORS_AT_ONCE):
+                some = due[at : at + _ERRORS_AT_ONCE]
+                await self.write(*(self._row_of(each, is_held) for each in some))
+                for each in some:
                     unstored.remove(each)
 
     def _row_of(self, raised: Raised, is_held: bool) -> Put:
@@ -252,18 +277,29 @@ class JobRun(JobClaim):
         is_in_step = self.calls.steps.is_in_step()
         if self.ending is not None:
             raise Suspended
+        self._leave_if_left()
         self.require_claim()
-        if self.calls.steps.is_closed and not is_in_step:
-            raise Suspended
         if self.calls.replay.is_on:
             self.calls.replay.note_call(self.calls.tasks.current())
         with self.calls.tasks.calling(is_in_step):
-            yield
+            try:
+                yield
+            except asyncio.CancelledError:
+                if self.calls.tasks.current() in self.calls.tasks.grouped:
+                    raise Suspended from None
+                raise
 
-    def require_function(self) -> None:
+    def _leave_if_left(self) -> None:
+        """End a task of the function that makes a call after the try's end."""
+        if self._has_finished and self.is_stopped and _started_by.get() is self:
+            raise Suspended if asyncio.current_task() in tasks_in_groups() else asyncio.CancelledError
+
+    async def require_function(self) -> None:
         """Raise unless the function still runs, and has its claim. Tasks that it has left must not go on."""
         self.require_claim()
         if self.calls.steps.is_closed:
+            if self.calls.tasks.current() is not None:
+                await asyncio.Future()  # until `close`: an error would make a task group cancel its steps
             raise Suspended
 
     async def until_quiet(self, due_s: float = math.inf, poll_s: float = math.inf) -> bool:
@@ -276,7 +312,7 @@ class JobRun(JobClaim):
             await asyncio.sleep(0)  # lets tasks begin that the function has just made
             seen = None
             while self.ending is None:
-                self.require_function()
+                await self.require_function()
                 is_busy = tasks.is_busy
                 if is_busy or self.looks or (tasks.is_shared and seen != tasks.changes):
                     if time.monotonic() >= (min(due_s, poll_s) if is_busy else due_s):
@@ -285,9 +321,29 @@ class JobRun(JobClaim):
                     await asyncio.sleep(LINGER_S)
                 elif caught := self.caught:
                     await self.store_caught(caught, is_held=bool(self.calls.refused))
+                elif self.calls.refused and self.calls.cut:
+                    await self._store_cut()
                 else:
                     break
         return True
+
+    async def _store_cut(self) -> None:
+        async with self.calls.storing:
+            for name, seconds in list(self.calls.cut.items()):
+                await self.write(Put(self.keys.named("step cut", name), codec.encode(seconds)))
+                self.calls.cut.pop(name, None)
+
+    async def repeat_cut(self, name: str) -> None:
+        """Give the function the time to cancel a step again, if it did so before its worker stopped.
+
+        Otherwise a stop in the handler of a timeout would run both the handler and the step.
+        """
+        self.calls.cut.pop(name, None)
+        if (row := await self.stored(key := self.keys.named("step cut", name))) is not None:
+            self.calls.cut[name] = seconds = codec.decode_row(row.value, float, "a cancelled step")
+            await self.commit(Change((), (Delete(key),)))
+            await asyncio.sleep(seconds + _CUT_MARGIN_S)
+            del self.calls.cut[name]
 
     async def leave_if_stopping(self, name: str) -> None:
         """In place of a new step, give the job back if its worker is stopping.
@@ -321,6 +377,9 @@ class JobRun(JobClaim):
 
     async def finish(self, has_timeout: bool) -> None:
         """After the function's end, let its steps finish. `has_timeout`: the worker limits that."""
+        self._has_finished = True
+        if not self.has_calls:
+            return
         calls, known = self.calls, len(self.calls.tasks.errors)
         await calls.steps.finish(lambda: not self.is_stopped, has_timeout=has_timeout)
         if self.ending is not None:
@@ -340,7 +399,7 @@ class JobRun(JobClaim):
 
     async def close(self) -> None:
         """Cancel the function's other tasks, and wait until the results of its steps are stored."""
-        self.calls.steps.is_closed = True
+        self.calls.steps.is_closed = self.is_stopped = True
         await self.calls.tasks.cancel()
         await self.calls.steps.flush()
 

@@ -84,9 +84,14 @@ class JobSteps(StepRunner):
         is_own = threading.get_ident() == self.run.thread
         if is_own:
             self.run.own_steps += 1
+        begun_s = time.monotonic()
         try:
             with KeepingError(super()._attempting(name)):
                 yield
+        except asyncio.CancelledError:
+            if not self._running.is_in_step():
+                self.run.calls.cut[name] = time.monotonic() - begun_s
+            raise
         except Exception as error:
             # A replay of the outer step's error skips the inner steps, so theirs would come at a wrong time.
             if self._running.is_in_step():
@@ -113,6 +118,7 @@ class JobSteps(StepRunner):
             return Kept(name, codec.decode(row.value), None)
         if (row := await run.stored(run.keys.named("step failed", name))) is not None:
             return Kept(name, *codec.decode_row(row.value, tuple[str, str], f"step {name!r:.80}"))
+        await run.repeat_cut(name)
         await run.check_cancel(name)
         return None
 
@@ -122,7 +128,7 @@ class JobSteps(StepRunner):
         # A step of the function's thread may have given this one to a pool, which passes no context on.
         if not run.own_steps or self._running.is_in_step():
             await run.leave_if_stopping(name)
-        run.require_function()
+        await run.require_function()
 
     async def _store_result(
         self, name: str, encoded: bytes, error: str | None, seconds: float | None
@@ -164,7 +170,7 @@ class JobSteps(StepRunner):
                 await self._before_attempt(name)
                 await asyncio.sleep(min(left_s, POLL_S))
         else:
-            run.require_function()
+            await run.require_function()
             call, now = run.calls.errors.counts[name] + 1, now_ms()
             told = f"{name[:900]}: before attempt {attempt + 1}" + (f" of call {call}" if call > 1 else "")
             new = WaitRecord("sleep", told, now, now + int(min(pause_s, _PAUSE_S_MAX) * 1_000))

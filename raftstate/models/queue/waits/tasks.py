@@ -35,6 +35,8 @@ class JobTasks:
         """The function's other tasks that have made a call, and have not ended."""
         self.errors: list[Exception] = []
         """What such tasks have ended with."""
+        self.grouped: set[asyncio.Future[Any]] = set()
+        """The tasks that a task group was waiting for when they were cancelled."""
         self._idle: set[Task | None] = set()
         self._siblings: set[Task] = set()
         """The tasks that were there when another one failed."""
@@ -45,15 +47,19 @@ class JobTasks:
         task = None if self._main is None else asyncio.current_task(self._main.get_loop())
         return None if task is self._main else task
 
+    def add_current(self) -> None:
+        """Take note that the current task calls the job, outside its steps."""
+        if (task := self.current()) is not None and task not in self.others:
+            self.is_shared = True
+            self.others.add(task)
+            task.add_done_callback(self._ended)
+
     @contextmanager
     def calling(self, is_in_step: bool) -> Iterator[None]:
         """Return the block around a named call."""
         if not is_in_step:
             self.is_shared |= bool(self.calls)
-            if (task := self.current()) is not None and task not in self.others:
-                self.is_shared = True
-                self.others.add(task)
-                task.add_done_callback(self._ended)
+            self.add_current()
         self.calls.append(None)
         self.changes += 1
         try:
@@ -120,9 +126,25 @@ class JobTasks:
     async def cancel(self) -> None:
         """Cancel the other tasks, and give them a moment to end."""
         if tasks := list(self.others):
+            self.grouped = tasks_in_groups()
             for task in tasks:
                 task.cancel()
             await asyncio.wait(tasks, timeout=_CANCEL_S)
+
+
+def tasks_in_groups() -> set[asyncio.Future[Any]]:
+    """Return the tasks that groups wait for. If one is cancelled, its group goes on as if it were done."""
+    found: set[asyncio.Future[Any]] = set()
+    rest: list[asyncio.Future[Any]] = [
+        task
+        for task in asyncio.all_tasks()
+        if any(frame.f_globals.get("__name__") == "asyncio.taskgroups" for frame in _frames(task))
+    ]
+    while rest:
+        parts = set(_parts_of(rest.pop()) or ()) - found
+        found |= parts
+        rest += parts
+    return found
 
 
 def _parts_of(awaited: asyncio.Future[Any]) -> Iterable[asyncio.Future[Any]] | None:

@@ -88,7 +88,7 @@ async def wait(run: JobRun, new: WaitRecord, look: Looking, caught: list[Raised]
         return _reported(run, found) if is_what_woke_it else found
     if caught and run.calls.tasks.is_shared:
         await asyncio.sleep(LINGER_S)  # a sibling's error may be on its way out of the function
-        run.require_function()
+        await run.require_function()
     await run.store_caught(caught)
     parked = await _until_ended_or_long(run, row, new, look)
     try:
@@ -153,7 +153,7 @@ async def _until_ended_or_long(
         left_ms = wait.until_ms - now_ms()  # before the look, so that a timeout misses no earlier message
         is_late = left_ms <= 0 or now_s() >= end_s
         found = await look(is_new)
-        run.require_function()  # a task that was left behind must take no message
+        await run.require_function()  # a task that was left behind must take no message
         change = Change((unmoved(key, row),), () if row else (run.entry(Entry("wait", new.name)),))
         if found.value is not None or is_late:
             ended = wait.ended(found.value)
@@ -173,5 +173,5 @@ async def _until_ended_or_long(
             return Parked((replace(wait, child=found.child),), unchanged.compares)
         end_s = min(end_s, now_s() + left_ms / 1_000)
         await asyncio.sleep(end_s - now_s() if look is nothing else min(_SHORT_POLL_S, end_s - now_s()))
-        run.require_function()
+        await run.require_function()
     return wait
