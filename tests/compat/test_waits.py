@@ -143,10 +143,13 @@ def test_the_retry_of_a_job_that_died_of_a_timeout_runs_no_stored_step_again(
     url, effects = stored
     with raftstate.connect(url, timeout=60) as store:
         job = waits.jobs(store)["dead of a timeout"]
+        with waits.working(store, waits.Programs(effects, before=False), ("orders",)):
+            assert job.retry()  # the release has not stored what the job has died of
+            assert end_of(job) == ("dead", "DeadlineError")
         assert job.retry()
         job.send("approval", "yes")
         with waits.working(store, waits.Programs(effects, before=False), ("orders",)):
-            assert end_of(job) in (APPROVED, ("dead", "DeadlineError"))
+            assert end_of(job) == APPROVED
     assert effects.read_text().splitlines().count("dead of a timeout: charge") == 1
 
 

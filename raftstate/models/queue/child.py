@@ -14,14 +14,16 @@ import socket
 import sys
 import threading
 from collections.abc import Coroutine, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
 from functools import cache
+from itertools import count
+from queue import SimpleQueue
 from types import ModuleType
 from typing import Any, TypeVar
 
 from raftstate._util import job_process
 from raftstate._util.inherited import leave_to_parent
+from raftstate._util.loop_calls import Outcome
 from raftstate._util.threads import OwnThread
 from raftstate.errors import FailedPreconditionError, RaftstateError
 from raftstate.models.base.change import Change
@@ -31,7 +33,7 @@ from raftstate.models.queue.failures import encoded_result, raised
 from raftstate.models.queue.forks import ForksEnd, flush
 from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.pool import Calls, observed
-from raftstate.models.queue.processes import LENGTH, Early, Last, Order, Request, Setup, framed
+from raftstate.models.queue.processes import LENGTH, Answer, Early, Last, Order, Request, Setup, framed
 from raftstate.models.queue.rows import JobRows
 from raftstate.models.queue.sync import Job
 from raftstate.models.queue.waits.record import Ending
@@ -53,9 +55,31 @@ class _Parent:
         self.lock = threading.RLock()
         self.job: AsyncJob | None = None
         """The job that may use the socket. A thread that an earlier job has started may not."""
+        self.orders: SimpleQueue[Order | None] = SimpleQueue()
+        self._asked: dict[int, Outcome[Any]] = {}
+        self._numbers = count()
 
     def send(self, message: object) -> None:
-        self._socket.sendall(framed(message))
+        with self.lock:
+            self._socket.sendall(framed(message))
+
+    def ask(self, method: str, args: tuple[Any, ...], named: dict[str, Any]) -> Outcome[Any]:
+        """Send a request. A slow store must hold up neither the job's other tasks nor their results."""
+        number = next(self._numbers)
+        outcome = self._asked[number] = Outcome[Any]()
+        self.send(Request(number, method, args, named))
+        return outcome
+
+    def listen(self) -> None:
+        """Pass on answers and orders, until the parent sends None."""
+        while (message := self.receive()) is not None:
+            if not isinstance(message, Answer):
+                self.orders.put(message)
+            elif isinstance(message.value, RaftstateError):
+                self._asked.pop(message.number).fail(message.value)
+            else:
+                self._asked.pop(message.number).succeed(message.value)
+        self.orders.put(None)
 
     def receive(self) -> Any:
         return pickle.loads(self._read(LENGTH.unpack(self._read(LENGTH.size))[0]))
@@ -85,41 +109,26 @@ class _ParentStore(MiddlewareStore):
         self.job: AsyncJob | None = None
 
     async def get(self, key: bytes, /, **named: Any) -> Any:
-        return await self._ask(Request("get", (key,), named))
+        return await self._ask("get", key, **named)
 
     async def range(self, start: bytes, end: bytes, /, **named: Any) -> Any:
-        return await self._ask(Request("range", (start, end), named))
+        return await self._ask("range", start, end, **named)
 
     def watch(self, *_: Any, **__: Any) -> Any:
         raise FailedPreconditionError("a job can't wait for itself, or follow itself")
 
     async def _send(self, change: Change, otherwise: Sequence[Any], timeout: float | None) -> Any:
-        return await self._ask(Request("send", (change, timeout, otherwise), {}))
+        return await self._ask("send", change, timeout, otherwise)
 
     async def has_stopped(self) -> bool:
-        return bool(await self._ask(Request("has_stopped", (), {})))
+        return bool(await self._ask("has_stopped"))
 
-    async def _ask(self, request: Request) -> Any:
-        """A slow store must not hold up the job's other tasks, so a thread waits for the answer."""
-        with _starting:
-            asker = _asker_of(os.getpid())
-        return await asyncio.get_running_loop().run_in_executor(asker, self._ask_and_wait, request)
-
-    def _ask_and_wait(self, request: Request) -> Any:
+    async def _ask(self, method: str, /, *args: Any, **named: Any) -> Any:
         with self._parent.lock:
             if self._parent.job is not self.job:
                 raise FailedPreconditionError("the function of this job has returned; nothing was done")
-            self._parent.send(request)
-            answer = self._parent.receive()
-        if isinstance(answer, RaftstateError):
-            raise answer
-        return answer
-
-
-@cache
-def _asker_of(pid: int) -> ThreadPoolExecutor:
-    """Return a thread of its own, because a job's steps may fill the loop's default pool."""
-    return ThreadPoolExecutor(1, "raftstate-parent")
+            outcome = self._parent.ask(method, args, named)
+        return await outcome
 
 
 def _die_with_parent() -> None:
@@ -216,8 +225,7 @@ def _do(
     except BaseException as error:  # noqa: BLE001 - it is recorded
         outcome = raised(run.left_with(error))
     if run.has_calls and run.calls.steps.attempts:
-        with parent.lock:
-            parent.send(Early(run.outcome(outcome)))
+        parent.send(Early(run.outcome(outcome)))
     has_step = (runner.run if is_async else _run_here)(_finish(job)) if run.has_calls or is_async else False
     with parent.lock:
         parent.job = None
@@ -268,7 +276,8 @@ def main() -> None:
             parent.send(failure_of(error))
             return
         parent.send(b"")
-        while (order := parent.receive()) is not None:
+        threading.Thread(target=parent.listen, name="raftstate-parent", daemon=True).start()
+        while (order := parent.orders.get()) is not None:
             parent.send(copy_context().run(_do, order, calls, parent, runner))
         parent.keep_open()
         if calls.on_stop is not None:

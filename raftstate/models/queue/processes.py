@@ -4,8 +4,8 @@ The parent holds the lease and the claims, so no job can cost the lease. Each ch
 a process group of its own: Ctrl-C reaches only the parent, and a kill also ends what the job has started.
 
 Parent and child send each other pickles over a socket. The parent sends the `Setup`, and then one `Order` at
-a time. The child answers each with bytes, a `Failure` or an `Ending`. Before that, it may send a `Request`
-and wait for its answer: so `job.log` and `job.step` need no connection of their own.
+a time. The child answers each with bytes, a `Failure` or an `Ending`. Before that, it may send `Request`s,
+several at once, and get an `Answer` to each: so `job.log` and `job.step` need no connection of their own.
 """
 
 from __future__ import annotations
@@ -60,9 +60,17 @@ class Order(NamedTuple):
 class Request(NamedTuple):
     """A child's call to the store: "get", "range" or "send". Or to its worker: "has_stopped"."""
 
+    number: int
     method: str
     args: tuple[Any, ...]
     named: dict[str, Any]
+
+
+class Answer(NamedTuple):
+    """The result or the error of a request."""
+
+    number: int
+    value: object
 
 
 class Early(NamedTuple):
@@ -133,6 +141,7 @@ class _Child:
         self.outcome: asyncio.Future[bytes | Failure | Ending] = asyncio.get_running_loop().create_future()
         """That of its start, and then of its present order."""
         self.job: AsyncJob | None = None
+        self._answering: set[asyncio.Task[None]] = set()
         self.unconfirmed: dict[bytes, Change] = {}
         """The job's commits that the store has not answered, by the first key that each writes."""
 
@@ -140,12 +149,20 @@ class _Child:
         """Answer the child, until it closes its socket."""
         self._reader, self._writer = await asyncio.open_connection(sock=self._socket)
         self.send(setup)
+        try:
+            await self._read_messages()
+        finally:
+            for task in self._answering:
+                task.cancel()
+
+    async def _read_messages(self) -> None:
         with suppress(asyncio.IncompleteReadError, ConnectionError):
             while True:
                 (length,) = LENGTH.unpack(await self._reader.readexactly(LENGTH.size))
                 message = pickle.loads(await self._reader.readexactly(length))
                 if isinstance(message, Request):
-                    self.send(await self._answer(message))
+                    self._answering.add(task := asyncio.create_task(self._answer(message)))
+                    task.add_done_callback(self._answering.discard)
                     continue
                 if isinstance(message, Early) and self.job is not None:
                     self.job._run.early_outcome = message.outcome
@@ -156,17 +173,21 @@ class _Child:
                 if not self.outcome.done():
                     self.outcome.set_result(message)
 
-    async def _answer(self, request: Request) -> object:
+    async def _answer(self, request: Request) -> None:
+        try:
+            self.send(Answer(request.number, await self._result_of(request)))
+        except Exception as error:  # noqa: BLE001 - the child raises it
+            told = error if isinstance(error, RaftstateError) else FailedPreconditionError(repr(error))
+            self.send(Answer(request.number, told))
+
+    async def _result_of(self, request: Request) -> object:
         assert self.job is not None
         if request.method == "has_stopped":
             return (worker := self.job._run.worker) is not None and await worker.has_stopped()
         store = self.job._rows.store
-        try:
-            if request.method == "send":
-                return await self._commit(store, *request.args)
-            return await getattr(store, request.method)(*request.args, **request.named)
-        except RaftstateError as error:
-            return error
+        if request.method == "send":
+            return await self._commit(store, *request.args)
+        return await getattr(store, request.method)(*request.args, **request.named)
 
     async def _commit(self, store: Store, change: Change, *others: Any) -> object:
         key = change.operations[0].key if change.operations else b""

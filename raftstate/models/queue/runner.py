@@ -475,7 +475,7 @@ class JobRunner:
         error = await self._lease.wait_ended()
         taking.cancel()
         for each in self._tries.values():
-            each.job._run.note_lost_lease()
+            each.job._run.has_lost_lease = True
             if outcomes.holds_others_back(each.job._record):
                 each.stop()
         await self._until_none_runs(None)

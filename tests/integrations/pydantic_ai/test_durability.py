@@ -495,3 +495,30 @@ async def test_an_answer_is_stored_although_the_nodes_were_silent(
             assert (await agent.run("find it")).output == "found"
         assert [step.name for step in await run.with_options().steps(timeout=60)] == ["finder__model.request"]
     assert len(asked) == 1
+
+
+async def test_a_tool_that_fails_lets_its_sibling_finish(async_store: raftstate.AsyncClient) -> None:
+    done: list[str] = []
+    has_begun = asyncio.Event()
+
+    async def charge() -> None:
+        done.append("charge")
+        has_begun.set()
+        await asyncio.sleep(0.2)
+
+    async def mail() -> None:
+        await has_begun.wait()
+        done.append("mail")
+        if done.count("mail") == 1:
+            raise ConnectionError
+
+    async def work() -> None:
+        async with async_store.workflow("siblings").claim() as run:
+            with durable(run):
+                await agent.run("Buy it.")
+
+    agent = Agent(TestModel(), name="shop", tools=[charge, mail], capabilities=[RaftDurability()])
+    with pytest.raises(ConnectionError):
+        await work()
+    await work()
+    assert done == ["charge", "mail", "mail"]

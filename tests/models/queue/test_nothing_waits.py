@@ -143,6 +143,20 @@ async def test_an_unread_message_is_told(
     assert caplog.text.count("with messages that it has not read: 3") == 1
 
 
+async def test_a_message_is_told_if_a_cancel_comes_before_the_job_has_run(queue: AsyncQueue) -> None:
+    job = await queue.add()
+    await settle(queue, lambda job: job.receive("word"))
+    await job.send("word", "hello")
+    await job.cancel()
+    assert [(each.status, each.result) for each in await job.timeline()] == [
+        ("cancelled", None),
+        ("unread", "hello"),
+    ]
+    await job.retry()
+    await settle(queue, lambda job: job.receive("word"))
+    assert await job.result(0) == "hello"
+
+
 async def test_a_message_on_a_renamed_topic_reaches_the_new_code(queue: AsyncQueue) -> None:
     job = await queue.add()
     await settle(queue, lambda job: job.receive("approval", topic="ok", question="Ship it?"))

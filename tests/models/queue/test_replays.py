@@ -143,6 +143,33 @@ async def test_errors_come_back_in_the_order_in_which_they_happened(queue: Async
     assert caught == [OSError, OSError]
 
 
+async def test_a_replay_does_not_begin_a_step_that_a_task_group_has_cancelled(queue: AsyncQueue) -> None:
+    effects, has_begun = [], asyncio.Event()
+
+    async def charge() -> None:
+        effects.append("charge")
+        has_begun.set()
+        await asyncio.sleep(600)
+
+    async def book(job: AsyncJob) -> None:
+        await has_begun.wait()
+        await asyncio.sleep(0.1)
+        await job.step("book", fail, KeyError())
+
+    async def run(job: AsyncJob) -> None:
+        try:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(job.step("charge", charge))
+                group.create_task(book(job))
+        except* KeyError:
+            await job.step("void", effects.append, "void")
+        await job.sleep("later", DAY)
+
+    await queue.add()
+    await settle(queue, run, 2 * DAY)
+    assert effects == ["charge", "void"]
+
+
 async def test_a_time_that_is_over_counts_as_none(queue: AsyncQueue) -> None:
     times = iter([DAY, -DAY])
 

@@ -153,7 +153,15 @@ async def test_the_next_attempt_of_a_step_finds_its_inner_steps_done(queue: Asyn
     effects = []
 
     async def outer(job: AsyncJob) -> None:
-        await job.step("charge", effects.append, "charge")
+        await asyncio.gather(job.step("charge", charge), mail())
+
+    async def charge() -> None:
+        effects.append("charge")
+        await asyncio.sleep(0.1)
+
+    async def mail() -> None:
+        while not effects:  # noqa: ASYNC110 - it has no event
+            await asyncio.sleep(0.001)
         effects.append("mail")
         if effects.count("mail") == 1:
             raise OSError
@@ -171,3 +179,15 @@ def test_a_result_that_comes_after_the_step_s_timeout_is_stored(tmp_path: Path) 
         is_late.set()
         run._async._running.overdue[0].join()
         assert run.step("charge", fail, AssertionError()) is True
+
+
+def test_a_thread_s_timeout_can_be_kept_as_its_result(tmp_path: Path) -> None:
+    is_late = threading.Event()
+    with raftstate.connect(f"embedded:{tmp_path}", timeout=60) as store, store.workflow("w").claim() as run:
+        with pytest.raises(raftstate.StepFailedError, match="StepTimeoutError"):
+            run.with_options(timeout=0.01, keep_errors=raftstate.StepTimeoutError).step(
+                "charge", is_late.wait
+            )
+        is_late.set()
+        run._async._running.overdue[0].join()
+        assert [step.error for step in run.steps()] == ["StepTimeoutError"]

@@ -354,27 +354,31 @@ async def test_a_call_leaves_like_a_wait_if_an_outage_has_cost_its_claim(
         assert not isinstance(await left, Exception)
 
 
-def charges_once(job: Job) -> None:
-    job.step("charge", os.mkdir, job.data)
+async def charges_twice(job: AsyncJob) -> None:
+    await asyncio.gather(job.step("charge a", int), job.step("charge b", int))
 
 
 @pytest.mark.gate
 @pytest.mark.processes
 async def test_a_result_outlasts_a_child_process_that_is_killed_in_an_outage(
-    store: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+    store: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     queue, execute, is_out, is_back = store.queue("q", retries=0), store._execute, asyncio.Event(), []
 
+    stalled = []
+
     async def unless_result(operation: Any, *args: Any, **named: Any) -> Any:
         if not is_back and any(b"charge" in each.key for each in getattr(operation, "success", ())):
-            is_out.set()
-            raise raftstate.NoLeaderError("no leader")
+            stalled.append(operation)
+            if len(stalled) == 2:
+                is_out.set()
+            await asyncio.Future()
         return await execute(operation, *args, **named)
 
     monkeypatch.setattr(store, "_execute", unless_result)
-    job = await queue.add(str(tmp_path / "charged"))
-    async with queue.worker(charges_once, processes=1, grace=0) as worker:
+    job = await queue.add()
+    async with queue.worker(charges_twice, processes=1, grace=0) as worker:
         await is_out.wait()
         worker._runner._tries[job.id].stop()  # as a lost lease does to a job with a group
         is_back.append(True)
-    assert [event.name for event in await job.timeline() if event.kind == "step"] == ["charge"]
+    assert {event.name for event in await job.timeline() if event.kind == "step"} == {"charge a", "charge b"}

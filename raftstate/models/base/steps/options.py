@@ -82,6 +82,11 @@ class Options(NamedTuple):
             return isinstance(error, self.retry_on)
         return bool(self.retry_on(error))
 
+    @property
+    def keeps_timeouts(self) -> bool:
+        """Whether a timeout is the step's final result."""
+        return issubclass(StepTimeoutError, self.keep_errors)
+
     def overdue(self, name: str) -> StepTimeoutError:
         """Return the error for a step that took too long."""
         return StepTimeoutError(f"step {name!r} took longer than {self.timeout_s:g} s")

@@ -18,7 +18,7 @@ from raftstate.models.base.failures import Failure, failure_of
 from raftstate.models.base.steps.blocks import KeepingError
 from raftstate.models.base.steps.kept import UNSTORABLE, Kept
 from raftstate.models.base.steps.options import Options
-from raftstate.models.base.steps.running import OpenStep, RunningSteps, log, open_steps
+from raftstate.models.base.steps.running import FINISH_S, OpenStep, RunningSteps, log, open_steps
 from raftstate.models.codec import codec
 
 P = ParamSpec("P")
@@ -51,6 +51,8 @@ class StepRunner:
         self._attempt_begun: dict[str, float] = {}
         self._within: dict[str, list[str]] = {}
         """The names that the last attempt of a step has used. Its next attempt may use them again."""
+        self._under_way: set[str] = set()
+        """The steps that have begun and not ended, also between their attempts."""
         self._code: dict[str, object] = {}
         """The code of the steps that this run has asked for, and that have no result."""
 
@@ -151,24 +153,34 @@ class StepRunner:
         return made
 
     async def _begin_attempt(self, name: str) -> None:
+        if name in self._within:
+            await self._free_inner_names(name)
         if not self._running.is_in_step(other_than=name):
             await self._before_attempt(name)
         self._require_claim()  # don't start work whose result can't be stored
-        for inner in self._within.pop(name, ()):
-            self.forget_step(inner)
         self._running.attempts[name] = self.options.timeout_s is not None
         self._attempt_begun[name] = time.monotonic()
+
+    async def _free_inner_names(self, name: str) -> None:
+        """Let a step's next attempt use the names of its inner steps again, once those have ended."""
+        end_s = time.monotonic() + FINISH_S
+        while self._under_way.intersection(self._within[name]) and time.monotonic() < end_s:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)  # they may end on threads, which can't set an event of this loop
+        for inner in set(self._within.pop(name)) - self._under_way:
+            self.forget_step(inner)
 
     @contextmanager
     def _attempting(self, name: str) -> Iterator[None]:
         """Return the block around the attempts of a step that has no result, on the caller's thread."""
         outer = open_steps.set((*open_steps.get(), OpenStep(self._running, name)))
+        self._under_way.add(name)
         try:
             yield
         except BaseException:
             self.forget_step(name)
             raise
         finally:
+            self._under_way.discard(name)
             open_steps.reset(outer)
             self._running.attempts.pop(name, None)
             self._attempt_begun.pop(name, None)

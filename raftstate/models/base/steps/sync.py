@@ -64,7 +64,8 @@ def _attempt(steps: StepRunner, run: Run, name: str, attempt: int, function: Cal
         )
         if outcome.is_late:  # the old call may still be running, so there is no retry
             overdue = steps.options.overdue(name)
-            run(steps._note_attempt(name, attempt, overdue))
+            note = steps.next_attempt if steps.options.keeps_timeouts else steps._note_attempt
+            run(note(name, attempt, overdue))
             raise overdue
         if outcome.error is None:
             return outcome.result
@@ -109,5 +110,5 @@ def _outcome_within(
         steps._running.overdue.append(thread)
         steps.forget_step(name)
     finally:
-        is_given_up.put(is_late)
+        is_given_up.put(is_late and not steps.options.keeps_timeouts)
     return _Outcome(None, None, is_late=True)

@@ -23,7 +23,7 @@ from raftstate.models.codec.codec import decode_row
 from raftstate.models.queue.record import JobRecord
 from raftstate.models.queue.retention import keep_of
 from raftstate.models.queue.rows import JobRows, log
-from raftstate.models.queue.waits.inbox import tell_unread
+from raftstate.models.queue.waits.inbox import take_back, tell_unread
 from raftstate.models.queue.waits.keys import below
 from raftstate.models.queue.waits.parents import link_in
 from raftstate.protocol.compare import where
@@ -56,6 +56,8 @@ async def cancel(
         its_keep_s = await keep_of(rows, job, keep_s, timeout)
         after = (job.noted("cancelled") if job.status == "running" else job).ended("cancelled", its_keep_s)
         change = await rows.prepare(job, after, timeout) + rows.taken_from_worker(job)
+        with suppress(DataLossError):  # a damaged wait must not keep the job from being cancelled
+            change += await take_back(rows, job, timeout)
     start, end = keys.children
     some = await rows.store.range(start, end, limit=1, keys_only=True, skip_count=True, timeout=timeout)
     if some.kvs:

@@ -41,6 +41,8 @@ class JobClaim:
     is_stopped = False
     knows_of_stop = False
     """Whether the function may have ended early, because it has seen `is_stopped`."""
+    has_lost_lease = False
+    """Whether the worker could not renew its lease in time."""
     _has_met_outage = False
     """Since its last write."""
 
@@ -87,13 +89,9 @@ class JobClaim:
             raise FailedPreconditionError(f"only the worker that runs {self.what} can write to it")
         if self.is_stopped:
             self.knows_of_stop = True
-            if self._has_met_outage:  # that may have cost the claim, and no handler may act on an outage
+            if self._has_met_outage or self.has_lost_lease:  # no handler may act on an outage
                 raise Suspended
             raise ConflictError(f"{self.what} is no longer with this worker; nothing was written")
-
-    def note_lost_lease(self) -> None:
-        """Take note that the worker could not renew its lease."""
-        self._has_met_outage = True
 
     def _note_outage(self, error: RaftstateError) -> None:
         if not self._has_met_outage:

@@ -72,6 +72,19 @@ async def wake(rows: JobRows, job: JobRecord, timeout: float | None) -> JobRecor
     return ready if await rows.move(job, ready, beside, timeout) else True
 
 
+async def take_back(rows: JobRows, job: JobRecord, timeout: float | None) -> Change:
+    """Return the change that puts back the message which has woken a job, if that has not run yet."""
+    keys = rows.keys_of(job)
+    for name in (job.resumes_after or ()) if job.status == "waiting" else ():
+        row = await rows.store.get(keys.named("step wait", name), timeout=timeout)
+        wait = None if row is None else decode_row(row.value, WaitRecord, "a wait")
+        if row is not None and wait is not None and wait.topic is not None and wait.value is not None:
+            reopened = msgspec.msgpack.encode(replace(wait, ended_ms=0, value=None))
+            puts = Put(keys.message(wait.topic, 0), wait.value), Put(row.key, reopened)
+            return Change((), puts).owned_by(job.sealed_for)
+    return Change()
+
+
 async def tell_unread(rows: JobRows, job: JobRecord, timeout: float | None = None) -> None:
     """Log the messages that a job has not read. Call this after its end, when no more can come."""
     span = below(rows.keys_of(job).messages)

@@ -96,6 +96,11 @@ class RaisedErrors:
         self._turn.set()
         self._turn = asyncio.Event()
 
+    async def let_all_come(self) -> None:
+        """Before a new step, let the stored errors come. One may cancel that step, as in the first run."""
+        if self._due:
+            await self.take_turn(max(self._due) + 1, is_shared=True)
+
     def add(
         self, name: str, error: Exception, task: asyncio.Task[object] | None, *, is_counted: bool = True
     ) -> Raised:

@@ -124,6 +124,8 @@ class JobSteps(StepRunner):
 
     async def _before_attempt(self, name: str) -> None:
         run = self.run
+        if run.calls.tasks.is_shared:
+            await run.calls.errors.let_all_come()
         await run.end_replay(name)
         # A step of the function's thread may have given this one to a pool, which passes no context on.
         if not run.own_steps or self._running.is_in_step():
