@@ -12,6 +12,7 @@ from decimal import Decimal
 from email.message import Message
 from enum import Enum
 from types import SimpleNamespace
+from typing import Any
 from unittest.mock import Mock
 from urllib.error import HTTPError, URLError
 
@@ -20,6 +21,7 @@ import pytest
 
 import raftstate
 from raftstate.models import AsyncJob, AsyncQueue
+from raftstate.models.queue.waits.run import JobRun
 from tests.models.queue import test_waits
 from tests.models.queue.test_waits import DAY, fail, settle, waits_of
 
@@ -205,6 +207,19 @@ async def test_only_a_retry_logs_again(store: raftstate.AsyncClient) -> None:
     lines = await job.logs()
     once = ["a is over", "a waits", "b is over", "b waits", "begins", "ends"]
     assert [sorted(line.message for line in lines if line.attempt == n) for n in (1, 2)] == [once, once]
+
+
+async def test_a_job_does_not_park_while_a_line_is_being_written(
+    queue: AsyncQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def slowly(run: JobRun, *puts: Any) -> None:
+        await asyncio.sleep(0.3)
+        await write(run, *puts)
+
+    write, job = JobRun.write, await queue.add()
+    monkeypatch.setattr(JobRun, "write", slowly)
+    await settle(queue, lambda job: asyncio.gather(job.log("once"), job.sleep("a", DAY)), 2 * DAY)
+    assert [line.message for line in await job.logs()] == ["once"]
 
 
 async def test_a_replay_that_takes_another_way_writes_its_new_lines(queue: AsyncQueue) -> None:

@@ -184,18 +184,18 @@ class JobRun(JobClaim):
 
     async def report(self, row: Put) -> None:
         """Write a line of the log, or the progress, unless this is a replay."""
-        if (
-            self.task is not None
-            and asyncio.current_task() is not self.task
-            and not self.calls.steps.is_in_step()
-        ):
+        is_other_task = self.task is not None and asyncio.current_task() is not self.task
+        if is_other_task:
             self._leave_if_left()
-            self.calls.tasks.add_current()
         self.require_claim()
-        if self.record.resumes_after is not None and self.calls.replay.is_on:
-            self.calls.replay.hold(self.calls.tasks.current(), row)
-        else:
+        if not (is_other_task or self.has_calls or self.record.resumes_after is not None):
             await self.write(row)
+            return
+        with self._under_way(self.calls.steps.is_in_step()):  # the job must not park in between
+            if self.calls.replay.is_on:
+                self.calls.replay.hold(self.calls.tasks.current(), row)
+            else:
+                await self.write(row)
 
     async def end_replay(self, name: str) -> None:
         """Call this when a call gets further than in earlier runs. Other tasks finish their replay first."""
@@ -281,6 +281,11 @@ class JobRun(JobClaim):
         self.require_claim()
         if self.calls.replay.is_on:
             self.calls.replay.note_call(self.calls.tasks.current())
+        with self._under_way(is_in_step):
+            yield
+
+    @contextmanager
+    def _under_way(self, is_in_step: bool) -> Iterator[None]:
         with self.calls.tasks.calling(is_in_step):
             try:
                 yield

@@ -22,7 +22,7 @@ Task = asyncio.Task[Any]
 
 
 class JobTasks:
-    """Those who make the named calls of one run. `main`: the task of the function; None: it has a thread."""
+    """Those who make the calls of one run. `main`: the task of the function; None: it has a thread."""
 
     def __init__(self, main: Task | None) -> None:
         self._main = main
@@ -47,19 +47,15 @@ class JobTasks:
         task = None if self._main is None else asyncio.current_task(self._main.get_loop())
         return None if task is self._main else task
 
-    def add_current(self) -> None:
-        """Take note that the current task calls the job, outside its steps."""
-        if (task := self.current()) is not None and task not in self.others:
-            self.is_shared = True
-            self.others.add(task)
-            task.add_done_callback(self._ended)
-
     @contextmanager
     def calling(self, is_in_step: bool) -> Iterator[None]:
-        """Return the block around a named call."""
+        """Return the block around a call."""
         if not is_in_step:
             self.is_shared |= bool(self.calls)
-            self.add_current()
+            if (task := self.current()) is not None and task not in self.others:
+                self.is_shared = True
+                self.others.add(task)
+                task.add_done_callback(self._ended)
         self.calls.append(None)
         self.changes += 1
         try:
