@@ -9,7 +9,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from raftstate.errors import DataLossError, InvalidArgumentError
-from raftstate.models.base.change import Change, unmoved
+from raftstate.models.base.change import Change
 from raftstate.models.base.failures import Failure
 from raftstate.models.base.merging import Merger
 from raftstate.models.base.outages import OUTAGES
@@ -88,10 +88,12 @@ class Recorder:
     async def _record(self, job: JobRecord, after: JobRecord, data: bytes, may_wait: bool = False) -> None:
         rows, commit = self._rows, partial(self._merger.commit, may_wait=may_wait)
         # Jobs that have never waited rarely get a message. A compare tells that for less than a read.
-        no_message = Change((unmoved(rows.key_in(job.id, "message count"), None),))
-        if job.resumes_after is None and await commit(await rows.prepare(job, after) + no_message):
-            await self._call_on_end(after, data)
-            return
+        if job.resumes_after is None:
+            change = await rows.prepare(job, after)
+            if await commit(Change((*change.compares, rows.has_no_message(job)), change.operations)):
+                if self._pool.has_on_end:
+                    await self._call_on_end(after, data)
+                return
         is_recorded = await rows.move(job, after, commit=commit)
         if not is_recorded:  # an earlier write may have lost only its answer
             now = await rows.stored(job.id)

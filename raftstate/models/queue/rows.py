@@ -69,7 +69,7 @@ from raftstate.models.queue.record import (
     queued_us,
 )
 from raftstate.models.queue.waits.descendants import hand_over
-from raftstate.models.queue.waits.keys import JobKeys
+from raftstate.models.queue.waits.keys import MESSAGE_COUNT, JobKeys
 from raftstate.models.queue.waits.parents import tell_parent, withdraw_outcome
 from raftstate.models.queue.waits.record import NEVER_MS
 from raftstate.protocol.compare import Compare, where
@@ -107,6 +107,7 @@ class JobRows(Records[JobRecord]):
         super().__init__(store, ("queue", key), JobRecord, lists_of, what="job", copied=_COPIED)
         self.store = store
         self.name = key
+        self._of = self.key("of")
         self.limits_key = self.key("workers", "limits")
         self.limits = NO_LIMITS
         """As last read. Adds and claims compare `same_limits`, so they notice a change."""
@@ -157,6 +158,10 @@ class JobRows(Records[JobRecord]):
     def unmoved(self, job: JobRecord) -> Compare:
         """Return a compare that holds while a job is as it was read."""
         return where(self.key_of(job.id)).mod_revision == job.revision
+
+    def has_no_message(self, job: JobRecord) -> Compare:
+        """Return a compare that holds until a job's first message. Each end takes one, so it is quick."""
+        return where(self._of + pack((id_component(job.id, "job"),)) + MESSAGE_COUNT).mod_revision == 0
 
     def change(self, old: JobRecord | None, new: JobRecord | None) -> Change:
         """See `Records.change`."""

@@ -50,7 +50,11 @@ MUTANTS = (
     Mutant(
         117,
         "a job ends without a look at its messages",
-        Edit("raftstate/models/queue/recorder.py", "prepare(job, after) + no_message", "prepare(job, after)"),
+        Edit(
+            "raftstate/models/queue/recorder.py",
+            "(*change.compares, rows.has_no_message(job))",
+            "change.compares",
+        ),
         caught_by="test_an_unread_message_is_told",
     ),
     Mutant(

@@ -33,6 +33,7 @@ from raftstate.errors import InvalidArgumentError
 from raftstate.models.base.records import id_component
 from raftstate.models.base.tuples import Element, pack
 
+MESSAGE_COUNT = pack(("message count",))
 NAME_LENGTH_MAX = 1_000
 """Records hold the names of waits, children and topics whole."""
 
@@ -53,7 +54,7 @@ class JobKeys:
     def __init__(self, prefix: bytes, generation: int) -> None:
         self._job = prefix
         self._run = prefix + pack(("run", generation)) if generation else prefix
-        self.message_count = prefix + pack(("message count",))
+        self.message_count = prefix + MESSAGE_COUNT
         self.tidy = prefix + pack(("tidy",))
 
     @property
