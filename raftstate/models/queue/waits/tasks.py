@@ -15,6 +15,8 @@ _HANDLER_S = 60.0
 """After one of its tasks has failed, the function has this long to get to its next call or its end."""
 _LOCK_S = 1.0
 """The same if it waits for a lock, an event or a queue. Mostly, a task with an open wait is behind that."""
+_STILL_S = 1.0
+"""The limit of `until_still`. A task that reports its progress in a loop is never still."""
 _CANCEL_S = 1.0
 """How long the end of a try waits for the tasks that it has cancelled."""
 
@@ -114,8 +116,8 @@ class JobTasks:
     async def until_still(self) -> None:
         """Wait until the other tasks have got as far as they can without a new step or wait."""
         await asyncio.sleep(0)  # lets tasks begin that the function has just made
-        seen = None
-        while self.is_shared and seen != self.changes:
+        seen, end_s = None, time.monotonic() + _STILL_S
+        while self.is_shared and seen != self.changes and time.monotonic() < end_s:
             seen = self.changes
             await asyncio.sleep(LINGER_S)
 
