@@ -57,7 +57,8 @@ def test_mypy_knows_the_same_of_both_clients(tmp_path: Path) -> None:
     (tmp_path / "with_asyncio.py").write_text(PROGRAM)
     with_threads = PROGRAM.replace("async ", "").replace("await ", "").replace("Async", "")
     (tmp_path / "with_threads.py").write_text(with_threads)
-    (tmp_path / "mypy.ini").write_text(f"[mypy]\nmypy_path = {Path(raftstate.__file__).parents[1]}\n")
+    root = Path(raftstate.__file__).parents[1]
+    (tmp_path / "mypy.ini").write_text(f"[mypy]\nmypy_path = {root}\nfollow_imports_for_stubs = True\n")
     options = ["--strict", "--follow-imports=silent", "--ignore-missing-imports", "--no-error-summary"]
     command = [sys.executable, "-m", "mypy", *options, "."]
     checked = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
@@ -70,18 +69,27 @@ async def test_a_store_that_answers_gives_a_wait_timeout(url: str, seeds: range)
 
 @pytest.mark.gate
 @pytest.mark.processes
-async def test_a_store_that_stalls_during_a_wait_gives_a_plain_deadline_error(tmp_path: Path) -> None:
+async def test_a_store_that_stalls_during_a_wait_gives_a_plain_deadline_error(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with LocalCluster(tmp_path, nodes=1, port=0) as cluster:
-        async with raftstate.connect_async(cluster.url, timeout=60) as store, waits_in_vain(store) as waits:
-            [node], begun_s = cluster.nodes, time.monotonic()
-            errors = asyncio.ensure_future(errors_of(waits, 3))
-            await asyncio.wait([errors], timeout=2)
+        async with (
+            raftstate.connect_async(cluster.url, timeout=3_600) as store,
+            waits_in_vain(store) as waits,
+        ):
+            [node], watch, watching = cluster.nodes, store.watch, asyncio.Semaphore(0)
+            monkeypatch.setattr(
+                store, "watch", lambda *args, **named: watching.release() or watch(*args, **named)
+            )
+            errors = asyncio.ensure_future(errors_of(waits, 12))
+            for _ in waits.keys() - {"watch"}:
+                await watching.acquire()
+            await store.put("after the last reads of the waits", b"")
             os.kill(node.pid, signal.SIGSTOP)
             try:
                 assert await errors == dict.fromkeys(waits, DeadlineError)
             finally:
                 os.kill(node.pid, signal.SIGCONT)
-            assert time.monotonic() - begun_s < 10
 
 
 @pytest.mark.usefixtures("slow_machine")

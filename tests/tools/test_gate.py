@@ -37,7 +37,7 @@ def summary(results: Path) -> list[str]:
 def test_later_steps_run_after_a_failure_and_the_summary_names_each_failure(tmp_path: Path) -> None:
     stages = [
         [Step("first", "sh -c 'echo broken; exit 3'")],
-        [Step("missing", "no-such-program")],
+        [Step("missing", "./no-such-program")],
         [Step("left", "echo 1"), Step("right", "echo 2")],
     ]
     assert gate.run(stages, tmp_path / "results", copy=tmp_path / "copy") == 1
@@ -47,7 +47,7 @@ def test_later_steps_run_after_a_failure_and_the_summary_names_each_failure(tmp_
         "== first FAILED with exit code 3: RESULTS/first/output.txt",
         "broken",
         "== missing FAILED with exit code 127: RESULTS/missing/output.txt",
-        "[Errno 2] No such file or directory: 'no-such-program'",
+        "[Errno 2] No such file or directory: './no-such-program'",
         "== FAILED: first missing",
     ]
     assert (tmp_path / "copy" / "right" / "output.txt").read_text() == "2\n"

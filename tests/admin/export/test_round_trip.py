@@ -189,7 +189,12 @@ def test_a_running_job_comes_back_as_waiting_and_loses_no_retry(source: Place, t
 @pytest.mark.parametrize(
     ("record", "line", "others"),
     [
-        (JobRecord, JobLine, "worker turn is_shared owner_hash owner_key_id slot key_slot is_restricted"),
+        (
+            JobRecord,
+            JobLine,
+            "worker turn is_shared owner_hash owner_key_id slot key_slot is_restricted"
+            " resumes_after timed_wait keep_s",
+        ),
         (AgentRecord, AgentLine, "id table schema"),
         (Noted, TransitionLine, "spent_ms"),
         (SessionRecord, SessionLine, "id"),
@@ -200,7 +205,7 @@ def test_a_running_job_comes_back_as_waiting_and_loses_no_retry(source: Place, t
     ],
 )
 def test_a_new_field_of_a_record_is_not_lost(record: Any, line: Any, others: str) -> None:
-    """`others`: the fields that have another name in the line, or that an import derives."""
+    """`others`: the fields that have another name in the line, or that an import or a claim derives."""
     fields = {*record.__struct_fields__} - {"revision", "until_ms", "keep_ms"}
     exported = {*line.__struct_encode_fields__}
     missing = {

@@ -146,7 +146,7 @@ def test_a_waiting_job_is_shown_answered_and_cancelled(
         for id in "ab"
     }
     assert told == {
-        "a": [("wait", "done", "ann"), ("try", "done", None)],
+        "a": [("wait", "done", "ann"), ("try", "done", None), ("message", "unread", 1)],
         "b": [("wait", "cancelled", None), ("cancel", "done", None), ("try", "cancelled", None)],
     }
     assert b'"ann"' in run("queue", "timeline", "ask", "a").out

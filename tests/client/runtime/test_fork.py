@@ -74,7 +74,7 @@ def run(program: str, url: str) -> list[str]:
 
 def test_parent_and_child_both_go_on(url):
     assert run(BOTH_GO_ON, url) == [
-        "LockLostError FailedPreconditionError FailedPreconditionError ConflictError DeadlineError"
+        "LockLostError FailedPreconditionError FailedPreconditionError ConflictError WaitTimeoutError"
         " OutOfRangeError",
         "before child parent",
     ]
