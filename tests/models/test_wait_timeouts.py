@@ -35,7 +35,7 @@ async def waits_in_vain(store: raftstate.AsyncClient) -> AsyncIterator[Waits]:
             pass
 
     async def campaign(timeout: float) -> None:
-        await store.election("won").campaign(b"", timeout=timeout)
+        await store.election("won", ttl=600).campaign(b"", timeout=timeout)
 
     async with AsyncExitStack() as stack:
         await stack.enter_async_context(store.workflow("taken").claim(ttl=600))
