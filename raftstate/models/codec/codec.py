@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 from datetime import datetime
-from typing import Any, TypeVar, overload
+from typing import Any, NamedTuple, TypeVar, overload
 from uuid import UUID
 
 import msgspec
@@ -38,6 +38,13 @@ Key = str | int | bytes
 """Types for the keys of a saved dict."""
 
 
+class Declared(NamedTuple):
+    """A value that has its own way to be encoded, such as `Shape.encode`. Only a whole state can be one."""
+
+    value: object
+    encode: Callable[[object, str], bytes]
+
+
 def encode(state: object, field: str = "state", *, is_typed: bool = False, as_fields: bool = False) -> bytes:
     """Return `state` as MessagePack. The same state gives the same bytes; dicts keep their order.
 
@@ -50,6 +57,8 @@ def encode(state: object, field: str = "state", *, is_typed: bool = False, as_fi
     Raises:
         InvalidArgumentError: something in the state can't be saved; the message says where.
     """
+    if type(state) is Declared:
+        return state.encode(state.value, field)
     try:
         records: list[SavedInstance] = []
         encoded = encode_plain(state, field, None if as_fields else records)

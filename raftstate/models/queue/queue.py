@@ -28,8 +28,8 @@ from raftstate.models.queue.adding import check_long_name, seconds
 from raftstate.models.queue.cron import doubt_about, next_ms
 from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.limits import QueueLimits
-from raftstate.models.queue.pool import Calls, Pool, TaskPool
-from raftstate.models.queue.processes import ProcessPool
+from raftstate.models.queue.pools.pool import Calls, Pool, TaskPool
+from raftstate.models.queue.pools.processes import ProcessPool
 from raftstate.models.queue.record import (
     ENDED,
     JobRecord,

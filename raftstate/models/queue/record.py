@@ -38,6 +38,8 @@ class Rules(NamedTuple):
     timeout_s: float | None
     keep_s: float
     keep_dead_s: float
+    is_strict: bool = False
+    shows_arguments: bool = False
 
 
 class Attempt(msgspec.Struct, frozen=True):

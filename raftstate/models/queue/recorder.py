@@ -15,7 +15,7 @@ from raftstate.models.base.merging import Merger
 from raftstate.models.base.outages import OUTAGES
 from raftstate.models.queue import adding, outcomes
 from raftstate.models.queue.job import AsyncJob
-from raftstate.models.queue.pool import Pool
+from raftstate.models.queue.pools.pool import Pool
 from raftstate.models.queue.record import ENDED, JobRecord, Rules
 from raftstate.models.queue.rows import INLINE_BYTES_MAX, JobRows, log
 from raftstate.models.queue.waits.inbox import tell_unread

@@ -41,7 +41,7 @@ from raftstate.models.queue import outcomes
 from raftstate.models.queue.finder import JobFinder
 from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.limits import admit, is_counted
-from raftstate.models.queue.pool import Pool
+from raftstate.models.queue.pools.pool import Pool
 from raftstate.models.queue.record import JobRecord, Rules, lists_of
 from raftstate.models.queue.recorder import Recorder
 from raftstate.models.queue.retention import announce_keep, chosen_keep_s

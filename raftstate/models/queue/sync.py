@@ -16,11 +16,11 @@ from raftstate.models.base.sigterm import SyncBlock
 from raftstate.models.base.steps.options import ErrorClasses, RetryOn, RetryWait
 from raftstate.models.base.steps.sync import run_step
 from raftstate.models.queue.job import AsyncJob
-from raftstate.models.queue.pool import Calls
+from raftstate.models.queue.pools.pool import Calls
+from raftstate.models.queue.pools.threads import ThreadPool
 from raftstate.models.queue.queue import GRACE_S, TTL_S, AsyncQueue, process_pool
 from raftstate.models.queue.record import Status
 from raftstate.models.queue.rows import Listed
-from raftstate.models.queue.threads import ThreadPool
 from raftstate.models.queue.waits.calls import Time
 from raftstate.models.queue.waits.record import JobLink, Wait, WaitingFor
 from raftstate.models.queue.worker import AsyncWorker

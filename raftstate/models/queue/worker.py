@@ -12,7 +12,7 @@ from typing import Self
 from raftstate.errors import FailedPreconditionError, LeaseNotFoundError
 from raftstate.models.base.outages import AGAIN_S, OUTAGES
 from raftstate.models.base.sigterm import Sigterm, listeners
-from raftstate.models.queue.pool import Pool
+from raftstate.models.queue.pools.pool import Pool
 from raftstate.models.queue.rows import log
 from raftstate.models.queue.runner import JobRunner
 

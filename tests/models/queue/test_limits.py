@@ -15,7 +15,7 @@ from raftstate.models import AsyncJob, AsyncQueue, QueueLimits
 from raftstate.models.base.change import Change
 from raftstate.models.queue.finder import JobFinder
 from raftstate.models.queue.limits import admit
-from raftstate.models.queue.pool import Calls, TaskPool
+from raftstate.models.queue.pools.pool import Calls, TaskPool
 from raftstate.models.queue.rows import JobRows
 from raftstate.models.queue.runner import JobRunner
 from tests.models.queue import queues

@@ -49,7 +49,9 @@ MUTANTS = (
         99,
         "a running job gives its forgotten owner a new key",
         Edit(
-            "raftstate/models/queue/pool.py", "acting_for.set(job._record.sealed_for)", "acting_for.set(None)"
+            "raftstate/models/queue/pools/pool.py",
+            "acting_for.set(job._record.sealed_for)",
+            "acting_for.set(None)",
         ),
         caught_by="test_a_job_is_stopped_and_can_t_bring_its_owner_back",
     ),

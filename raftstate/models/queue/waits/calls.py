@@ -85,7 +85,7 @@ class WorkerCalls:
     @property
     def _steps(self) -> JobSteps:
         if not self._own_steps:
-            self._own_steps.append(JobSteps(self._run))
+            self._own_steps.append(JobSteps(self._run, self._rules))
         return self._own_steps[0]
 
     async def log(self, message: str, *, level: str = "info", type: str = "") -> None:

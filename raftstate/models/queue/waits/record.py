@@ -72,6 +72,8 @@ class WaitRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     """Once it has ended: the message, or the name of the first child. None: its time has run out."""
     is_datetime: bool = False
     """Whether `until_ms` was given as a datetime. Only `JobDriver` needs this."""
+    schema: str = ""
+    """The JSON Schema of the answers to a question, as JSON; empty: any answer fits."""
 
     def ended(self, value: bytes | None) -> WaitRecord:
         """Return the wait as it ends now."""

@@ -18,6 +18,7 @@ from raftstate.models.base.steps.blocks import KeepingError
 from raftstate.models.base.steps.kept import Kept
 from raftstate.models.base.steps.runner import StepRunner
 from raftstate.models.codec import codec
+from raftstate.models.queue.record import Rules
 from raftstate.models.queue.rows import log
 from raftstate.models.queue.waits.keys import check_name
 from raftstate.models.queue.waits.record import StepPause, WaitRecord
@@ -35,9 +36,10 @@ class JobSteps(StepRunner):
 
     _TO_REPEAT = "retry() the job"
 
-    def __init__(self, run: JobRun) -> None:
+    def __init__(self, run: JobRun, rules: Rules) -> None:
         super().__init__(run.what, run.calls.steps)
         self.run = run
+        self.rules = rules
         self.task = run.task
 
     def _check_name(self, name: str) -> None:

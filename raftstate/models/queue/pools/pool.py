@@ -18,8 +18,8 @@ from raftstate.errors import FailedPreconditionError, InvalidArgumentError
 from raftstate.models.base import telemetry
 from raftstate.models.base.failures import Failure
 from raftstate.models.queue.failures import encoded_result, raised
-from raftstate.models.queue.forks import ForksEnd
 from raftstate.models.queue.job import AsyncJob
+from raftstate.models.queue.pools.forks import ForksEnd
 from raftstate.models.queue.rows import log
 from raftstate.models.queue.waits.record import Ending
 from raftstate.protocol.sealed import acting_for

@@ -29,14 +29,14 @@ from raftstate.models.base.failures import Failure
 from raftstate.models.base.middleware import send
 from raftstate.models.base.store import Store
 from raftstate.models.queue.job import AsyncJob
-from raftstate.models.queue.pool import STOP_S, Calls, Late, Pool, cannot_start
+from raftstate.models.queue.pools.pool import STOP_S, Calls, Late, Pool, cannot_start
 from raftstate.models.queue.record import JobRecord, Rules
 from raftstate.models.queue.rows import log
 from raftstate.models.queue.waits.record import Ending
 
 LENGTH = struct.Struct("!I")
 """Stands before each pickle."""
-_PROGRAM = "from raftstate.models.queue.child import main; main()"
+_PROGRAM = "from raftstate.models.queue.pools.child import main; main()"
 _POLL_S, _AGAIN_S = 0.005, 1.0
 
 

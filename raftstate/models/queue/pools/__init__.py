@@ -1,0 +1,1 @@
+"""Pools call the function of a worker: in tasks, on threads, or in child processes."""
