@@ -12,20 +12,40 @@ from raftstate.errors import *
 if TYPE_CHECKING:
     from raftstate._connect import connect, connect_async
     from raftstate.client import *
+    from raftstate.client.jobs.context import AsyncJobContext
+    from raftstate.client.jobs.decorator import job
+    from raftstate.client.jobs.sync import JobContext
     from raftstate.encryption.keyring import Keyring
-    from raftstate.models import Checkpoint, Conversation, Job, Queue, Restored, Workflow, WorkflowRun
+    from raftstate.models import (
+        AsyncJob,
+        AsyncQueue,
+        Checkpoint,
+        Conversation,
+        Definition,
+        Job,
+        Queue,
+        Restored,
+        Schedule,
+        Topic,
+        Workflow,
+        WorkflowRun,
+    )
     from raftstate.models.base.steps.running import idempotency_key
+    from raftstate.models.queue.waits.escaping import JobCancelled
 
     __version__: str
 
 __all__ = [
     "AsyncClient",
     "AsyncElection",
+    "AsyncJob",
+    "AsyncJobContext",
     "AsyncLeadership",
     "AsyncLease",
     "AsyncLock",
     "AsyncMirror",
     "AsyncObserver",
+    "AsyncQueue",
     "AsyncScan",
     "AsyncTogether",
     "AsyncTxn",
@@ -40,6 +60,7 @@ __all__ = [
     "Conversation",
     "DataLossError",
     "DeadlineError",
+    "Definition",
     "Delete",
     "DeleteResult",
     "Election",
@@ -53,7 +74,9 @@ __all__ = [
     "InvalidArgumentError",
     "InvariantError",
     "Job",
+    "JobCancelled",
     "JobCancelledError",
+    "JobContext",
     "JobFailedError",
     "KeyValue",
     "Keyring",
@@ -89,12 +112,14 @@ __all__ = [
     "RevisionTime",
     "RightStatus",
     "Scan",
+    "Schedule",
     "SessionExpiredError",
     "SortBy",
     "StepFailedError",
     "StepTimeoutError",
     "StorageError",
     "Together",
+    "Topic",
     "Txn",
     "TxnResult",
     "UnauthenticatedError",
@@ -111,11 +136,23 @@ __all__ = [
     "connect",
     "connect_async",
     "idempotency_key",
+    "job",
     "where",
 ]
 
-_OF_CONNECTING = frozenset({"connect", "connect_async"})
-_OF_MODELS = frozenset({"Checkpoint", "Conversation", "Job", "Queue", "Restored", "Workflow", "WorkflowRun"})
+_NAMES = {
+    "_connect": "connect connect_async",
+    "client.jobs.context": "AsyncJobContext",
+    "client.jobs.decorator": "job",
+    "client.jobs.sync": "JobContext",
+    "encryption.keyring": "Keyring",
+    "models": "AsyncJob AsyncQueue Checkpoint Conversation Definition Job Queue Restored Schedule Topic"
+    " Workflow"
+    " WorkflowRun",
+    "models.base.steps.running": "idempotency_key",
+    "models.queue.waits.escaping": "JobCancelled",
+}
+"""The names that are not in `raftstate.client`, by their modules."""
 
 
 def __getattr__(name: str) -> object:
@@ -124,16 +161,9 @@ def __getattr__(name: str) -> object:
     """
     if name == "__version__":
         value: object = importlib.import_module("importlib.metadata").version("raftstate")
-    elif name in _OF_CONNECTING:
-        value = getattr(importlib.import_module("raftstate._connect"), name)
-    elif name == "Keyring":
-        value = importlib.import_module("raftstate.encryption.keyring").Keyring
-    elif name == "idempotency_key":
-        value = importlib.import_module("raftstate.models.base.steps.running").idempotency_key
-    elif name in _OF_MODELS:
-        value = getattr(importlib.import_module("raftstate.models"), name)
     elif name in __all__:
-        value = getattr(importlib.import_module("raftstate.client"), name)
+        module = next((each for each, names in _NAMES.items() if name in names.split()), "client")
+        value = getattr(importlib.import_module(f"raftstate.{module}"), name)
     else:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     globals()[name] = value

@@ -44,7 +44,7 @@ def connect(
         from raftstate.engines.embedded import open_node
 
         open_store = partial(open_node, parsed.endpoints[0])
-    return Client(
+    client = Client(
         parsed.endpoints,
         timeout=timeout,
         cluster_id=parsed.cluster_id,
@@ -52,6 +52,8 @@ def connect(
         open_store=open_store,
         make_async=make_async,
     )
+    client._async._connect_again = _connecting(url, parsed, timeout, cluster, tls, token, keys)
+    return client
 
 
 def connect_async(
@@ -94,12 +96,33 @@ def connect_async(
             is not an id, contradicts the URL, or was given for an embedded store, as was `tls`.
     """
     parsed = parse_url(url, cluster)
-    return _maker(keys)(
+    client = _maker(keys)(
         parsed.endpoints,
         timeout=timeout,
         cluster_id=parsed.cluster_id,
         transport=_transport(parsed, tls, token),
     )
+    client._connect_again = _connecting(url, parsed, timeout, cluster, tls, token, keys)
+    return client
+
+
+def _connecting(
+    url: str | None, parsed: StoreUrl, *options: object
+) -> Callable[[bool], Client | AsyncClient]:
+    """Return what makes another client with these arguments. The program may change its folder meanwhile."""
+    named = dict(zip(("timeout", "cluster", "tls", "token", "keys"), options, strict=True))
+    return _Again(parsed.endpoints[0] if engine_of(parsed.endpoints) is EMBEDDED else url, named)
+
+
+class _Again:
+    """Connects again. Unlike a `partial`, it shows no token in a traceback's variables."""
+
+    def __init__(self, url: str | None, options: dict[str, Any]) -> None:
+        self._url = url
+        self._options = options
+
+    def __call__(self, is_async: bool) -> Client | AsyncClient:
+        return (connect_async if is_async else connect)(self._url, **self._options)
 
 
 def _maker(keys: Keyring | Literal[False] | None) -> Callable[..., AsyncClient]:

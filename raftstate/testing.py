@@ -15,9 +15,8 @@ Tests can then use `raftstate_store`, a client of a new embedded store (fast: no
 `raftstate_jobs` runs jobs without waiting for their sleeps and timeouts:
 
     def test_an_order_is_refunded(raftstate_store, raftstate_jobs):
-        orders = raftstate_store.queue("orders")
-        job = orders.add({"items": ["book"]})
-        raftstate_jobs.run({orders: order})
+        job = raftstate_store.queue(order).add(Order(["book"]))
+        raftstate_jobs.run(raftstate_store, order, pack)
 
 For asyncio, pass `raftstate_url`, the URL of a new embedded store, to `raftstate.connect_async`.
 """
@@ -31,7 +30,7 @@ import pytest
 
 from raftstate._connect import connect
 from raftstate.client import Client
-from raftstate.models.queue.waits.driver import JobDriver
+from raftstate.client.jobs.driver import JobDriver
 from raftstate.supervisor import LocalCluster
 
 

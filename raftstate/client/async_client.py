@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, TypeVar
 from raftstate.client.api.kv import KvCalls
 from raftstate.client.api.members import MemberCalls
 from raftstate.client.api.models.models import ModelCalls
+from raftstate.client.api.models.workers import WorkerCalls
 from raftstate.client.api.nodes import NodeCalls
 from raftstate.client.api.times import TimeCalls
 from raftstate.client.api.users import UserCalls
@@ -38,7 +39,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCalls):
+class AsyncClient(KvCalls, TimeCalls, NodeCalls, MemberCalls, UserCalls, ModelCalls, WorkerCalls):
     """A client for asyncio. Use it in `async with`, or call `close`. After `async with`, you can enter it
     again.
 

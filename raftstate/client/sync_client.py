@@ -16,6 +16,7 @@ from raftstate._util.loop_calls import Call
 from raftstate._util.sync_wrapper import blocking, opening
 from raftstate._util.threads import on_own_thread
 from raftstate.client.api.models.models import SyncModelCalls
+from raftstate.client.api.models.workers import SyncWorkerCalls
 from raftstate.client.async_client import AsyncClient
 from raftstate.client.connection.connections import to_nodes
 from raftstate.client.connection.transport import Transport
@@ -39,7 +40,7 @@ from raftstate.protocol.types import PutResult
 T = TypeVar("T")
 
 
-class Client(SyncModelCalls[AsyncClient]):
+class Client(SyncModelCalls[AsyncClient], SyncWorkerCalls):
     """A client that any number of threads may share.
 
     Use it in a `with` block, or call `close`. Otherwise it is closed when the process ends. After a `with`

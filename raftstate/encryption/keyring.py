@@ -14,6 +14,7 @@ import shlex
 import stat
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from zlib import crc32
 
@@ -84,18 +85,10 @@ class Keyring:
             )
         whole = Path(path).expanduser().absolute()
 
-        def read() -> dict[str, bytes]:
-            try:
-                text = decoded(whole.read_bytes())
-            except (OSError, ValueError) as error:
-                why = error.strerror if isinstance(error, OSError) else "it is no text"
-                raise ConfigError(f"can't read the master keys in {source}: {why}", field="keys") from None
-            return _parsed(text, source)
-
-        first = read()
+        first = _keys_in(whole, source)
         if found := exposure(whole):
             logging.getLogger("raftstate.encryption").warning("%s; %s", *found)
-        return cls(lambda name: first.get(name) or read().get(name), next(iter(first)), source=source)
+        return cls(partial(_key_of_file, first, whole, source), next(iter(first)), source=source)
 
     @staticmethod
     def text_of(name: str, key: bytes) -> str:
@@ -192,3 +185,17 @@ def _key_in(letters: str) -> bytes | None:
 
 def _checksum(key: bytes) -> bytes:
     return crc32(key).to_bytes(4)
+
+
+def _keys_in(file: Path, source: str) -> dict[str, bytes]:
+    try:
+        text = decoded(file.read_bytes())
+    except (OSError, ValueError) as error:
+        why = error.strerror if isinstance(error, OSError) else "it is no text"
+        raise ConfigError(f"can't read the master keys in {source}: {why}", field="keys") from None
+    return _parsed(text, source)
+
+
+def _key_of_file(known: dict[str, bytes], file: Path, source: str, name: str) -> bytes | None:
+    """Unlike a closure, this can go to a worker's child process."""
+    return known.get(name) or _keys_in(file, source).get(name)

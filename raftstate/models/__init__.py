@@ -23,6 +23,7 @@ from raftstate.models.files.objects import AsyncFileReader, AsyncFileWriter
 from raftstate.models.memory.item import AsyncRemembered, MemoryVersion
 from raftstate.models.memory.memory import AsyncMemory
 from raftstate.models.memory.sync import Memory, Remembered
+from raftstate.models.queue.definition import Definition, Schedule, Topic
 from raftstate.models.queue.follow import JobStatus
 from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.limits import QueueLimits
@@ -30,6 +31,7 @@ from raftstate.models.queue.log import LogLine
 from raftstate.models.queue.queue import AsyncQueue
 from raftstate.models.queue.record import Attempt
 from raftstate.models.queue.stats import QueueStats
+from raftstate.models.queue.stream.follow import StreamEvent
 from raftstate.models.queue.sync import Job, Queue, Worker
 from raftstate.models.queue.waits.record import JobLink, Wait
 from raftstate.models.queue.waits.timeline import JobEvent
@@ -71,6 +73,7 @@ __all__ = [
     "Conversation",
     "ConversationSummary",
     "Damaged",
+    "Definition",
     "Details",
     "Difference",
     "Edit",
@@ -97,9 +100,12 @@ __all__ = [
     "Report",
     "Restored",
     "Run",
+    "Schedule",
     "StateStats",
     "Step",
+    "StreamEvent",
     "Summary",
+    "Topic",
     "Transition",
     "Undecided",
     "Update",

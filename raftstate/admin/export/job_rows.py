@@ -17,6 +17,8 @@ from raftstate.errors import InvalidArgumentError
 from raftstate.models.base.tuples import Element
 from raftstate.models.codec import codec
 from raftstate.models.queue.log import line_of
+from raftstate.models.queue.stream.rows import EventRow
+from raftstate.models.queue.stream.writer import Marker
 from raftstate.models.queue.waits.caught import Caught
 from raftstate.models.queue.waits.raised import Causes
 from raftstate.models.queue.waits.record import ChildOutcome, JobLink, Parent, StepPause, WaitRecord
@@ -37,6 +39,8 @@ _TYPES: dict[Element, Any] = {
     "step failed": tuple[str, str],
     "message count": int,
     "timeline": Entry,
+    "step emitted": Marker,
+    "stream": int | EventRow,
 }
 _ENCODED: dict[Element, tuple[str, ...]] = {WAIT: ("question", "value"), "step outcome": ("result",)}
 """The fields of rows that hold encoded data. Lines show them decoded."""

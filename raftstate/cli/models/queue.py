@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
-import inspect
 import json as jsonlib
-import logging
 from collections.abc import Callable
 from datetime import datetime
 from itertools import islice
@@ -15,7 +12,6 @@ import msgspec
 import typer
 from rich.text import Text
 
-from raftstate._connect import connect_async
 from raftstate.cli._shared.common import (
     group,
     new_table,
@@ -25,12 +21,11 @@ from raftstate.cli._shared.common import (
     print_text,
     printable,
 )
-from raftstate.cli._shared.functions import imported
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.cli.models.queue_metrics import metrics
-from raftstate.errors import InvalidArgumentError, OutOfRangeError
+from raftstate.cli.models.queue_work import work
+from raftstate.errors import OutOfRangeError
 from raftstate.models import Job, Queue, QueueLimits, Wait
-from raftstate.models.queue.queue import GRACE_S, TTL_S
 
 app = group("queue", "Look at jobs, answer, retry or cancel them, set limits, and run workers.")
 
@@ -340,82 +335,8 @@ def _change(options: ClusterOptions, jobs: list[Job], change: Callable[[Job], bo
         raise typer.Exit(1)
 
 
-@app.command()
-def work(
-    options: ClusterOptions,
-    function: Annotated[str, typer.Argument(metavar="MODULE:FUNCTION", show_default=False)],
-    queue: Annotated[str | None, typer.Option(show_default="the function's name")] = None,
-    concurrency: Annotated[int, typer.Option(min=1)] = 1,
-    processes: Annotated[int | None, typer.Option(min=1, show_default="none")] = None,
-    renew_after: Annotated[int | None, typer.Option(min=1, show_default="never")] = None,
-    retries: Annotated[int | None, typer.Option(min=0, show_default="4")] = None,
-    wait: Annotated[float | None, typer.Option(min=0, show_default="1")] = None,
-    job_timeout: Annotated[float | None, typer.Option(min=0, show_default="no limit")] = None,
-    keep: Annotated[float | None, typer.Option(min=0, show_default="a day")] = None,
-    keep_dead: Annotated[float | None, typer.Option(min=0, show_default="30 days")] = None,
-    ttl: Annotated[float, typer.Option(min=1)] = TTL_S,
-    grace: Annotated[float, typer.Option(min=0)] = GRACE_S,
-    until_empty: bool = False,
-) -> None:
-    """Run a function for each job of a queue, until Ctrl-C or SIGTERM.
-
-    Args:
-        function: A plain function or a coroutine function that takes a job. The module may be in this folder.
-        queue: The queue's name.
-        concurrency: How many jobs run at once: on threads, or as tasks of asyncio.
-        processes: Run jobs in so many child processes instead. A timeout kills, and a crash costs one job.
-        renew_after: Replace a child process after so many jobs.
-        retries: How often a job runs again after it has failed.
-        wait: Seconds before the first retry. The wait doubles each time.
-        job_timeout: Seconds after which a try counts as failed.
-        keep: Seconds for which a job that is done stays.
-        keep_dead: Seconds for which a dead job stays.
-        ttl: If this process dies, its jobs begin again elsewhere after so many seconds.
-        grace: Seconds that jobs may still run after Ctrl-C or SIGTERM.
-        until_empty: End when no job waits or runs. Waits without a timeout don't count.
-    """
-    if processes and concurrency > 1:
-        raise typer.BadParameter("give --concurrency or --processes, not both")
-    do, name = _job_function(function), queue or function.rpartition(":")[2]
-    given = {"retries": retries, "wait": wait, "timeout": job_timeout, "keep": keep, "keep_dead": keep_dead}
-    rules: dict[str, Any] = {each: value for each, value in given.items() if value is not None}
-    how: dict[str, Any] = {"ttl": ttl, "grace": grace, "until_empty": until_empty}
-    how |= {"processes": processes, "renew_after": renew_after}
-    logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")  # unless the module has
-    whence = "" if queue else " (the function's name; --queue names another)"
-    typer.echo(f"raftstate: working on queue {name!r}{whence}; interrupt to stop", err=True)
-
-    async def as_tasks() -> None:
-        async with connect_async(options.url, timeout=options.timeout) as store:
-            await store.queue(name, **rules).work(do, tasks=concurrency, **how)
-
-    if inspect.iscoroutinefunction(do) and not processes:
-        asyncio.run(as_tasks())
-        return
-    with options.client() as client:
-        client.queue(name, **rules).work(do, threads=concurrency, **how)
-
-
+app.command()(work)
 app.command()(metrics)
-
-
-def _job_function(path: str) -> Callable[..., Any]:
-    found, name = imported(path, "shop:send_mail"), path.partition(":")[2]
-    if not _takes_a_job(found):  # a worker would fail with every job, until the whole queue is dead
-        raise InvalidArgumentError(
-            f"{path} must take one argument, as in `def {name}(job)`; what was added is `job.data`"
-        )
-    return found
-
-
-def _takes_a_job(function: Callable[..., Any]) -> bool:
-    try:
-        inspect.signature(function, follow_wrapped=False).bind(None)  # a decorator may add arguments
-    except TypeError:
-        return False
-    except ValueError:
-        return True  # a compiled function may not tell
-    return True
 
 
 def _require_in_use(queue: Queue) -> None:

@@ -54,6 +54,9 @@ class BaseClient:
         """The loops that are inside `async with`."""
         self._left: WeakSet[asyncio.AbstractEventLoop] = WeakSet()
         """The loops that have left it. For them, the client is closed until they enter it again."""
+        self._connect_again: Callable[[bool], Any] | None = None
+        """Returns another client of this store, for asyncio or not. A child process can get it as a pickle.
+        """
         fork.reset_in_child(self)
 
     async def __aenter__(self) -> Self:

@@ -14,7 +14,7 @@ import asyncio
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from copy import copy
 from typing import Any, ClassVar
@@ -35,6 +35,7 @@ from pydantic_ai.messages import BinaryContent, FileUrl, TextContent, UserConten
 from pydantic_core import to_json
 from xxhash import xxh3_64, xxh3_64_hexdigest
 
+from raftstate.client.jobs.context import AsyncJobContext
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError
 from raftstate.integrations._shared.retry import RetryingStore
 from raftstate.integrations.pydantic_ai.events import JobWaiter, Waiter, wait_name
@@ -231,11 +232,13 @@ def _active_journal() -> _Journal | None:
 
 
 @contextmanager
-def durable(run: AsyncWorkflowRun | AsyncJob, *, compare_prompts: bool = True) -> Iterator[None]:
+def durable(
+    run: AsyncWorkflowRun | AsyncJob | AsyncJobContext, *, compare_prompts: bool = True
+) -> Iterator[None]:
     """Within this block, store the results of agents that have `RaftDurability` as steps of a workflow.
 
-    Instead of a claimed workflow, a job's function can give its job. Then `durable_sleep` and waits for
-    external events free the worker, as `AsyncJob.sleep` does.
+    Instead of a claimed workflow, a job's function can give its job or context. Then `durable_sleep` and
+    waits for external events free the worker, as `AsyncJob.sleep` does.
 
     The code in the block runs again after a crash, and must do the same each time. This includes output
     functions, validators and hooks of agents. The code may also use other steps of the workflow.
@@ -255,6 +258,8 @@ def durable(run: AsyncWorkflowRun | AsyncJob, *, compare_prompts: bool = True) -
     no step, but the requests and tool calls of these agents are steps. Then their usage is also counted after
     a crash.
     """
+    context = run if isinstance(run, AsyncJobContext) else None
+    run = run._job if isinstance(run, AsyncJobContext) else run
     if not isinstance(run, AsyncWorkflowRun | AsyncJob):
         raise InvalidArgumentError(
             "durable takes a claimed workflow of a client for asyncio, as in `async with"
@@ -267,7 +272,8 @@ def durable(run: AsyncWorkflowRun | AsyncJob, *, compare_prompts: bool = True) -
     scope = _scope.set(_scope.get() if is_same else "")
     journal = _journal.set(inner)
     try:
-        yield
+        with nullcontext() if context is None else context._shared.calling():
+            yield
     finally:
         _journal.reset(journal)
         _scope.reset(scope)

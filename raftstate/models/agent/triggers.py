@@ -33,8 +33,8 @@ async def triggered(store: Store, record: AgentRecord, noted: Noted, timeout: fl
 
 
 async def _adding(rows: JobRows, told: object, owner: str | None, timeout: float | None) -> Change:
-    job, data = adding.new_job(told, None, 0, 0, None, None)
-    job = adding.traced(job)
+    data = adding.encoded_data(told)
+    job = adding.traced(adding.new_job(data, None, 0, 0, None, None))
     await rows.read_limits(timeout)
     if owner is not None:
         job = await with_owner(rows.store, job, owner, timeout)

@@ -18,13 +18,14 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterat
 from datetime import timedelta
 from functools import partial
 from types import TracebackType
-from typing import Any, NamedTuple, Self, cast
+from typing import Any, Generic, NamedTuple, Self, cast
 from weakref import WeakValueDictionary
 
 import msgspec
+from typing_extensions import TypeVar
 
 from raftstate._util.loop_calls import Call
-from raftstate._util.sync_wrapper import UntilClosed, blocking
+from raftstate._util.sync_wrapper import UntilClosed
 from raftstate._util.web_threads import until_cancelled
 from raftstate.errors import (
     ClosedError,
@@ -72,12 +73,16 @@ class Update(msgspec.Struct, frozen=True):
         return f"id: {self.id}\ndata: {msgspec.json.encode(self, enc_hook=str).decode()}\n\n"
 
 
+U = TypeVar("U", bound=Update, default=Update)
+
+
 class FoundUpdate(NamedTuple):
     """An update that readers share. Each gets data of its own from `load`, so that it may change them."""
 
     id: str
     kind: str
     load: Callable[[], Any] = lambda: None
+    make: Callable[[str, str, Any], Update] = Update
 
 
 class News(NamedTuple):
@@ -208,7 +213,7 @@ async def _events(next_event: Callable[[], Awaitable[str | None]]) -> AsyncItera
         text = await next_event()
 
 
-class AsyncFollower:
+class AsyncFollower(Generic[U]):
     """The changes of a model: `async for update in ...`. Each `follow` returns one; see `Update`.
 
     It waits while the cluster can't be reached, and then goes on without a gap or a repeat. Other errors are
@@ -245,7 +250,7 @@ class AsyncFollower:
     def __aiter__(self) -> Self:
         return self
 
-    async def __anext__(self) -> Update:
+    async def __anext__(self) -> U:
         update = await self._next(None)
         if update is None:
             raise StopAsyncIteration
@@ -259,7 +264,7 @@ class AsyncFollower:
     ) -> None:
         await self.close()
 
-    async def next(self, timeout: float | timedelta | None = None) -> Update:
+    async def next(self, timeout: float | timedelta | None = None) -> U:
         """Return the next update. If cancelled, none is lost.
 
         Args:
@@ -328,13 +333,13 @@ class AsyncFollower:
             for prefix in self._prefixes
         ]
 
-    async def _next(self, end: float | None) -> Update | None:
+    async def _next(self, end: float | None) -> U | None:
         if self._loop is not (loop := asyncio.get_running_loop()) and not self._is_closed:
             self._move_to(loop)
         while not self._is_closed:
             if self._found:
-                id, kind, load = self._found[0]
-                update = Update(id, kind, load())  # if this raises, the update stays
+                id, kind, load, make = self._found[0]
+                update = cast(U, make(id, kind, load()))  # if this raises, the update stays
                 self._found.popleft()
                 return update
             if self._news.is_over:
@@ -411,15 +416,17 @@ class AsyncFollower:
         await asyncio.wait([*tasks, self._closing], timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
 
 
-class Follower(UntilClosed[AsyncFollower]):
+class Follower(UntilClosed[AsyncFollower[U]]):
     """The changes of a model, for threads: `for update in ...`; see `AsyncFollower`."""
 
-    next = blocking(AsyncFollower.next)
+    def next(self, timeout: float | timedelta | None = None) -> U:
+        """Return the next update; see `AsyncFollower.next`."""
+        return self._run(self._async.next(timeout))
 
     def __iter__(self) -> Self:
         return self
 
-    def __next__(self) -> Update:
+    def __next__(self) -> U:
         update = until_cancelled(lambda end: self._run(self._async._next(end)))
         if update is None:
             raise StopIteration

@@ -28,9 +28,9 @@ from raftstate.models.base.follow import PASSING
 from raftstate.models.base.log.log import ENTRY_BYTES_MAX, Seen
 from raftstate.models.base.log.rows import LogHead
 from raftstate.models.base.store import Lease
+from raftstate.models.base.streams import Streamed
 from raftstate.models.conversation.messages import Message
 from raftstate.models.conversation.notes import Begun, Unfinished
-from raftstate.models.conversation.streams import Streamed
 from raftstate.protocol.operations import Delete, Put
 
 if TYPE_CHECKING:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from raftstate.models.base.streams.responses import ITEMS
 from raftstate.models.conversation.tool_calls import (
     LEFT_OUT,
     NO_RESULT,
@@ -17,9 +18,6 @@ from raftstate.models.conversation.tool_calls import (
     valid_arguments,
     without_empty,
 )
-
-ITEMS = "response_items"
-"""The field of a streamed answer that has the items of its response."""
 
 _PARTS = ("input_text", "input_image", "input_file", "output_text")
 _OTHERS_PARTS = ("image_url", "file", "image", "document", "tool_use", "tool_result", "thinking")

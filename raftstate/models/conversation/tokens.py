@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from raftstate.models.conversation.items import ITEMS
+from raftstate.models.base.streams.responses import ITEMS
 from raftstate.models.conversation.tool_calls import field_of
 
 _CHARACTERS_PER_TOKEN = 4

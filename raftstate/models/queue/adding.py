@@ -14,7 +14,7 @@ from raftstate.models.base.arguments import duration_s, plain_name
 from raftstate.models.base.change import Change
 from raftstate.models.base.middleware import send
 from raftstate.models.base.records import ID_BYTES_MAX, id_component, now_ms
-from raftstate.models.codec import codec
+from raftstate.models.codec.shapes import PLAIN, Shape
 from raftstate.models.queue.limits import NO_LIMITS
 from raftstate.models.queue.record import JobRecord, queued_us
 from raftstate.models.queue.rows import INLINE_BYTES_MAX, JobRows
@@ -55,9 +55,9 @@ def seconds(time: float | timedelta, field: str) -> float:
     return min(duration_s(time, field), _SECONDS_MAX)
 
 
-def encoded_data(data: object) -> bytes:
+def encoded_data(data: object, shape: Shape = PLAIN) -> bytes:
     """Return the data of a job or a message as they are stored. Raises InvalidArgumentError."""
-    encoded = codec.encode(data, "data")
+    encoded = shape.encode(data, "data")
     if len(encoded) > DATA_BYTES_MAX:
         raise InvalidArgumentError(
             f"the data take {len(encoded):,} bytes; the limit is {DATA_BYTES_MAX:,}. Write them to"
@@ -68,10 +68,15 @@ def encoded_data(data: object) -> bytes:
 
 
 def new_job(
-    data: object, id: str | None, delay: float | timedelta, priority: int, group: str | None, key: str | None
-) -> tuple[JobRecord, bytes]:
-    """Return a job and its data for the arguments of `AsyncQueue.add`. Raises InvalidArgumentError."""
-    encoded, now, delay_s = encoded_data(data), now_ms(), seconds(delay, "delay")
+    encoded: bytes,
+    id: str | None,
+    delay: float | timedelta,
+    priority: int,
+    group: str | None,
+    key: str | None,
+) -> JobRecord:
+    """Return a job for the arguments of `AsyncQueue.add`. Raises InvalidArgumentError."""
+    now, delay_s = now_ms(), seconds(delay, "delay")
     job = JobRecord(
         token_hex(8) if id is None else plain_name(id),
         data=encoded if len(encoded) <= INLINE_BYTES_MAX else None,
@@ -85,7 +90,7 @@ def new_job(
     for field, name in (("id", id), ("group", group), ("key", key)):
         if name is not None:
             check_long_name(name, field)
-    return job, encoded
+    return job
 
 
 def traced(job: JobRecord, otherwise: str = "") -> JobRecord:

@@ -37,7 +37,8 @@ class _Position(NamedTuple):
         return "-".join(map(str, self))
 
 
-def _status(job: JobRecord) -> JobStatus:
+def status_of(job: JobRecord) -> JobStatus:
+    """Return how a job stands."""
     result = codec.decode(job.result) if job.status == "done" else None
     return JobStatus(job.status, job.tries, None if job.failure is None else job.failure.text, result)
 
@@ -54,7 +55,7 @@ def follow(rows: JobRows, id: str, after: str | None) -> AsyncFollower:
         has_ended, is_new = job.status in ENDED, job.revision > at.job
         if is_new and not has_ended:
             at = at._replace(job=job.revision)
-            found.append(FoundUpdate(str(at), "status", partial(_status, job)))
+            found.append(FoundUpdate(str(at), "status", partial(status_of, job)))
         span = rows.key_in(id, "log", at.token, at.line + 1), rows.key_in(id, "log") + b"\xff"
         lines = await rows.store.range(*span, limit=PAGE, revision=revision, skip_count=True)
         for line in lines.kvs:
@@ -68,7 +69,7 @@ def follow(rows: JobRows, id: str, after: str | None) -> AsyncFollower:
             at = at._replace(progress=progress.mod_revision)
             found.append(FoundUpdate(str(at), "progress", partial(codec.decode, progress.value)))
         if is_new and has_ended:
-            found.append(FoundUpdate(str(at._replace(job=job.revision)), "status", partial(_status, job)))
+            found.append(FoundUpdate(str(at._replace(job=job.revision)), "status", partial(status_of, job)))
         return News(found, is_over=has_ended)
 
     position = position_of(after, partial(numbers_in, count=4))

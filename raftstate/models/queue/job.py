@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 from datetime import datetime, timedelta
 from functools import cached_property
-from typing import Any
+from typing import Any, Generic, TypeVar, overload
 
 from msgspec.structs import replace
 
@@ -24,12 +24,15 @@ from raftstate.models.base.filters import time_of
 from raftstate.models.base.follow import AsyncFollower
 from raftstate.models.base.scan import scan
 from raftstate.models.codec import codec
+from raftstate.models.codec.shapes import PLAIN
 from raftstate.models.queue.adding import encoded_data
+from raftstate.models.queue.definition import In, Out, Topic
 from raftstate.models.queue.failures import exception_of
 from raftstate.models.queue.follow import follow
 from raftstate.models.queue.log import LogLine, line_of
 from raftstate.models.queue.record import ENDED, Attempt, JobRecord, Rules, Status, queued_us
 from raftstate.models.queue.rows import JobRows, log
+from raftstate.models.queue.stream.follow import StreamEvent, events
 from raftstate.models.queue.waits import cancelling, inbox
 from raftstate.models.queue.waits.calls import WorkerCalls
 from raftstate.models.queue.waits.keys import below, check_name
@@ -41,8 +44,10 @@ from raftstate.protocol.limits import check_flag
 from raftstate.protocol.operations import Delete
 from raftstate.protocol.waiting import confirming
 
+T = TypeVar("T")
 
-class AsyncJob(WorkerCalls):
+
+class AsyncJob(WorkerCalls, Generic[In, Out]):
     """A job. Its attributes are as of the moment when it was read; see `refresh`.
 
     Only the worker that runs it may call `log`, `progress`, `step`, `sleep`, `receive`, `start`, `join` and
@@ -92,9 +97,12 @@ class AsyncJob(WorkerCalls):
         self._run.is_stopped = value
 
     @cached_property
-    def data(self) -> Any:
-        """What `add` was given. Raises `DataLossError` if this release can't read it."""
-        return codec.decode(self._data)
+    def data(self) -> In:
+        """What `add` was given. Raises `DataLossError` if this release can't read it, and
+        `InvalidArgumentError` if it does not fit the definition's class.
+        """
+        data: In = self._rules.data_shape.decode(self._data, f"the data of {self._what}")
+        return data
 
     @property
     def status(self) -> Status:
@@ -195,7 +203,7 @@ class AsyncJob(WorkerCalls):
         self._record = record
         return record
 
-    async def result(self, timeout: float | timedelta | None = None) -> Any:
+    async def result(self, timeout: float | timedelta | None = None) -> Out:
         """Wait until the job has ended, and return what its function has returned.
 
         Args:
@@ -255,21 +263,30 @@ class AsyncJob(WorkerCalls):
             hint = f" for {waits[0].name!r:.80}"
         return WaitTimeoutError(f"{self._what} has not ended in time: it is {self.status}{hint}")
 
-    def _outcome(self, record: JobRecord) -> Any:
+    def _outcome(self, record: JobRecord) -> Out:
         if record.status == "done":
-            return codec.decode(record.result)
+            result: Out = self._rules.result_shape.decode(record.result, f"the result of {self._what}")
+            return result
         if record.status == "dead" and record.failure is not None:
             raise exception_of(record.failure, self._what)
         raise JobFailedError(f"{self._what} was cancelled")
 
+    @overload
+    async def send(
+        self, topic: Topic[T], data: T, *, id: str | None = None, timeout: float | None = None
+    ) -> bool: ...
+    @overload
     async def send(
         self, topic: str, data: object = None, *, id: str | None = None, timeout: float | None = None
+    ) -> bool: ...
+    async def send(
+        self, topic: Topic | str, data: object = None, *, id: str | None = None, timeout: float | None = None
     ) -> bool:
         """Store a message for the job's `receive`, and wake the job if it waits for it.
 
         Args:
             topic: what `receive` names.
-            data: plain data of up to 1 MB.
+            data: up to 1 MB: a value of the topic's type, or plain data if `topic` is a str.
             id: the job takes one message with this id. So you can repeat the call after any error.
             timeout: seconds for each request to the store.
 
@@ -280,9 +297,10 @@ class AsyncJob(WorkerCalls):
             FailedPreconditionError: the job has ended.
             OutOfRangeError: it was deleted, or has expired.
         """
+        topic, shape = (topic.name, topic._shape) if isinstance(topic, Topic) else (topic, PLAIN)
         check_name(topic, "message", "topic")
         with telemetry.signalling(self.queue, self.id, topic, self._record.trace):
-            return await inbox.send(self._rows, self._record, topic, encoded_data(data), id, timeout)
+            return await inbox.send(self._rows, self._record, topic, encoded_data(data, shape), id, timeout)
 
     async def cancel(self, *, tidy: bool = False, timeout: float | None = None) -> bool:
         """End a job that waits or runs, with all jobs below it, or a schedule. Return False if it had ended.
@@ -344,7 +362,7 @@ class AsyncJob(WorkerCalls):
         try:
             if (record := await rows.get(link.id, timeout=timeout)) is None or record.parent is None:
                 return f"its child {link.name!r:.80} was deleted or replaced, or has expired"
-            child = AsyncJob(rows, self._rules._replace(name=link.queue), record, b"")
+            child = AsyncJob(rows, self._rules.of_queue(link.queue), record, b"")
             await child._retry(lambda job: job.status == "dead", timeout)
         except (PermissionDeniedError, OutOfRangeError) as error:
             return f"its child {link.name!r:.80} can't be retried: {error}"
@@ -405,6 +423,19 @@ class AsyncJob(WorkerCalls):
             after: the id of the last update that you have; None: from the beginning.
         """
         return follow(self._rows, self.id, after)
+
+    def events(self, *, after: str | None = None) -> AsyncFollower[StreamEvent]:
+        """Return the stream of the job and its children, until the job has ended. `sse()` gives it to a
+        browser.
+
+        The kinds of events: those of `JobContext.emit`; "reset" and "token" of `JobContext.stream`;
+        "progress"; "question" and "answered"; "retried"; "end" with a `JobStatus`; and "deleted".
+
+        Args:
+            after: the id of the last event that you have, such as a browser's Last-Event-ID; None: from the
+                beginning.
+        """
+        return events(self._rows, self.id, after)
 
     async def last_progress(self, *, timeout: float | None = None) -> Any:
         """Return what a worker has last given to `progress`; None: nothing."""

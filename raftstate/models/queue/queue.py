@@ -1,7 +1,7 @@
 """Queues of jobs.
 
-`rows` defines the layout in the store. `worker` runs jobs, in one `runner` for each lease, and
-`finder` chooses them. A `pool` of tasks, `threads` or `processes` calls the function.
+`rows` defines the layout in the store. `worker` runs jobs, in one `runner` for each queue and lease,
+and `finder` chooses them. One of the `pools` calls the function.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, nullcontext
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Any, get_args
+from typing import Generic, get_args
 from weakref import WeakValueDictionary
 
 from msgspec import structs
@@ -24,8 +24,9 @@ from raftstate.models.base.records import ListRow, id_component, now_ms
 from raftstate.models.base.store import Store
 from raftstate.models.base.tuples import pack, prefix_range, unpack
 from raftstate.models.queue import adding
-from raftstate.models.queue.adding import check_long_name, seconds
+from raftstate.models.queue.adding import check_long_name
 from raftstate.models.queue.cron import doubt_about, next_ms
+from raftstate.models.queue.definition import In, Out
 from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.limits import QueueLimits
 from raftstate.models.queue.pools.pool import Calls, Pool, TaskPool
@@ -33,28 +34,24 @@ from raftstate.models.queue.pools.processes import ProcessPool
 from raftstate.models.queue.record import (
     ENDED,
     JobRecord,
-    Rules,
     Status,
     lists_of,
     owner_hashes,
     with_owner,
 )
 from raftstate.models.queue.rows import JobRows, Listed, log
-from raftstate.models.queue.runner import JobRunner
+from raftstate.models.queue.runners import Runners
+from raftstate.models.queue.settings import Rate, Settings, given_limits
 from raftstate.models.queue.stats import QueueStats, stats_of
 from raftstate.models.queue.waits.cancelling import finish_cancels
 from raftstate.models.queue.waits.record import WaitingFor
 from raftstate.models.queue.worker import AsyncWorker
-from raftstate.protocol.limits import as_seconds, check_count, check_flag
-
-Rate = tuple[int, float | timedelta]
-"""So many starts in a period."""
+from raftstate.protocol.limits import as_seconds, check_flag
 
 TTL_S = 10.0
 """How long the jobs of a dead worker wait for it."""
 GRACE_S = 5.0
 """How long jobs may still run when their worker ends. Docker kills a container 10 s after SIGTERM."""
-_COUNT_MAX = 1 << 31
 _CHANGED_AT_ONCE = 100
 
 
@@ -79,48 +76,22 @@ async def clear_queues(store: Store, timeout: float | None) -> int:
     return count
 
 
-class AsyncQueue:
+class AsyncQueue(Generic[In, Out]):
     """A queue of jobs. `AsyncClient.queue` makes it, and explains its arguments."""
 
-    def __init__(
-        self,
-        store: Store,
-        name: str,
-        *,
-        retries: int,
-        wait: float | timedelta,
-        timeout: float | timedelta | None,
-        keep: float | timedelta,
-        keep_dead: float | timedelta,
-        limit: int | None = None,
-        rate: Rate | None = None,
-        limit_per_key: int | None = None,
-        rate_per_key: Rate | None = None,
-        fair: bool | None = None,
-        chore: Callable[[], Awaitable[None]] | None = None,
-    ) -> None:
-        plain = adding.queue_name(name)
-        check_whole(retries, "retries", 0)
-        limit_s = None if timeout is None else seconds(timeout, "timeout")
-        self.name = name
-        self._rules = Rules(
-            plain,
-            retries,
-            seconds(wait, "wait"),
-            limit_s,
-            seconds(keep, "keep"),
-            seconds(keep_dead, "keep_dead"),
-        )
-        self._rows = JobRows(store, plain)
+    def __init__(self, store: Store, settings: Settings, chore: Callable[[], Awaitable[None]]) -> None:
+        self.name = settings.name
+        self._rules = settings.rules
+        self._rows = JobRows(store, settings.rules.name)
         self._chore = chore
-        self._unstored = _given_limits(limit, rate, limit_per_key, rate_per_key, fair)
+        self._unstored = settings.limits
         """The limits that the first `add` or worker stores."""
         self._groups: WeakValueDictionary[object, asyncio.Lock] = WeakValueDictionary()
         """Held while a job is added to a group. Otherwise all but one of several would have to try again."""
 
     async def add(
         self,
-        data: object = None,
+        data: In = None,  # type: ignore[assignment]
         *,
         id: str | None = None,
         delay: float | timedelta = 0,
@@ -132,11 +103,12 @@ class AsyncQueue:
         key: str | None = None,
         replace: bool = False,
         timeout: float | None = None,
-    ) -> AsyncJob:
+    ) -> AsyncJob[In, Out]:
         """Add a job. When this returns, a majority of the nodes has it on disk.
 
         Args:
-            data: what its worker needs: plain data of up to 1 MB; see "Plain data" in the manual.
+            data: what its worker needs: plain data of up to 1 MB; see "Plain data" in the manual. For a
+                definition, a value of the type that its function takes.
             id: its id. While a job with this id is kept, nothing is added, and `new` is False in the result.
                 So with an id, you can repeat the call after any error. None: a new id.
             delay: how long to wait before it may begin: seconds, or a `timedelta`.
@@ -162,7 +134,8 @@ class AsyncQueue:
             ConflictError: a schedule's id belongs to a job that has not ended, or `replace` would move such a
                 job to another group.
         """
-        job, encoded = adding.new_job(data, id, delay, priority, group, key)
+        encoded = adding.encoded_data(data, self._rules.data_shape)
+        job = adding.new_job(encoded, id, delay, priority, group, key)
         if owner is not None:
             check_long_name(owner, "owner")
         check_flag(replace, "replace")
@@ -187,11 +160,11 @@ class AsyncQueue:
                 job, encoded, is_new = await adding.add(
                     self._rows, adding.traced(job), encoded, replace, timeout
                 )
-        added = AsyncJob(self._rows, self._rules, job, encoded)
+        added: AsyncJob[In, Out] = AsyncJob(self._rows, self._rules, job, encoded)
         added.new = is_new
         return added
 
-    async def job(self, id: str, *, timeout: float | None = None) -> AsyncJob | None:
+    async def job(self, id: str, *, timeout: float | None = None) -> AsyncJob[In, Out] | None:
         """Return the job with this id; None: there is none, or it has expired."""
         record = await self._rows.get(id, timeout=timeout)
         return None if record is None else await self._opened(record, timeout)
@@ -211,7 +184,7 @@ class AsyncQueue:
         waiting_for: WaitingFor | None = None,
         topic: str | None = None,
         timeout: float | None = None,
-    ) -> AsyncIterator[AsyncJob]:
+    ) -> AsyncIterator[AsyncJob[In, Out]]:
         """Return the jobs, as an async iterator. It reads a hundred at a time.
 
         Waiting jobs come roughly in the order in which they will run, and ended ones newest first.
@@ -334,7 +307,7 @@ class AsyncQueue:
         timeout: float | None = None,
     ) -> None:
         """Replace all limits, also for workers that run; see `AsyncClient.queue`. None: no such limit."""
-        given = _given_limits(limit, rate, limit_per_key, rate_per_key, fair)
+        given = given_limits(limit, rate, limit_per_key, rate_per_key, fair)
         await self._rows.change_limits(lambda old: QueueLimits(**given, paused=old.paused), timeout)
         self._unstored = {}
 
@@ -377,8 +350,8 @@ class AsyncQueue:
         self, pool: Pool, ttl: float | timedelta, grace: float | timedelta, until_empty: bool
     ) -> AsyncWorker:
         grace_s = duration_s(grace, "grace")
-        new_runner = partial(JobRunner, self._rows, self._rules, pool, as_seconds(ttl), self._chore)
-        return AsyncWorker(self.name, self._store_limits, pool, new_runner, grace_s, until_empty)
+        runners = partial(Runners, [(self._rows, self._rules)], pool, as_seconds(ttl), self._chore)
+        return AsyncWorker(self.name, self._store_limits, None, pool, runners, grace_s, until_empty)
 
     async def work(
         self,
@@ -481,29 +454,3 @@ def _check_status(status: str, known: tuple[str, ...], field: str = "status") ->
         raise InvalidArgumentError(
             f"{field} must be one of {', '.join(known)}, got {status!r:.80}", field=field
         )
-
-
-def _given_limits(
-    limit: int | None,
-    rate: Rate | None,
-    limit_per_key: int | None,
-    rate_per_key: Rate | None,
-    fair: bool | None,
-) -> dict[str, Any]:
-    """Return the fields of `QueueLimits` that are not None. Raises InvalidArgumentError."""
-    given: dict[str, Any] = {}
-    for field, number in (("limit", limit), ("limit_per_key", limit_per_key)):
-        if number is not None:
-            given[field] = check_count(number, field, 1, _COUNT_MAX)
-    for field, pair in (("rate", rate), ("rate_per_key", rate_per_key)):
-        if pair is not None:
-            if not isinstance(pair, tuple | list) or len(pair) != 2 or not seconds(pair[1], field):
-                raise InvalidArgumentError(
-                    f"{field} must be a count and a period above 0, such as (100, 60); got {pair!r:.80}",
-                    field=field,
-                )
-            given[field] = check_count(pair[0], field, 1, _COUNT_MAX), float(seconds(pair[1], field))
-    if fair is not None:
-        check_flag(fair, "fair")
-        given["fair"] = fair
-    return given

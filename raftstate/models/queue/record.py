@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import time
 from datetime import datetime
-from typing import Literal, NamedTuple
+from typing import Literal, NamedTuple, Protocol
 
 import msgspec
 from msgspec.structs import replace
@@ -16,6 +16,7 @@ from raftstate.models.base.filters import time_of
 from raftstate.models.base.records import ListRow, Record, id_component, now_ms
 from raftstate.models.base.store import Store, is_moving, load_keys
 from raftstate.models.base.tuples import Element, pack
+from raftstate.models.codec.shapes import PLAIN, Shape
 from raftstate.models.queue.waits.record import NEVER_MS, Parent, WaitRecord
 from raftstate.protocol.sealed import Owner
 
@@ -29,6 +30,15 @@ _ATTEMPTS_KEPT, _ATTEMPT_ERROR_MAX = 20, 300
 """The history is a part of the record, which is written again at each step."""
 
 
+class Types(Protocol):
+    """A definition, as far as it says how data and results come back."""
+
+    @property
+    def _data_shape(self) -> Shape: ...
+    @property
+    def _result_shape(self) -> Shape: ...
+
+
 class Rules(NamedTuple):
     """How a queue treats its jobs; see `AsyncClient.queue`."""
 
@@ -40,6 +50,21 @@ class Rules(NamedTuple):
     keep_dead_s: float
     is_strict: bool = False
     shows_arguments: bool = False
+    types: Types | None = None
+
+    @property
+    def data_shape(self) -> Shape:
+        """How the data of a job are stored and come back."""
+        return PLAIN if self.types is None else self.types._data_shape
+
+    @property
+    def result_shape(self) -> Shape:
+        """The same for its result."""
+        return PLAIN if self.types is None else self.types._result_shape
+
+    def of_queue(self, name: str) -> Rules:
+        """Return these rules for a job of another queue, whose types are unknown."""
+        return self._replace(name=name, types=None)
 
 
 class Attempt(msgspec.Struct, frozen=True):

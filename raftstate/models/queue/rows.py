@@ -28,7 +28,7 @@ The other rows:
     ("keep", worker)                          how long a worker keeps ended jobs; see `retention`
     ("starts", key)                           the recent starts under a rate
     ("group", group)                          the turn of the next job, and the owner of the group's jobs
-    ("of", id, ...)                           a job's large data, log and progress; also see `waits.keys`
+    ("of", id, ...)                           a job's large data, log and progress; see `waits.keys`, `stream`
 
 All rows of a job and of its group are sealed for its owner, so a forget takes them together.
 
@@ -445,24 +445,27 @@ class JobRows(Records[JobRecord]):
             unused = Change((where(start, range_end=end).missing(),), (Delete(self.limits_key),))
             await self.commit(same + unused, timeout)
 
-    async def is_empty(self) -> bool:
-        """Return whether no job waits or runs. Schedules don't count, nor do waits without a timeout.
+    @property
+    def busy_spans(self) -> list[tuple[bytes, bytes]]:
+        """The intervals of the jobs that wait or run, without schedules and waits that have no timeout.
 
         A job that waits for its turn counts only through the first of its group, which may wait for ever.
         """
         # The names of the lists sort so that four intervals cover them.
         plain = self.key("waiting", "later"), self.span("waiting")[1]
-        first = await self.store.range(*plain, limit=1, keys_only=True, skip_count=True)
-        if first.kvs:
-            return False
         timed = self.key("restricted", "later"), self.key("restricted", "later", NEVER_MS)
-        for span in (self.span("with"), timed, (self.key("restricted", "now"), self.key("slot"))):
-            try:  # at the same revision, because a job can move from one interval to another
-                then = await self.store.range(
-                    *span, limit=1, revision=first.revision, keys_only=True, skip_count=True
-                )
-            except OutOfRangeError:
-                return False  # compacted; the caller asks again
-            if then.kvs:
-                return False
-        return True
+        return [plain, self.span("with"), timed, (self.key("restricted", "now"), self.key("slot"))]
+
+
+async def are_empty(queues: Sequence[JobRows]) -> bool:
+    """Return whether no job of these queues waits or runs; see `JobRows.busy_spans`."""
+    store, revision = queues[0].store, None
+    for span in (span for rows in queues for span in rows.busy_spans):
+        try:  # at the same revision, because a job can move from one interval to another
+            page = await store.range(*span, limit=1, revision=revision, keys_only=True, skip_count=True)
+        except OutOfRangeError:
+            return False  # compacted; the caller asks again
+        if page.kvs:
+            return False
+        revision = revision or page.revision
+    return True

@@ -1,4 +1,4 @@
-"""A worker's work under one lease: it claims jobs, runs them, and records what came of them.
+"""A worker's work on one queue, under one lease: it claims jobs, runs them, and records what came of them.
 
 Claims and ends that are ready together share a transaction (`merging`), and a lost race costs no other job.
 While more jobs wait, the end of a job also waits for the next poll, and shares the commit of its claims.
@@ -41,18 +41,19 @@ from raftstate.models.queue import outcomes
 from raftstate.models.queue.finder import JobFinder
 from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.limits import admit, is_counted
-from raftstate.models.queue.pools.pool import Pool
+from raftstate.models.queue.places import Places
 from raftstate.models.queue.record import JobRecord, Rules, lists_of
 from raftstate.models.queue.recorder import Recorder
 from raftstate.models.queue.retention import announce_keep, chosen_keep_s
 from raftstate.models.queue.rows import RUNNING, JobRows, log
-from raftstate.models.queue.running import RunningJob, stop_unless_among
+from raftstate.models.queue.running import RunningJob, stop_unless_among, until_ended
 from raftstate.models.queue.waits.cancelling import finish_cancels
 from raftstate.models.queue.waits.record import Ending
 from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Put
 
 T = TypeVar("T")
+IsDone = Callable[[], Awaitable[bool]]
 
 _EMPTY_S = 0.1
 """How often a worker that ends with its queue checks whether the queue is empty."""
@@ -69,22 +70,25 @@ class JobRunner:
     Args:
         rows: the queue.
         rules: how to treat its jobs.
-        pool: runs the jobs.
-        ttl_s: the time to live of the lease.
-        chore: runs in the background, for another model.
+        places: those of the pool that runs the jobs.
+        lease: the worker's.
+        ttl_s: its time to live.
+        over: gets the error after which the runner can't continue; None: there is no more work.
     """
 
     def __init__(
         self,
         rows: JobRows,
         rules: Rules,
-        pool: Pool,
+        places: Places,
+        lease: Lease,
         ttl_s: float,
-        chore: Callable[[], Awaitable[None]] | None = None,
+        over: asyncio.Future[Exception | None],
     ) -> None:
         self._rows = rows
         self._rules = rules
-        self._pool = pool
+        self._places = places
+        self._pool = pool = places.pool
         self._merger = Merger(rows.commit)
         self._recorder = Recorder(rows, rules, pool, self._merger)
         self._name = f"process {os.getpid()} on {socket.gethostname()}"
@@ -93,12 +97,9 @@ class JobRunner:
         self._set_aside: dict[str, float] = {}
         """Until when jobs are left alone, by their ids."""
         self._ttl_s = ttl_s
-        self._chores = () if chore is None else (chore,)
-        self._lease: Lease = rows.store.lease(ttl_s)
+        self._lease = lease
         self._loop = asyncio.get_running_loop()
         self._tries: dict[str, RunningJob] = {}
-        self._only_to_record: set[str] = set()
-        """The ids of tries that are done, and have made room for the next jobs."""
         self._fatal: set[str] = set()
         """The ids of jobs that have ended the program. If they went back for free, they would end all
         workers.
@@ -110,21 +111,21 @@ class JobRunner:
         self._keep_s = chosen_keep_s(rules)
         self._looks = 0
         """How often it has begun to look for jobs that were taken from it."""
-        self.over: asyncio.Future[Exception | None] = self._loop.create_future()
-        """Gets the error after which the runner can't continue; None: the queue is empty."""
+        self._over = over
 
-    async def begin(self, until_empty: bool) -> None:
-        """Join the queue's workers, and begin to take jobs. Call `end` afterwards, even if this fails."""
-        await self._lease.__aenter__()
+    async def join(self) -> None:
+        """Join the queue's workers. The lease must be granted."""
         self._id = self._lease.id
         self._key = self._rows.key("workers", self._id)
         self._is_alive = where(self._key).exists()
         self._finder = JobFinder(self._rows, self._id)
-        self._pool.on_change = self._wake
         await self._sign()
         await self._read_limits()
-        self._taking = self._spawn(self._retrying(lambda: self._take_jobs(until_empty)))
-        for work in (self._follow_workers, self._tidy_up, self._stop_forgotten, *self._chores):
+
+    def begin(self, is_done: IsDone | None, *chores: Callable[[], Awaitable[None]]) -> None:
+        """Begin to take jobs. `is_done`: says whether an idle worker should end. `chores`: further work."""
+        self._taking = self._spawn(self._retrying(lambda: self._take_jobs(is_done)))
+        for work in (self._follow_workers, self._tidy_up, self._stop_forgotten, *chores):
             self._spawn(self._retrying(work))
         self._spawn(self._monitor_lease(self._taking))
 
@@ -132,8 +133,8 @@ class JobRunner:
         alive = Change((), (Put(self._key, self._name.encode(), lease=self._id),))
         await self._rows.commit(alive + announce_keep(self._rows, self._rules, self._id))
 
-    def _wake(self) -> None:
-        self._try_ended.set()
+    def wake(self) -> None:
+        """Look for jobs again, because the pool has changed."""
         self._finder.wake()
 
     async def _read_limits(self) -> None:
@@ -142,30 +143,23 @@ class JobRunner:
 
     async def end(self, grace_s: float) -> None:
         """Take no more jobs, give those that run `grace_s` seconds, and put the rest back."""
-        try:
-            if self._taking is not None:
-                self._taking.cancel()
-                await asyncio.wait([self._taking])
-                await self._until_none_runs(grace_s)
-                if grace_s and (cut := [id for id, each in self._tries.items() if each.may_interrupt]):
-                    log.warning(
-                        "queue %r: `grace` is over, so these jobs go back: %.200s", self._rules.name, cut
-                    )
-                for each in self._tries.values():
-                    each.stop()
-                await self._until_none_runs(self._ttl_s)
-                with suppress(RaftstateError):  # then others put them back, when the lease has ended
-                    await self._requeue_all()
-        finally:
-            for task in self._tasks:
-                task.cancel()
-            with suppress(RaftstateError):  # without renewals, it ends by itself
-                await self._lease.__aexit__(None, None, None)
+        if self._taking is None:
+            return
+        self._taking.cancel()
+        await asyncio.wait([self._taking])
+        await until_ended(self._tries.values(), grace_s)
+        if grace_s and (cut := [id for id, each in self._tries.items() if each.may_interrupt]):
+            log.warning("queue %r: `grace` is over, so these jobs go back: %.200s", self._rules.name, cut)
+        for each in self._tries.values():
+            each.stop()
+        await until_ended(self._tries.values(), self._ttl_s)
+        with suppress(RaftstateError):  # then others put them back, when the lease has ended
+            await self._requeue_all()
 
-    async def _until_none_runs(self, timeout_s: float | None) -> None:
-        # Not `asyncio.timeout`: before Python 3.11.3, it raises CancelledError in a task that was cancelled.
-        if self._tries:
-            await asyncio.wait([each.task for each in self._tries.values()], timeout=timeout_s)
+    def cancel(self) -> None:
+        """Cancel whatever still runs."""
+        for task in self._tasks:
+            task.cancel()
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = self._loop.create_task(work, name="raftstate-worker")
@@ -176,8 +170,8 @@ class JobRunner:
     def _ended(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         error = None if task.cancelled() else task.exception()
-        if isinstance(error, Exception) and not self.over.done():
-            self.over.set_result(error)
+        if isinstance(error, Exception) and not self._over.done():
+            self._over.set_result(error)
 
     async def _retrying(self, work: Callable[[], Awaitable[T]]) -> T:
         """Do some work, and retry it during an outage of the store."""
@@ -192,46 +186,42 @@ class JobRunner:
 
     # ---- taking jobs
 
-    async def _take_jobs(self, until_empty: bool) -> None:
+    async def _take_jobs(self, is_done: IsDone | None) -> None:
         """Claim jobs whenever there is room. After an outage, this begins again."""
-        check_s = 0.0
-        while not self._pool.is_stopping:
+        check_s, places, pool = 0.0, self._places, self._pool
+        while not pool.is_stopping:
             if self._loop.time() >= check_s:
                 check_s = self._loop.time() + self._ttl_s
                 await self._requeue()
-            if self._pool.error is not None:
-                raise self._pool.error
+            if pool.error is not None:
+                raise pool.error
             now_s = self._loop.time()
             self._set_aside = {id: until_s for id, until_s in self._set_aside.items() if until_s > now_s}
-            if (room := self._room()) <= 0:
+            if (room := places.room(self._try_ended)) <= 0:
                 if now_s < self._finder.schedules_s:
                     await self._until_try_ends(min(check_s, self._finder.schedules_s))
                 else:
                     for schedule in await self._finder.due_schedules(self._set_aside):
                         await self._take(schedule)
                 continue
-            hung = {id: until_s for id in self._pool.left_behind if (until_s := self._hangs_at_s(id)) > now_s}
-            jobs = await self._finder.poll(room, [*self._set_aside, *hung])
-            if not jobs and until_empty and not self._tries and await self._rows.is_empty():
-                if not self.over.done():
-                    self.over.set_result(None)
-                return
-            if not jobs:
+            left = [id for queue, id in pool.left_behind if queue == self._rules.name]
+            hung = {id: until_s for id in left if (until_s := self._hangs_at_s(id)) > now_s}
+            if not (jobs := await self._finder.poll(room, [*self._set_aside, *hung])):
+                places.end_turn(self._try_ended)
+                if is_done is not None and not places.tries and await is_done():
+                    if not self._over.done():
+                        self._over.set_result(None)
+                    return
                 self._merger.flush()
-                until_s = self._loop.time() + _EMPTY_S if until_empty else check_s
+                until_s = check_s if is_done is None else self._loop.time() + _EMPTY_S
                 jobs = await self._finder.wait(min((until_s, *hung.values())))
-            await self._claim_all(jobs)
+            if jobs and places.room(self._try_ended) > 0:
+                await self._claim_all(jobs)
 
     def _hangs_at_s(self, id: str) -> float:
         """Return when a job stops waiting for the thread of its earlier try: never, without a timeout."""
-        timeout_s = self._rules.timeout_s
-        return math.inf if timeout_s is None else self._pool.left_at_s[id] + max(timeout_s, self._ttl_s)
-
-    def _room(self) -> int:
-        size, tries = self._pool.size, self._tries
-        if size > 1 and any(not each.job._record.is_shared for each in tries.values()):
-            return 0
-        return min(self._pool.idle, size - len(tries) + min(len(self._only_to_record), size))
+        timeout_s, left_at_s = self._rules.timeout_s, self._pool.left_at_s[self._rules.name, id]
+        return math.inf if timeout_s is None else left_at_s + max(timeout_s, self._ttl_s)
 
     async def _until_try_ends(self, until_s: float) -> None:
         self._merger.flush()
@@ -244,7 +234,7 @@ class JobRunner:
         if any(map(outcomes.must_run_alone, jobs)):
             self._finder.stop_looking_ahead()
         if jobs and outcomes.must_run_alone(jobs[0]):
-            if self._tries:  # it takes nothing else meanwhile, or it would never be idle
+            if self._places.tries:  # it takes nothing else meanwhile, or it would never be idle
                 await self._until_try_ends(self._loop.time() + AGAIN_S)
                 return
             jobs = jobs[:1]
@@ -253,11 +243,11 @@ class JobRunner:
         if is_counted(self._rows.limits):  # claims that are sent together would refuse each other
             for job in jobs:
                 await self._take(job)
-            return
-        # All claims must have ended before an error leads to `_requeue`.
-        for outcome in await asyncio.gather(*map(self._take, jobs), return_exceptions=True):
-            if outcome is not None:
-                raise outcome
+        else:  # all claims must have ended before an error leads to `_requeue`
+            for outcome in await asyncio.gather(*map(self._take, jobs), return_exceptions=True):
+                if outcome is not None:
+                    raise outcome
+        self._places.end_turn(self._try_ended)
 
     async def _take(self, job: JobRecord) -> None:
         """Claim a job, or add the job of a schedule."""
@@ -298,7 +288,7 @@ class JobRunner:
         limits, beside = rows.limits, rows.same_limits + self._finder.still_next
         if job.id in self._tries or limits.paused or self._pool.is_stopping:
             return True
-        if job.id in self._pool.left_behind:
+        if (self._rules.name, job.id) in self._pool.left_behind:
             return self._loop.time() < self._hangs_at_s(job.id) or await self._fail_hung(job)
         try:
             if (data := await rows.data_of(job)) is None:
@@ -329,6 +319,7 @@ class JobRunner:
             mine = replace(mine, revision=revision)
             each = self._tries[job.id] = RunningJob(AsyncJob(rows, self._rules, mine, data))
             each.job.token, each.job._run.worker = revision, self._pool
+            self._places.tries.add(each)
             each.task = self._spawn(self._run(each, mine))
             each.task.add_done_callback(lambda _: self._forget(job.id))
             if self._looks != looks:  # that look did not know of this job
@@ -339,7 +330,7 @@ class JobRunner:
         """Count a try against a job that no other worker has taken. It must not run beside its thread."""
         why = Failure("the thread of an earlier try still runs, and no other worker has taken the job")
         after = outcomes.after(self._rules, replace(job.unparked(), tries=job.tries + 1), why)
-        self._pool.left_at_s[job.id] = self._loop.time()
+        self._pool.left_at_s[self._rules.name, job.id] = self._loop.time()
         if is_moved := await self._rows.move(job, after):
             await self._tell_failure(after)
         return is_moved
@@ -366,9 +357,7 @@ class JobRunner:
         return await self._merger.commit(self._rows.change(old, new) + alive)
 
     def _forget(self, id: str) -> None:
-        del self._tries[id]
-        self._only_to_record.discard(id)
-        self._try_ended.set()
+        self._places.forget(self._tries.pop(id))
 
     async def _requeue(self) -> None:
         """Put back the jobs that the store lists with this worker, and that don't run here."""
@@ -411,9 +400,9 @@ class JobRunner:
         outcomes.log_failure(self._rules, after)
         if after.status == "done" and not (after.group or job.slot or job.key_slot or self._pool.has_on_end):
             # This end can't change which job is next, so the next claim need not wait for it.
-            self._only_to_record.add(job.id)
-            self._try_ended.set()
-        may_wait = job.id in self._only_to_record and self._finder.has_more
+            self._places.only_to_record.add(each)
+            self._places.wake()
+        may_wait = each in self._places.only_to_record and self._finder.has_more
         # Nobody else takes the job of a worker that is alive.
         await self._retrying(partial(self._recorder.record, job, after, each.job._data, may_wait))
 
@@ -478,7 +467,7 @@ class JobRunner:
             each.job._run.has_lost_lease = True
             if outcomes.holds_others_back(each.job._record):
                 each.stop()
-        await self._until_none_runs(None)
+        await until_ended(self._places.tries, None)  # also those of other queues, which the error would stop
         await self._retrying(self._requeue_all)
         raise error
 

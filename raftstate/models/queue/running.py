@@ -63,6 +63,13 @@ class RunningJob:
         return run.outcome(Failure(f"it took longer than {timeout_s} s") if outcome is None else outcome)
 
 
+async def until_ended(tries: Iterable[RunningJob], timeout_s: float | None) -> None:
+    """Wait until these tries are recorded, or the time is over."""
+    # Not `asyncio.timeout`: before Python 3.11.3, it raises CancelledError in a task that was cancelled.
+    if tasks := [each.task for each in tries]:
+        await asyncio.wait(tasks, timeout=timeout_s)
+
+
 def stop_unless_among(tries: Iterable[RunningJob], claims: list[Row]) -> None:
     """Stop the tries that have none of these rows."""
     # Jobs that are claimed together have the same token.

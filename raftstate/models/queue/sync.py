@@ -6,7 +6,7 @@ import contextvars
 import inspect
 from collections.abc import Callable, Iterable, Iterator
 from datetime import datetime, timedelta
-from typing import Any, ParamSpec
+from typing import Any, ParamSpec, TypeVar, overload
 
 from raftstate._util.sync_wrapper import Run, SyncIterator, SyncWrapper, blocking, opening
 from raftstate.errors import InvalidArgumentError
@@ -15,20 +15,23 @@ from raftstate.models.base.follow import Follower
 from raftstate.models.base.sigterm import SyncBlock
 from raftstate.models.base.steps.options import ErrorClasses, RetryOn, RetryWait
 from raftstate.models.base.steps.sync import run_step
+from raftstate.models.queue.definition import Definition, In, Out, Topic
 from raftstate.models.queue.job import AsyncJob
-from raftstate.models.queue.pools.pool import Calls
+from raftstate.models.queue.pools.pool import Calls, Pool
 from raftstate.models.queue.pools.threads import ThreadPool
 from raftstate.models.queue.queue import GRACE_S, TTL_S, AsyncQueue, process_pool
 from raftstate.models.queue.record import Status
 from raftstate.models.queue.rows import Listed
+from raftstate.models.queue.stream.follow import StreamEvent
 from raftstate.models.queue.waits.calls import Time
 from raftstate.models.queue.waits.record import JobLink, Wait, WaitingFor
 from raftstate.models.queue.worker import AsyncWorker
 
 P = ParamSpec("P")
+T = TypeVar("T")
 
 
-class Job(SyncWrapper[AsyncJob]):
+class Job(SyncWrapper[AsyncJob[In, Out]]):
     """A job for threads; see `AsyncJob`, whose attributes it has."""
 
     id: str
@@ -36,7 +39,7 @@ class Job(SyncWrapper[AsyncJob]):
     queue: str
     token: int
     is_stopped: bool
-    data: Any
+    data: In
     status: Status
     tries: int
     error: str | None
@@ -63,8 +66,6 @@ class Job(SyncWrapper[AsyncJob]):
         return repr(self._async)
 
     refresh = blocking(AsyncJob.refresh)
-    result = blocking(AsyncJob.result)
-    send = blocking(AsyncJob.send)
     cancel = blocking(AsyncJob.cancel)
     retry = blocking(AsyncJob.retry)
     wake = blocking(AsyncJob.wake)
@@ -80,6 +81,28 @@ class Job(SyncWrapper[AsyncJob]):
     sleep = blocking(AsyncJob.sleep)
     receive = blocking(AsyncJob.receive)
     again = blocking(AsyncJob.again)
+
+    def result(self, timeout: float | timedelta | None = None) -> Out:
+        """Wait until the job has ended, and return its result; see `AsyncJob.result`."""
+        return self._run(self._async.result(timeout))
+
+    @overload
+    def send(
+        self, topic: Topic[T], data: T, *, id: str | None = None, timeout: float | None = None
+    ) -> bool: ...
+    @overload
+    def send(
+        self, topic: str, data: object = None, *, id: str | None = None, timeout: float | None = None
+    ) -> bool: ...
+    def send(
+        self, topic: Topic | str, data: object = None, *, id: str | None = None, timeout: float | None = None
+    ) -> bool:
+        """Store a message for the job's `receive`; see `AsyncJob.send`."""
+        return self._run(self._async.send(topic, data, id=id, timeout=timeout))
+
+    def events(self, *, after: str | None = None) -> Follower[StreamEvent]:
+        """Return the stream of the job and its children; see `AsyncJob.events`."""
+        return Follower(self._async.events(after=after), self._run)
 
     def with_options(
         self,
@@ -105,7 +128,7 @@ class Job(SyncWrapper[AsyncJob]):
     def start(
         self,
         name: str,
-        queue: str | Queue,
+        queue: str | Queue | Definition,
         data: object = None,
         *,
         delay: float | timedelta = 0,
@@ -121,16 +144,19 @@ class Job(SyncWrapper[AsyncJob]):
         self, name: str, children: Iterable[Job], *, first: bool = False, timeout: Time | None = None
     ) -> Any:
         """Wait until children have ended, and return their results; see `AsyncJob.join`."""
-        if isinstance(children, Iterable):
-            given: Any = [each._async if isinstance(each, Job) else each for each in children]
-        else:
-            given = children  # it is refused
-        return self._run(self._async.join(name, given, first=first, timeout=timeout))
+        return self._run(self._async.join(name, async_jobs(children), first=first, timeout=timeout))
 
     def step(self, name: str, function: Callable[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> Any:
         """Call a function once for this job, on the calling thread; see `AsyncJob.step`."""
         _require_plain(function)
         return run_step(self._async._steps, self._run, name, function, *args, **kwargs)
+
+
+def async_jobs(children: Iterable[Job]) -> Any:
+    """Return children for `AsyncJob.join`. Anything else stays as it is, and is refused there."""
+    if not isinstance(children, Iterable):
+        return children
+    return [each._async if isinstance(each, Job) else each for each in children]
 
 
 class Worker(SyncBlock[AsyncWorker]):
@@ -145,10 +171,10 @@ class Worker(SyncBlock[AsyncWorker]):
         self._async.stop()
 
 
-class Queue(SyncWrapper[AsyncQueue]):
+class Queue(SyncWrapper[AsyncQueue[In, Out]]):
     """A queue for threads; see `AsyncQueue`. `Client.queue` makes it. Threads may share it."""
 
-    def __init__(self, inner: AsyncQueue, run: Run) -> None:
+    def __init__(self, inner: AsyncQueue[In, Out], run: Run) -> None:
         super().__init__(inner, run)
         self.name = inner.name
 
@@ -162,7 +188,7 @@ class Queue(SyncWrapper[AsyncQueue]):
 
     def add(
         self,
-        data: object = None,
+        data: In = None,  # type: ignore[assignment]
         *,
         id: str | None = None,
         delay: float | timedelta = 0,
@@ -174,7 +200,7 @@ class Queue(SyncWrapper[AsyncQueue]):
         key: str | None = None,
         replace: bool = False,
         timeout: float | None = None,
-    ) -> Job:
+    ) -> Job[In, Out]:
         """Add a job; see `AsyncQueue.add`."""
         adding = self._async.add(
             data,
@@ -191,7 +217,7 @@ class Queue(SyncWrapper[AsyncQueue]):
         )
         return Job(self._run(adding), self._run)
 
-    def job(self, id: str, *, timeout: float | None = None) -> Job | None:
+    def job(self, id: str, *, timeout: float | None = None) -> Job[In, Out] | None:
         """Return the job with this id; None: there is none, or it has expired."""
         found = self._run(self._async.job(id, timeout=timeout))
         return None if found is None else Job(found, self._run)
@@ -207,7 +233,7 @@ class Queue(SyncWrapper[AsyncQueue]):
         waiting_for: WaitingFor | None = None,
         topic: str | None = None,
         timeout: float | None = None,
-    ) -> Iterator[Job]:
+    ) -> Iterator[Job[In, Out]]:
         """Return the jobs, as an iterator; see `AsyncQueue.jobs`."""
         found = self._async.jobs(
             status=status,
@@ -237,14 +263,8 @@ class Queue(SyncWrapper[AsyncQueue]):
         on_end: Callable[[Job], object] | None = None,
     ) -> Worker:
         """Return a worker that runs jobs in the background, within `with`. See `work`."""
-        check_whole(threads, "threads", 1)
         calls = Calls(function, on_start, on_stop, on_end).checked()
-        pool = process_pool(calls, processes, renew_after, "threads" if threads != 1 else None)
-        if pool is None:
-            for each in (function, on_start, on_stop, on_end):
-                if each is not None:
-                    _require_plain(each)
-            pool = ThreadPool(calls, threads, lambda job: Job(job, self._run), contextvars.copy_context())
+        pool = pool_for_threads(calls, self._run, threads, processes, renew_after)
         return Worker(self._async._worker(pool, ttl, grace, until_empty), self._run)
 
     def work(
@@ -280,6 +300,19 @@ class Queue(SyncWrapper[AsyncQueue]):
             on_end=on_end,
         ) as worker:
             worker.wait()
+
+
+def pool_for_threads(
+    calls: Calls, run: Run, threads: int, processes: int | None, renew_after: int | None
+) -> Pool:
+    """Return the pool for the arguments of `Queue.worker`. Raises InvalidArgumentError."""
+    check_whole(threads, "threads", 1)
+    if (pool := process_pool(calls, processes, renew_after, "threads" if threads != 1 else None)) is not None:
+        return pool
+    for each in calls:
+        if each is not None:
+            _require_plain(each)
+    return ThreadPool(calls, threads, lambda job: Job(job, run), contextvars.copy_context())
 
 
 def _require_plain(function: Callable[..., object]) -> None:

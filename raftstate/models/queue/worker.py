@@ -1,4 +1,4 @@
-"""Workers, which run the jobs of a queue."""
+"""Workers, which run the jobs of one queue or of several."""
 
 from __future__ import annotations
 
@@ -14,21 +14,22 @@ from raftstate.models.base.outages import AGAIN_S, OUTAGES
 from raftstate.models.base.sigterm import Sigterm, listeners
 from raftstate.models.queue.pools.pool import Pool
 from raftstate.models.queue.rows import log
-from raftstate.models.queue.runner import JobRunner
+from raftstate.models.queue.runners import Runners
 
 
 class AsyncWorker:
-    """Runs jobs in the background, within `async with`. `AsyncQueue.worker` makes it.
+    """Runs jobs in the background, within `async with`. `AsyncQueue.worker` and `AsyncClient.worker` make it.
 
     It outlasts outages of the store. Leaving the block ends it tidily: it takes no more jobs, gives those
     that run some time, and puts the rest back without counting their try. SIGTERM, Ctrl-C and a cancel also
     `stop` it, so that no new step begins.
 
     Args:
-        name: the queue's name.
-        prepare: stores the queue's limits.
+        name: the names of its queues.
+        prepare: stores their limits and schedules.
+        finish: is called after its end.
         pool: runs the jobs.
-        new_runner: returns the work under a new lease.
+        new_runners: returns the work under a new lease.
         grace_s: how long jobs may still run when the worker ends, in seconds.
         until_empty: end when no job waits or runs.
     """
@@ -37,39 +38,41 @@ class AsyncWorker:
         self,
         name: str,
         prepare: Callable[[], Awaitable[None]],
+        finish: Callable[[], Awaitable[None]] | None,
         pool: Pool,
-        new_runner: Callable[[], JobRunner],
+        new_runners: Callable[[], Runners],
         grace_s: float,
         until_empty: bool,
     ) -> None:
         self._name = name
         self._prepare = prepare
+        self._finish = finish
         self._pool = pool
-        self._new_runner = new_runner
+        self._new_runners = new_runners
         self._grace_s = grace_s
         self._until_empty = until_empty
         self._sigterm = Sigterm()
-        self._runner: JobRunner | None = None
+        self._runners: Runners | None = None
         self._task: asyncio.Task[None] | None = None
         self._is_told = False
         self._stopped_s: float | None = None
 
     async def __aenter__(self) -> Self:
-        if self._runner is not None:
+        if self._runners is not None:
             raise FailedPreconditionError("this worker has begun before; make a new one")
-        runner = self._runner = self._new_runner()
+        runners = self._runners = self._new_runners()
         self._sigterm.begin(asyncio.current_task())
         listeners.add(self.stop)
         try:
             # No retries: a wrong URL or a missing right should show at once.
             await self._prepare()
             await self._pool.start()
-            await runner.begin(self._until_empty)
+            await runners.begin(self._until_empty)
         except BaseException:
             async with self._sigterm.closing_task():
-                await self._end(runner, 0)
+                await self._end(runners, 0)
                 raise
-        self._task = asyncio.create_task(self._work(runner), name="raftstate-worker")
+        self._task = asyncio.create_task(self._work(runners), name="raftstate-worker")
         if self._stopped_s is not None:
             self._task.cancel()
         return self
@@ -90,7 +93,7 @@ class AsyncWorker:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         async with self._sigterm.closing_task():
-            if self._task is None or self._runner is None:
+            if self._task is None or self._runners is None:
                 return
             task, self._task = self._task, None
             if kind is not None and not issubclass(kind, Exception):
@@ -98,17 +101,21 @@ class AsyncWorker:
             task.cancel()
             await asyncio.wait([task])
             used_s = 0 if self._stopped_s is None else time.monotonic() - self._stopped_s
-            await self._end(self._runner, max(0, self._grace_s - used_s))
+            await self._end(self._runners, max(0, self._grace_s - used_s))
             failure = None if task.cancelled() else task.exception()
             if failure is not None and error is None and not self._is_told:
                 raise failure
 
-    async def _end(self, runner: JobRunner, grace_s: float) -> None:
+    async def _end(self, runners: Runners, grace_s: float) -> None:
         try:
-            await runner.end(grace_s)
+            await runners.end(grace_s)
         finally:
             listeners.discard(self.stop)
-            await self._pool.close()
+            try:
+                await self._pool.close()
+            finally:
+                if self._finish is not None:
+                    await self._finish()
 
     async def wait(self) -> None:
         """Wait until the worker ends by itself: with `until_empty`, by `stop`, or by an error that waiting
@@ -121,22 +128,22 @@ class AsyncWorker:
             self._is_told = True
             task.result()
 
-    async def _work(self, runner: JobRunner) -> None:
-        while (error := await asyncio.shield(runner.over)) is not None:
-            await runner.end(0)
+    async def _work(self, runners: Runners) -> None:
+        while (error := await asyncio.shield(runners.over)) is not None:
+            await runners.end(0)
             if not isinstance(error, LeaseNotFoundError):
                 log.error("queue %r: the worker has ended: %s", self._name, error)
                 raise error
             log.warning("queue %r: the worker has lost its lease, and its jobs: %s", self._name, error)
-            runner = await self._restart()
+            runners = await self._restart()
 
-    async def _restart(self) -> JobRunner:
+    async def _restart(self) -> Runners:
         while True:
-            runner = self._runner = self._new_runner()
+            runners = self._runners = self._new_runners()
             try:
-                await runner.begin(self._until_empty)
+                await runners.begin(self._until_empty)
             except (LeaseNotFoundError, *OUTAGES):
-                await runner.end(0)
+                await runners.end(0)
                 await asyncio.sleep(AGAIN_S)
             else:
-                return runner
+                return runners

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftstate import InvalidArgumentError
-from raftstate.models.conversation.streams import Streamed
+from raftstate.models.base.streams import Streamed
 from raftstate.models.conversation.tool_calls import repair
 from tests.models.conversation.test_providers import HI, completion
 from tests.models.conversation.test_streams import CALL, content_of

@@ -11,8 +11,8 @@ from random import Random
 import pytest
 
 from raftstate import InvalidArgumentError, OutOfRangeError
+from raftstate.models.base.streams import Streamed
 from raftstate.models.conversation.items import ITEMS, as_input
-from raftstate.models.conversation.streams import Streamed
 from raftstate.models.conversation.tokens import estimate_tokens
 from raftstate.models.conversation.tool_calls import NO_RESULT, repair
 from tests.models.conversation.test_streams import CALL, content_of

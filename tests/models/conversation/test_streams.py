@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftstate import InvalidArgumentError
-from raftstate.models.conversation.streams import Streamed
+from raftstate.models.base.streams import Streamed
 
 CALL = {"id": "c1", "type": "function", "function": {"name": "add", "arguments": '{"a": 1}'}}
 WITH_CALL = {"role": "assistant", "content": "Let me add", "tool_calls": [CALL]}

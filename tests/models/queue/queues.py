@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 import raftstate
-from raftstate.models import AsyncJob
+from raftstate.client.api.models.queues import QueueCalls
+from raftstate.models import AsyncJob, AsyncQueue
 from raftstate.models.base import records
 
 
@@ -37,6 +41,13 @@ async def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
         lease = store.lease
         monkeypatch.setattr(store, "lease", lambda ttl=None, **others: lease(ttl and 600, **others))
         yield store
+
+
+def queue_on(store: Any, name: str, **settings: Any) -> AsyncQueue:
+    """Return a queue on any store. Its workers leave the timeouts of agents alone."""
+    queue = QueueCalls.queue(store, name, **settings)
+    queue._chore = partial(asyncio.sleep, 0)
+    return queue
 
 
 async def echo(job: AsyncJob) -> object:

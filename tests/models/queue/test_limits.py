@@ -17,9 +17,9 @@ from raftstate.models.queue.finder import JobFinder
 from raftstate.models.queue.limits import admit
 from raftstate.models.queue.pools.pool import Calls, TaskPool
 from raftstate.models.queue.rows import JobRows
-from raftstate.models.queue.runner import JobRunner
+from raftstate.models.queue.runners import Runners
 from tests.models.queue import queues
-from tests.models.queue.queues import Clock, echo
+from tests.models.queue.queues import Clock, echo, queue_on
 from tests.models.queue.test_queue import ids, order_of
 from tests.models.queue.test_worker import Held
 
@@ -174,7 +174,7 @@ async def test_cron_has_nicknames_and_warns_of_six_fields(
 @pytest.mark.parametrize("given", [{"limit": 0}, {"rate": 5}, {"rate": (5, 0)}, {"rate_per_key": (0, 1)}])
 def test_a_wrong_limit_is_named(given: dict[str, object]) -> None:
     with pytest.raises(raftstate.InvalidArgumentError, match=next(iter(given))):
-        AsyncQueue(None, "q", retries=0, wait=0, timeout=None, keep=1, keep_dead=1, **given)
+        queue_on(None, "q", retries=0, wait=0, timeout=None, keep=1, keep_dead=1, **given)
 
 
 @pytest.mark.parametrize("change", ["retry_all", "cancel_all"])
@@ -221,7 +221,8 @@ async def test_a_schedule_is_not_set_aside_because_its_group_is_busy(
         return change
 
     monkeypatch.setattr(JobRows, "prepare", overtaken)
-    runner = JobRunner(queue._rows, queue._rules, TaskPool(Calls(echo, None, None, None), 1), 600)
+    pool = TaskPool(Calls(echo, None, None, None), 1)
+    [runner] = Runners([(queue._rows, queue._rules)], pool, 600, queue._chore).each
     runner._finder = JobFinder(queue._rows, 1)
     for _ in range(9):
         await runner._take((await anext(queue.jobs(status="scheduled")))._record)

@@ -12,7 +12,7 @@ from raftstate.models import AsyncJob, AsyncQueue, QueueStats
 from raftstate.models.queue.cron import next_ms
 from raftstate.models.queue.finder import JobFinder
 from tests.models.queue import queues
-from tests.models.queue.queues import Clock, echo
+from tests.models.queue.queues import Clock, echo, queue_on
 
 store, clock = queues.store, queues.clock
 
@@ -245,7 +245,7 @@ async def test_the_oldest_job_may_have_any_priority(
 )
 async def test_a_wrong_argument_is_named(arguments: dict[str, object], says: str) -> None:
     with pytest.raises(raftstate.InvalidArgumentError, match=says):
-        await AsyncQueue(None, "q", retries=0, wait=0, timeout=None, keep=1, keep_dead=1).add(**arguments)
+        await queue_on(None, "q", retries=0, wait=0, timeout=None, keep=1, keep_dead=1).add(**arguments)
 
 
 async def test_the_longest_names_fit_into_keys(store: raftstate.AsyncClient) -> None:

@@ -379,6 +379,6 @@ async def test_a_result_outlasts_a_child_process_that_is_killed_in_an_outage(
     job = await queue.add()
     async with queue.worker(charges_twice, processes=1, grace=0) as worker:
         await is_out.wait()
-        worker._runner._tries[job.id].stop()  # as a lost lease does to a job with a group
+        worker._runners.each[0]._tries[job.id].stop()  # as a lost lease does to a job with a group
         is_back.append(True)
     assert {event.name for event in await job.timeline() if event.kind == "step"} == {"charge a", "charge b"}

@@ -53,7 +53,7 @@ async def test_a_job_is_stopped_if_it_was_cancelled_before_the_answer_to_its_cla
     async def cancel_meanwhile(send: Send) -> object:
         answer = await send()
         await job.cancel()
-        await worker._runner._check_workers()  # as its watch makes it do
+        await worker._runners.each[0]._check_workers()  # as its watch makes it do
         return answer
 
     job, worker = await queue.add(id="a"), queue.worker(held, grace=0)
@@ -114,7 +114,7 @@ async def test_a_worker_whose_lease_is_in_doubt_stops_groups_and_goes_on_under_a
 
     async with queue.worker(run, ttl=600) as worker:
         running = {job.id: job for job in [await began.get(), await began.get()]}
-        lease = worker._runner._lease
+        lease = worker._runners._lease
         lease._end("it was not renewed in time")  # in the store, it lives on
         await asyncio.sleep(0)
         assert [running[job.id].is_stopped for job in jobs] == [False, True]
@@ -131,16 +131,16 @@ async def test_a_job_does_not_begin_if_the_process_stood_still_after_its_claim(
 
     async def stand_still(send: Send) -> object:
         answer = await send()
-        worker._runner._lease._lives_until_s = 0
-        asyncio.get_running_loop().call_later(0.05, worker._runner._lease._end, "it was not renewed in time")
+        worker._runners._lease._lives_until_s = 0
+        asyncio.get_running_loop().call_later(0.05, worker._runners._lease._end, "it was not renewed in time")
         return answer
 
     job, worker = await queue.add(), queue.worker(lambda job: leases.append(job._record.worker))
     Line(store, stand_still)
     async with worker:
         await job.result()
-        assert leases == [worker._runner._id]
-        assert worker._runner._lease._lives_until_s
+        assert leases == [worker._runners.each[0]._id]
+        assert worker._runners._lease._lives_until_s
 
 
 class Abort(BaseException):

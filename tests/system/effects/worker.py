@@ -20,6 +20,7 @@ import msgspec
 
 import raftstate
 from raftstate.models import AsyncQueue, Queue
+from tests.models.queue.queues import queue_on
 from tests.system.effects.faults import FaultyStore
 from tests.system.effects.function import WORKER_VARIABLE, children_queue, coroutine_function, plain_function
 from tests.system.effects.notes import Note, write_note
@@ -53,7 +54,7 @@ class Setup(msgspec.Struct):
 def _queues(setup: Setup, store: raftstate.AsyncClient) -> tuple[list[FaultyStore], list[AsyncQueue]]:
     names = setup.way, children_queue(setup.way)
     stores = [FaultyStore(store, f"{setup.seed}/{name}", setup.note) for name in names]
-    return stores, [AsyncQueue(faulty, name, **_RULES) for faulty, name in zip(stores, names, strict=True)]
+    return stores, [queue_on(faulty, name, **_RULES) for faulty, name in zip(stores, names, strict=True)]
 
 
 def _begin_faults(setup: Setup, stores: list[FaultyStore]) -> None:

@@ -17,12 +17,13 @@ from typing import Any
 import pytest
 
 import raftstate
+from raftstate.client.jobs.driver import all_delayed
 from raftstate.models import AsyncJob, AsyncQueue
 from raftstate.models.base.change import Change
 from raftstate.models.base.middleware import MiddlewareStore, send
 from raftstate.models.queue.waits.cancelling import finish_cancels
-from raftstate.models.queue.waits.driver import all_delayed
 from tests.models import engines
+from tests.models.queue.queues import queue_on
 
 url = engines.url
 DAY_S, FAULTS = 86_400, 0.02
@@ -179,7 +180,7 @@ class Play:
 
     def faulty_queue(self) -> tuple[FaultyStore, AsyncQueue]:
         store = FaultyStore(self.store, self.chance, self.faults)
-        return store, AsyncQueue(
+        return store, queue_on(
             store, self.name, retries=1_000, wait=0, timeout=None, keep=DAY_S, keep_dead=DAY_S
         )
 
@@ -193,7 +194,7 @@ class Play:
                 finally:
                     store.crashed.set()
                     # A job that fails just as it is cancelled would try to record that until the lease ends.
-                    while tasks := worker._runner._tasks.copy():
+                    while tasks := worker._runners.each[0]._tasks.copy():
                         for task in tasks:
                             task.cancel()
                         await asyncio.wait(tasks, timeout=0.01)

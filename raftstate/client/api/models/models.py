@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterator, Mapping
 from datetime import datetime, timedelta
-from functools import partial
 from types import EllipsisType
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
@@ -12,15 +11,14 @@ from raftstate._util.sync_wrapper import Run, SyncIterator, blocking, opening
 from raftstate.client.api.models.agents import AgentCalls, SyncAgentCalls
 from raftstate.client.api.models.files import FileCalls, SyncFileCalls
 from raftstate.client.api.models.memory import MemoryCalls, SyncMemoryCalls
+from raftstate.client.api.models.queues import QueueCalls, SyncQueueCalls
 
 if TYPE_CHECKING:
     from raftstate.models import (
         AsyncConversation,
-        AsyncQueue,
         AsyncWorkflow,
         Conversation,
         ConversationSummary,
-        Queue,
         Workflow,
         WorkflowSummary,
     )
@@ -30,7 +28,7 @@ if TYPE_CHECKING:
     from raftstate.models.workflow.reports import Listener
 
 
-class ModelCalls(AgentCalls, FileCalls, MemoryCalls):
+class ModelCalls(AgentCalls, FileCalls, MemoryCalls, QueueCalls):
     """A client's access to the state models, which are imported on first use."""
 
     def workflows(
@@ -268,76 +266,6 @@ class ModelCalls(AgentCalls, FileCalls, MemoryCalls):
             self, name, owner, title=title, metadata=metadata, keep=keep, migrations=migrations
         )
 
-    def queues(self: Store) -> AsyncIterator[str]:
-        """Return the names of all queues that have jobs or workers, as an async iterator."""
-        from raftstate.models.queue.queue import queues
-
-        return queues(self)
-
-    def queue(
-        self: Store,
-        name: str,
-        *,
-        retries: int = 4,
-        wait: float | timedelta = 1.0,
-        timeout: float | timedelta | None = None,
-        keep: float | timedelta = 86_400,
-        keep_dead: float | timedelta = 30 * 86_400,
-        limit: int | None = None,
-        rate: tuple[int, float | timedelta] | None = None,
-        limit_per_key: int | None = None,
-        rate_per_key: tuple[int, float | timedelta] | None = None,
-        fair: bool | None = None,
-    ) -> AsyncQueue:
-        """Return a queue of jobs. Nothing is sent yet, and the queue need not exist.
-
-        The arguments from `retries` to `keep_dead` are not stored. Each worker follows its own. The limits
-        after them hold for all workers together: the first `add` or worker of this object stores those that
-        are not None. Times are seconds, or a `timedelta`.
-
-        Args:
-            name: the queue's name, 1 to 70 bytes.
-            retries: how often a job runs again after it has failed, or its worker has died.
-            wait: seconds before the first retry. The wait doubles each time, up to an hour.
-            timeout: seconds after which a try counts as failed; None: no limit.
-            keep: seconds for which a job that is done or cancelled stays, with its id and its result.
-            keep_dead: the same for a dead job.
-            limit: how many jobs may run at once.
-            rate: how many jobs may begin in a period, such as (100, 60).
-            limit_per_key: a `limit` for each key or owner; see `AsyncQueue.add`. It implies `fair`.
-            rate_per_key: a `rate` for each key or owner. It implies `fair`.
-            fair: let keys and owners take turns. Priorities then hold only within each.
-
-        Returns:
-            See `raftstate.models.AsyncQueue`.
-
-        Raises:
-            InvalidArgumentError: an argument is out of its limits.
-        """
-        from raftstate.models import AsyncQueue
-
-        return AsyncQueue(
-            self,
-            name,
-            retries=retries,
-            wait=wait,
-            timeout=timeout,
-            keep=keep,
-            keep_dead=keep_dead,
-            limit=limit,
-            rate=rate,
-            limit_per_key=limit_per_key,
-            rate_per_key=rate_per_key,
-            fair=fair,
-            chore=partial(_fire_timeouts, self),
-        )
-
-
-async def _fire_timeouts(store: Store) -> None:
-    from raftstate.models.agent.timeouts import keep_firing
-
-    await keep_firing(store)
-
 
 def _workflow(inner: AsyncWorkflow, run: Run) -> Workflow:
     from raftstate.models import Workflow  # on first use, as in `ModelCalls`
@@ -361,16 +289,10 @@ def _sessions(inner: AsyncIterator[AsyncWebSession], run: Run) -> Iterator[WebSe
     return (_session(each, run) for each in SyncIterator(inner, run))
 
 
-def _queue(inner: AsyncQueue, run: Run) -> Queue:
-    from raftstate.models import Queue
-
-    return Queue(inner, run)
-
-
 M_co = TypeVar("M_co", bound=ModelCalls, covariant=True)
 
 
-class SyncModelCalls(SyncAgentCalls[M_co], SyncFileCalls[M_co], SyncMemoryCalls[M_co]):
+class SyncModelCalls(SyncAgentCalls[M_co], SyncFileCalls[M_co], SyncMemoryCalls[M_co], SyncQueueCalls[M_co]):
     """The same for threads."""
 
     workflows = opening(ModelCalls.workflows, SyncIterator[str])
@@ -381,5 +303,3 @@ class SyncModelCalls(SyncAgentCalls[M_co], SyncFileCalls[M_co], SyncMemoryCalls[
     conversations = opening(ModelCalls.conversations, SyncIterator[str])
     recent_conversations = blocking(ModelCalls.recent_conversations)
     conversation = opening(ModelCalls.conversation, _conversation)
-    queues = opening(ModelCalls.queues, SyncIterator[str])
-    queue = opening(ModelCalls.queue, _queue)

@@ -212,7 +212,7 @@ def _do(
     )
     job.token, job._run.worker = order.token, store
     acting_for.set(order.record.sealed_for)
-    is_async = inspect.iscoroutinefunction(calls.on_end if order.has_ended else calls.function)
+    is_async = inspect.iscoroutinefunction(calls.on_end) if order.has_ended else calls.is_async(job.queue)
     run = job._run
     run.thread = 0 if is_async else threading.get_ident()
     try:

@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError
 from raftstate.models.base import telemetry
 from raftstate.models.base.failures import Failure
+from raftstate.models.queue.definition import Definition
 from raftstate.models.queue.failures import encoded_result, raised
 from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.pools.forks import ForksEnd
@@ -29,6 +30,14 @@ STOP_S = 5.0
 
 Late = Callable[[bytes], Coroutine[Any, Any, None]]
 """Gets the result of a call that was cancelled, and has returned nevertheless."""
+
+
+class ByQueue(dict[str, Callable[[Any], object]]):
+    """The function of a worker that has one for each queue."""
+
+    def __call__(self, job: Any) -> object:
+        """Call the function of a job's queue."""
+        return self[job.queue](job)
 
 
 class Calls(NamedTuple):
@@ -44,7 +53,18 @@ class Calls(NamedTuple):
         for field, each in self._asdict().items():
             if not callable(each) and (each is not None or field == "function"):
                 raise InvalidArgumentError(f"{field} must be callable, got {each!r:.80}", field=field)
+        if isinstance(self.function, Definition):
+            raise InvalidArgumentError(
+                f"job {self.function.name!r} is a definition, which names its own queue; give it to"
+                " store.work() or store.worker()",
+                field="function",
+            )
         return self
+
+    def is_async(self, queue: str) -> bool:
+        """Return whether the function for a queue's jobs is a coroutine function."""
+        function = self.function
+        return inspect.iscoroutinefunction(function[queue] if isinstance(function, ByQueue) else function)
 
     def for_job(self, job: Any, has_ended: bool) -> object:
         """Call the function with a job, or `on_end` with one that has ended."""
@@ -59,9 +79,9 @@ class Pool(ABC):
         self._background: set[asyncio.Task[None]] = set()
         self.size = size
         self.has_on_end = calls.on_end is not None
-        self.left_behind: list[str] = []
-        """The ids of jobs whose calls were cancelled, and still run."""
-        self.left_at_s: dict[str, float] = {}
+        self.left_behind: list[tuple[str, str]] = []
+        """The queues and ids of jobs whose calls were cancelled, and still run."""
+        self.left_at_s: dict[tuple[str, str], float] = {}
         """Since when each of these has kept its job from running here, on the loop's clock."""
         self.is_stopping = False
         """Whether no new job or step may begin. A signal's handler sets it."""

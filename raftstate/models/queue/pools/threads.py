@@ -110,10 +110,10 @@ class ThreadPool(Pool):
         try:
             outcome = await asyncio.shield(running)
         except asyncio.CancelledError:
-            self.left_behind.append(job.id)
-            self.left_at_s[job.id] = asyncio.get_running_loop().time()
+            self.left_behind.append(left := (job.queue, job.id))
+            self.left_at_s[left] = asyncio.get_running_loop().time()
             self._places -= 1
-            running.add_done_callback(partial(self._came_back, thread, job.id, late))
+            running.add_done_callback(partial(self._came_back, thread, left, late))
             if self._places + len(self.left_behind) < _THREADS_PER_PLACE * self.size:
                 self._places += 1
                 self.in_background(self._add())
@@ -130,10 +130,12 @@ class ThreadPool(Pool):
             job._run.left_with(error)
             raise
 
-    def _came_back(self, thread: _Thread, id: str, late: Late | None, running: _Outcome) -> None:
-        self.left_behind.remove(id)
-        if id not in self.left_behind:
-            del self.left_at_s[id]
+    def _came_back(
+        self, thread: _Thread, left: tuple[str, str], late: Late | None, running: _Outcome
+    ) -> None:
+        self.left_behind.remove(left)
+        if left not in self.left_behind:
+            del self.left_at_s[left]
         if self._is_closed or self._places >= self.size:
             self._end(thread)
         else:

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from datetime import datetime, timedelta
-from functools import partial
 from typing import Any, NoReturn, ParamSpec, Protocol, Self
 
 from msgspec.structs import replace
@@ -16,7 +15,9 @@ from raftstate.models.base.filters import ms_of
 from raftstate.models.base.records import now_ms
 from raftstate.models.base.steps.options import ErrorClasses, Options, RetryOn, RetryWait
 from raftstate.models.codec import codec
+from raftstate.models.codec.shapes import Shape
 from raftstate.models.queue import adding
+from raftstate.models.queue.definition import Definition
 from raftstate.models.queue.log import encode_line
 from raftstate.models.queue.record import JobRecord, Rules
 from raftstate.models.queue.rows import JobRows
@@ -25,7 +26,7 @@ from raftstate.models.queue.waits.keys import check_name
 from raftstate.models.queue.waits.record import NEVER_MS, Again, Tidied, WaitKind, WaitRecord
 from raftstate.models.queue.waits.run import JobRun
 from raftstate.models.queue.waits.steps import JobSteps
-from raftstate.models.queue.waits.waiting import Looking, nothing, oldest_message, wait
+from raftstate.models.queue.waits.waiting import Look, Looking, nothing, oldest_message, wait
 from raftstate.protocol.limits import as_seconds, check_flag
 from raftstate.protocol.operations import Put
 
@@ -34,7 +35,7 @@ P = ParamSpec("P")
 Time = float | timedelta | datetime
 """Seconds from now, or a moment with a time zone."""
 
-_QUESTION_BYTES_MAX = 10_000
+QUESTION_BYTES_MAX = 10_000
 
 
 class _NoDefault:
@@ -202,24 +203,45 @@ class WorkerCalls:
         Raises:
             WaitTimeoutError: no message came in time, and there is no `default`.
         """
+        raw = await self._receive(name, name if topic is None else topic, timeout, question)
+        if raw is None and default is NO_DEFAULT:
+            raise self._timed_out(name, name if topic is None else topic)
+        return default if raw is None else codec.decode(raw)
+
+    async def _receive(
+        self,
+        name: str,
+        topic: str,
+        timeout: Time | None,
+        question: object,
+        schema: str = "",
+        on_begin: Callable[[], Awaitable[None]] | None = None,
+    ) -> bytes | None:
+        """Return an encoded message; None: none came in time. `on_begin`: is called if the wait is new."""
         check_name(name, "wait")
-        topic = plain_name(name if topic is None else topic)
+        topic = plain_name(topic)
         check_name(topic, "message", "topic")
         asked = b"" if question is None else codec.encode(question, "question")
-        if len(asked) > _QUESTION_BYTES_MAX:
+        if len(asked) > QUESTION_BYTES_MAX:
             raise InvalidArgumentError(
-                f"the question takes {len(asked):,} bytes; the limit is {_QUESTION_BYTES_MAX:,}",
+                f"the question takes {len(asked):,} bytes; the limit is {QUESTION_BYTES_MAX:,}",
                 field="question",
             )
-        new = replace(_new_wait("message", name, timeout, "timeout"), topic=topic, question=asked)
-        ended = await self._wait(new, partial(oldest_message, self._run, topic))
-        if ended.value is not None:
-            return codec.decode(ended.value)
-        if default is NO_DEFAULT:
-            error = WaitTimeoutError(f"{self._run.what} has got no message {topic!r:.80} in time")
-            self._run.note_error(new.name, error)
-            raise error
-        return default
+
+        async def look(is_new: bool) -> Look:
+            nonlocal on_begin
+            if is_new and on_begin is not None:
+                await on_begin()
+                on_begin = None
+            return await oldest_message(self._run, topic, is_new)
+
+        new = _new_wait("message", name, timeout, "timeout")
+        return (await self._wait(replace(new, topic=topic, question=asked, schema=schema), look)).value
+
+    def _timed_out(self, name: str, topic: str) -> WaitTimeoutError:
+        error = WaitTimeoutError(f"{self._run.what} has got no message {plain_name(topic)!r:.80} in time")
+        self._run.note_error(plain_name(name), error)
+        return error
 
     async def start(
         self,
@@ -236,15 +258,37 @@ class WorkerCalls:
 
         Args:
             name: the call's name.
-            queue: the child's queue, or its name.
+            queue: the child's queue, its name or its definition.
             data: see `AsyncQueue.add`.
             delay, priority, group, key: see `AsyncQueue.add`. The group must not be that of this job.
         """
-        its = queue if isinstance(queue, str) else getattr(queue, "name", queue)
-        named = adding.queue_name(its)
-        new, encoded = adding.new_job(data, None, _time_left(delay), priority, group, key)
-        named, child = await of_children.start(self._steps, plain_name(name), named, new, encoded)
-        return type(self)(self._rows.of_queue(named), self._rules._replace(name=named), child, encoded)
+        rules = self._rules_of(queue)
+        child = self._new_child(name, rules, data, delay, priority, group, key)
+        [child] = await of_children.start(self._steps, child.name, [child])
+        its_rules = rules._replace(name=child.queue)
+        return type(self)(self._rows.of_queue(child.queue), its_rules, child.record, child.data)
+
+    def _rules_of(self, queue: str | Named) -> Rules:
+        """Return the rules for a child in a queue: this job's, with that queue's name and types."""
+        if isinstance(queue, Definition):
+            return self._rules._replace(name=queue._checked().rules.name, types=queue)
+        name = adding.queue_name(queue if isinstance(queue, str) else getattr(queue, "name", queue))
+        rules = getattr(getattr(queue, "_async", queue), "_rules", None)
+        return self._rules._replace(name=name, types=rules.types if isinstance(rules, Rules) else None)
+
+    @staticmethod
+    def _new_child(
+        name: str,
+        rules: Rules,
+        data: object,
+        delay: float | timedelta,
+        priority: int,
+        group: str | None,
+        key: str | None,
+    ) -> of_children.Child:
+        encoded = adding.encoded_data(data, rules.data_shape)
+        record = adding.new_job(encoded, None, _time_left(delay), priority, group, key)
+        return of_children.Child(plain_name(name), rules.name, record, encoded)
 
     async def join(
         self, name: str, children: Iterable[WorkerCalls], *, first: bool = False, timeout: Time | None = None
@@ -261,24 +305,39 @@ class WorkerCalls:
             Exception: what `result` raises for the first child in the list that has no result.
             WaitTimeoutError: they have not ended in time, and go on.
         """
+        ended = await self._join(name, children, first, timeout)
+        results = [shape.decode(raw, f"a result of {name!r:.80}") for shape, raw in ended]
+        return results[0] if first else results
+
+    async def _join(
+        self, name: str, children: Iterable[WorkerCalls], first: bool, timeout: Time | None
+    ) -> list[tuple[Shape, bytes]]:
         check_flag(first, "first")
         listed = list(children) if isinstance(children, Iterable) else [None]
-        records = [each._record for each in listed if isinstance(each, WorkerCalls)]
-        if len(records) < len(listed):
+        if len(jobs := [each for each in listed if isinstance(each, WorkerCalls)]) < len(listed):
             raise InvalidArgumentError(
                 f"children must be a list of what `start` has returned, got {children!r:.80}",
                 field="children",
             )
-        return await of_children.join(
-            self._steps, _new_wait("children", name, timeout, "timeout"), records, first
-        )
+        new = _new_wait("children", name, timeout, "timeout")
+        ended = await of_children.join(self._steps, new, [each._record for each in jobs], first)
+        return [(jobs[index]._rules.result_shape, raw) for index, raw in ended]
+
+    async def _call(self, name: str, children: list[of_children.Child], timeout: Time | None) -> list[bytes]:
+        """Start children and join them, under one name. Return their encoded results."""
+        new = _new_wait("children", name, timeout, "timeout")
+        self._steps.refuse_wait_in_step(name)
+        started = await of_children.start(self._steps, new.name, children, is_joined=True)
+        return [
+            raw for _, raw in await of_children.join(self._steps, new, [it.record for it in started], False)
+        ]
 
     async def again(self, data: object = None) -> NoReturn:
         """Leave the function, and begin anew with these data and without steps. Use it for endless loops.
 
         The id, the log and unread messages stay. Children that still run are no longer this job's.
         """
-        encoded, run = adding.encoded_data(data), self._run
+        encoded, run = adding.encoded_data(data, self._rules.data_shape), self._run
         with self._steps.named_call("again()", "wait"):
             await run.replay("again()")
             await run.end_replay("again()")

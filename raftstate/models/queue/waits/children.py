@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import random
+from collections import deque
 from collections.abc import Sequence
 from functools import partial
-from typing import Any
+from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -32,38 +33,87 @@ from raftstate.protocol.operations import Put
 
 _READ_ALONE_MAX = 16
 """More outcomes are read by pages."""
+_STARTED_AT_ONCE, _BATCH_BYTES_MAX = 12, 500_000
+"""A child takes up to eight operations. An etcd allows 120, and 1.5 MB."""
 
 
-async def start(
-    steps: JobSteps, name: str, queue: str, child: JobRecord, data: bytes
-) -> tuple[str, JobRecord]:
-    """Add a child unless an earlier run has. Return its queue, and the child as it was added."""
-    run, job = steps.run, steps.run.record
-    rows = run.rows.of_queue(queue)
+class Child(NamedTuple):
+    """A child: the name under which its parent starts it, its queue, its record and its encoded data."""
+
+    name: str
+    queue: str
+    record: JobRecord
+    data: bytes
+
+
+async def start(steps: JobSteps, name: str, children: list[Child], *, is_joined: bool = False) -> list[Child]:
+    """Add the children of one call and one queue, except those that an earlier run has. Return them as added.
+
+    `is_joined`: the call goes on with a `join` under the same name.
+    """
+    run, started = steps.run, dict[str, Child]()
+    children = [each._replace(record=_as_child(run, each)) for each in children]
+
+    async def is_missing(child: Child) -> bool:
+        if (row := await run.stored(run.keys.named("step child", child.name))) is not None:
+            link = link_in(row)
+            started[child.name] = child._replace(queue=link.queue, record=replace(child.record, id=link.id))
+        return row is None
+
     with steps.named_call(name, "child"):
-        parent = Parent(str(run.rows.name), job.id, job.generation, name)
-        # One owner has the whole tree. A forget deletes a key, and could tell no parent of another owner.
-        child = replace(child, parent=parent, owner=job.owner, owner_hash=job.owner_hash)
-        child = replace(child, owner_key_id=job.owner_key_id)
-        await run.replay(name)
-        key = run.keys.named("step child", name)
-        while (row := await run.stored(key)) is None:
-            await run.end_replay(name)
-            if not run.calls.steps.is_in_step():
-                await run.require_function()
-            change = await run.check_cancel(name)
-            await _refuse_held_group(run, rows, child)
-            child, change = await adding.restricted(rows, child, None), change + rows.same_limits
-            link = JobLink(str(rows.name), child.id, name)
-            puts = Put(key, msgspec.msgpack.encode(link)), run.entry(Entry("child", name, child=link))
-            with telemetry.adding(link.queue, child.id):
-                child = adding.traced(child, job.trace)
-                change += await rows.prepare(None, child) + rows.put_data(child, data)
-                if await run.commit(change + Change((unmoved(key, None),), puts)):
-                    return queue, child
-            await rows.read_limits()
-    link = link_in(row)
-    return link.queue, replace(child, id=link.id)
+        await run.replay(name, tuple(each.name for each in children) if is_joined else ())
+        missing = deque([each for each in children if await is_missing(each)])
+        while missing:
+            batch = _take_batch(missing)
+            if added := await _add(run, name, batch):
+                started |= {each.name: each for each in added}
+            else:
+                missing.extendleft(reversed([each for each in batch if await is_missing(each)]))
+    if is_joined:
+        steps.forget_step(name)
+    return [started[each.name] for each in children]
+
+
+def _as_child(run: JobRun, child: Child) -> JobRecord:
+    job = run.record
+    parent = Parent(run.queue_name, job.id, job.generation, child.name)
+    # One owner has the whole tree. A forget deletes a key, and could tell no parent of another owner.
+    return replace(
+        child.record, parent=parent, owner=job.owner, owner_hash=job.owner_hash, owner_key_id=job.owner_key_id
+    )
+
+
+def _take_batch(missing: deque[Child]) -> list[Child]:
+    """Remove and return the next children that can share a commit. Those of one group can't."""
+    batch = [missing.popleft()]
+    while missing and len(batch) < _STARTED_AT_ONCE:
+        group, size = missing[0].record.group, sum(len(each.data) for each in (*batch, missing[0]))
+        if size > _BATCH_BYTES_MAX or (group is not None and any(it.record.group == group for it in batch)):
+            break
+        batch.append(missing.popleft())
+    return batch
+
+
+async def _add(run: JobRun, name: str, batch: list[Child]) -> list[Child]:
+    """Add children in one commit, and return them. Return nothing if that was refused."""
+    rows, added = run.rows.of_queue(batch[0].queue), []
+    await run.end_replay(name)
+    if not run.calls.steps.is_in_step():
+        await run.require_function()
+    change = await run.check_cancel(name)
+    await _refuse_held_group(run, rows, batch[0].record)
+    with telemetry.adding(batch[0].queue, batch[0].record.id):
+        for each in batch:
+            child = adding.traced(await adding.restricted(rows, each.record, None), run.record.trace)
+            key, link = run.keys.named("step child", each.name), JobLink(each.queue, child.id, each.name)
+            puts = Put(key, msgspec.msgpack.encode(link)), run.entry(Entry("child", each.name, child=link))
+            change += await rows.prepare(None, child) + rows.put_data(child, each.data)
+            change += Change((unmoved(key, None),), puts)
+            added.append(each._replace(record=child))
+        if await run.commit(change + rows.same_limits):
+            return added
+    await rows.read_limits()
+    return []
 
 
 async def _refuse_held_group(run: JobRun, rows: JobRows, child: JobRecord) -> None:
@@ -82,8 +132,10 @@ async def _refuse_held_group(run: JobRun, rows: JobRows, child: JobRecord) -> No
         above = await rows.of_queue(queue).get(above.parent.id)
 
 
-async def join(steps: JobSteps, new: WaitRecord, children: Sequence[JobRecord], first: bool) -> Any:
-    """Return the results of all children, or that of the first; see `AsyncJob.join`."""
+async def join(
+    steps: JobSteps, new: WaitRecord, children: Sequence[JobRecord], first: bool
+) -> list[tuple[int, bytes]]:
+    """Return the index and the encoded result of all children, or of the first; see `AsyncJob.join`."""
     run = steps.run
     names = tuple(_name_of(run, child) for child in children)
     if first and not names:
@@ -108,7 +160,7 @@ async def join(steps: JobSteps, new: WaitRecord, children: Sequence[JobRecord], 
     except Exception as error:
         run.note_error(new.name, error, names)  # the child may be retried, and end in another way
         raise
-    return results if winner is None else results[0]
+    return list(enumerate(results, names.index(winner) if winner in names else 0))
 
 
 def _name_of(run: JobRun, child: JobRecord) -> str:
@@ -155,11 +207,11 @@ async def _first(run: JobRun, names: Sequence[str], outcomes: dict[str, Row], is
     return Look(codec.encode(min(outcomes, key=lambda name: outcomes[name].create_revision)))
 
 
-def _result(run: JobRun, name: str, row: Row) -> Any:
+def _result(run: JobRun, name: str, row: Row) -> bytes:
     what = f"child {name!r:.80} of {run.what}"
     outcome = codec.decode_row(row.value, ChildOutcome, f"the end of {what}")
     if outcome.status == "done":
-        return codec.decode(outcome.result)
+        return outcome.result
     if outcome.status == "dead" and outcome.failure is not None:
         raise exception_of(outcome.failure, what)
     raise JobFailedError(f"{what} was {outcome.status}")

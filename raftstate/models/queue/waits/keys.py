@@ -21,6 +21,7 @@ stands before them. Those that begin with "step" are read as one interval.
     ("step children", hash)          a job further below, whose parent was deleted
     ("step outcome", name)           how that child has ended
     ("step outcomes",)               is written whenever a child ends
+    ("step emitted", time, token, n) an event that a replay must not add again; see `stream.writer`
     ("step cancelled",)              the name of the call that has raised `JobCancelledError`
     ("timeline", time, token, n)     what has happened; see `timeline`
 """

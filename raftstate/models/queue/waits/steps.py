@@ -70,16 +70,21 @@ class JobSteps(StepRunner):
             check_name(name, what)
             if what == "child":
                 self._note_work()
-            elif self._running.is_in_step():
-                raise FailedPreconditionError(
-                    f"{self._what} can't wait for {name!r:.80} within a step; wait before or after the step"
-                )
+            else:
+                self.refuse_wait_in_step(name)
             self._use_name(name)
             try:
                 yield
             except BaseException:
                 self.forget_step(name)
                 raise
+
+    def refuse_wait_in_step(self, name: str) -> None:
+        """Raise FailedPreconditionError if the current code runs in a step."""
+        if self._running.is_in_step():
+            raise FailedPreconditionError(
+                f"{self._what} can't wait for {name!r:.80} within a step; wait before or after the step"
+            )
 
     @contextmanager
     def _attempting(self, name: str) -> Iterator[None]:

@@ -9,6 +9,8 @@ from contextlib import contextmanager
 from types import FrameType
 from typing import Any
 
+from raftstate.models.queue.waits.escaping import unwrapped
+
 LINGER_S = 0.02
 """Tasks or threads that share a job count as idle when none of them has made a call for this long."""
 _HANDLER_S = 60.0
@@ -81,7 +83,8 @@ class JobTasks:
 
     def _ended(self, task: Task) -> None:
         self.others.discard(task)
-        if not task.cancelled() and isinstance(error := task.exception(), Exception):
+        raised = None if task.cancelled() else task.exception()
+        if raised is not None and isinstance(error := unwrapped(raised), Exception):
             self.errors.append(error)
             self._siblings = set(self.others)
             self._busy_s = time.monotonic()

@@ -96,7 +96,7 @@ async def wait(run: JobRun, new: WaitRecord, look: Looking, caught: list[Raised]
             if len({*open_waits, name} - run.calls.pauses) > WAITS_MAX:
                 raise InvalidArgumentError(
                     f"{run.what} has more than {WAITS_MAX} waits at once; wait for one after the other, or"
-                    " start children"
+                    " start children and join them in one wait, as `map` does"
                 )
             open_waits[name], now_s = parked, time.monotonic()
             if await run.until_quiet(now_s + (parked.waits[0].until_ms - now_ms()) / 1_000, now_s + POLL_S):

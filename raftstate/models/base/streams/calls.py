@@ -10,7 +10,7 @@ import json
 from itertools import pairwise
 from typing import Any
 
-from raftstate.models.conversation.streams.chunks import half_call, merge, parsed_input
+from raftstate.models.base.streams.chunks import half_call, merge, parsed_input
 
 
 class _Call:

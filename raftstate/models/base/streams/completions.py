@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from raftstate.errors import InvalidArgumentError
-from raftstate.models.conversation.streams.calls import Calls
-from raftstate.models.conversation.streams.chunks import (
+from raftstate.models.base.streams.calls import Calls
+from raftstate.models.base.streams.chunks import (
     Assembler,
     content_of,
     extend,

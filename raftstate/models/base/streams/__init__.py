@@ -13,10 +13,10 @@ from __future__ import annotations
 from typing import Any
 
 from raftstate.errors import InvalidArgumentError
-from raftstate.models.conversation.streams import anthropic, langchain
-from raftstate.models.conversation.streams.chunks import Assembler, get, well_formed
-from raftstate.models.conversation.streams.completions import Completion
-from raftstate.models.conversation.streams.responses import Response
+from raftstate.models.base.streams import anthropic, langchain
+from raftstate.models.base.streams.chunks import Assembler, get, well_formed
+from raftstate.models.base.streams.completions import Completion
+from raftstate.models.base.streams.responses import Response
 
 _HEARTBEATS = ("ping", "keepalive")
 
@@ -61,6 +61,11 @@ class Streamed:
             field="part",
         )
 
+    @property
+    def is_cut_off(self) -> bool:
+        """Whether a stream has begun, and its last event has not come."""
+        return any(assembler.is_open for assembler in self._assemblers.values())
+
     def content(self, text: str) -> dict[str, Any]:
         """Return the whole message. `text`: all of its text.
 
@@ -68,12 +73,12 @@ class Streamed:
         """
         self._check_not_failed()
         message = {"role": "assistant", "content": text}
+        if self.is_cut_off:
+            raise InvalidArgumentError(
+                "the stream has ended before its last event, so the answer is cut off. Ask again, or"
+                " store what there is with finish(content)"
+            )
         for assembler in self._assemblers.values():
-            if assembler.is_open:
-                raise InvalidArgumentError(
-                    "the stream has ended before its last event, so the answer is cut off. Ask again, or"
-                    " store what there is with finish(content)"
-                )
             message |= well_formed(assembler.fields(text, self._before, self._after))
         return message
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from raftstate.models.conversation.streams.anthropic import with_input
-from raftstate.models.conversation.streams.calls import Calls
-from raftstate.models.conversation.streams.chunks import (
+from raftstate.models.base.streams.anthropic import with_input
+from raftstate.models.base.streams.calls import Calls
+from raftstate.models.base.streams.chunks import (
     Assembler,
     content_of,
     extend,

@@ -8,9 +8,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftstate.models.conversation.items import ITEMS
-from raftstate.models.conversation.streams.calls import Calls
-from raftstate.models.conversation.streams.chunks import Assembler, get, half_call, plain
+from raftstate.models.base.streams.calls import Calls
+from raftstate.models.base.streams.chunks import Assembler, get, half_call, plain
+
+ITEMS = "response_items"
+"""The field of a streamed answer that has the items of its response."""
 
 _ENDS = ("response.completed", "response.incomplete", "response.done")
 _OF_A_PLAIN_CALL = frozenset({"type", "id", "status", "call_id", "name", "arguments"})

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftstate.models.conversation.streams.chunks import (
+from raftstate.models.base.streams.chunks import (
     Assembler,
     content_of,
     get,

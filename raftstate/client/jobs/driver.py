@@ -12,20 +12,26 @@ import math
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, ExitStack, suppress
 from datetime import timedelta
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
+from raftstate.client.async_client import AsyncClient
+from raftstate.client.jobs.clients import Clients
+from raftstate.client.jobs.serving import Serving
+from raftstate.client.sync_client import Client
 from raftstate.errors import DataLossError, InvalidArgumentError
 from raftstate.models.base.arguments import duration_s
 from raftstate.models.base.change import Change
 from raftstate.models.base.filters import ms_of
 from raftstate.models.base.records import now_ms
+from raftstate.models.codec import codec
 from raftstate.models.codec.datetimes import is_datetime
+from raftstate.models.queue.definition import Definition
 from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.limits import Usage, age_starts
-from raftstate.models.queue.queue import AsyncQueue
+from raftstate.models.queue.queue import GRACE_S, TTL_S, AsyncQueue
 from raftstate.models.queue.record import WHOLE_QUEUE
 from raftstate.models.queue.rows import WAITING, JobRows
-from raftstate.models.queue.sync import Job, Queue
+from raftstate.models.queue.sync import Job, Queue, Worker
 from raftstate.models.queue.waits import inbox
 from raftstate.models.queue.waits.record import NEVER_MS, WaitRecord
 from raftstate.models.queue.worker import AsyncWorker
@@ -79,7 +85,7 @@ class _Clock:
         """Yield the deadlines of a job that is not due."""
         record = job._record
         with suppress(DataLossError):  # the job's function will get that error
-            for moment_ms in _datetimes_in(job.data):
+            for moment_ms in _datetimes_in(codec.decode(job._data)):
                 self._datetimes_ms.setdefault(moment_ms % _MINUTE_MS, self._skipped_by(record.created_ms))
         if not record.waits:
             failed_at = record.attempts[-1].ended_at if record.tries and record.attempts else None
@@ -125,15 +131,22 @@ class JobDriver:
         """How much of the skipped time the rates of each queue have got."""
 
     def run(
-        self, functions: Mapping[Queue, Callable[[Job], object]], *, skip: float | timedelta = math.inf
+        self,
+        functions: Client | Mapping[Queue, Callable[[Job], object]],
+        *definitions: Definition,
+        skip: float | timedelta = math.inf,
     ) -> None:
-        """Run a function for each queue.
+        """Run the jobs of definitions, as in `run(store, research, ask)`. Or run a function for each queue.
 
         Args:
-            functions: the queues, each with the function for its jobs.
+            functions: the store of the definitions. Or the queues, each with the function for its jobs.
+            definitions: plain or coroutine functions. Their schedules are left out.
             skip: how much time to skip at most. With 0, the jobs stop at their first waits.
         """
-        _require_queues(functions, Queue)
+        if isinstance(functions, Client):
+            self._run_definitions(functions, definitions, skip)
+            return
+        _require_queues(functions, Queue, definitions)
         for queue in functions:
             queue._run(self._age_rates([queue._async]))
         with ExitStack() as stack:
@@ -142,14 +155,37 @@ class JobDriver:
                 queues = [queue._async for queue in functions]
                 workers[0]._run(self._drive(queues, [each._async for each in workers], skip))
 
+    def _run_definitions(
+        self, store: Client, definitions: Sequence[Definition], skip: float | timedelta
+    ) -> None:
+        async def run() -> None:
+            async with cast(
+                AsyncClient, Clients(store, store._async._connect_again).get(is_async=True)
+            ) as other:
+                await self.run_async(other, *definitions, skip=skip)
+
+        serving = Serving(store, definitions, has_schedules=False)
+        if any(each._is_async for each in definitions):
+            asyncio.run(run())
+            return
+        store._run(self._age_rates(serving.queues))
+        with Worker(serving.worker(serving.pool(1, None, None), TTL_S, GRACE_S, False), store._run) as worker:
+            store._run(self._drive(serving.queues, [worker._async], skip))
+
     async def run_async(
         self,
-        functions: Mapping[AsyncQueue, Callable[[AsyncJob], Awaitable[object]]],
-        *,
+        functions: AsyncClient | Mapping[AsyncQueue, Callable[[AsyncJob], Awaitable[object]]],
+        *definitions: Definition,
         skip: float | timedelta = math.inf,
     ) -> None:
-        """Do what `run` does, for queues of `raftstate.connect_async`."""
-        _require_queues(functions, AsyncQueue)
+        """Do what `run` does, for a store or queues of `raftstate.connect_async`."""
+        if isinstance(functions, AsyncClient):
+            serving = Serving(functions, definitions, has_schedules=False)
+            await self._age_rates(serving.queues)
+            async with serving.worker(serving.pool(8, None, None), TTL_S, GRACE_S, False) as worker:
+                await self._drive(serving.queues, [worker], skip)
+            return
+        _require_queues(functions, AsyncQueue, definitions)
         await self._age_rates(list(functions))
         async with AsyncExitStack() as stack:
             workers = [
@@ -196,7 +232,14 @@ class JobDriver:
             self._aged_ms[queue.name] = skipped_ms
 
 
-def _require_queues(queues: Iterable[object], kind: type) -> None:
+def _require_queues(queues: object, kind: type, definitions: Sequence[object]) -> None:
+    if definitions or not isinstance(queues, Iterable):
+        raise InvalidArgumentError(
+            f"the store comes before the definitions, as in run(store, research); got {queues!r:.80}. `run`"
+            " takes"
+            " a store of `connect`, and `run_async` one of `connect_async`",
+            field="functions",
+        )
     for queue in queues:
         if not isinstance(queue, kind):
             raise InvalidArgumentError(

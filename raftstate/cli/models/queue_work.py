@@ -1,0 +1,143 @@
+"""queue work: runs a worker."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+from collections.abc import Callable
+from typing import Annotated, Any
+
+import typer
+
+from raftstate._connect import connect_async
+from raftstate.cli._shared.functions import imported, imported_module
+from raftstate.cli._shared.remote import ClusterOptions
+from raftstate.errors import InvalidArgumentError
+from raftstate.models import Definition
+from raftstate.models.queue.queue import GRACE_S, TTL_S
+
+_TASKS = 8
+
+
+def work(
+    options: ClusterOptions,
+    function: Annotated[str, typer.Argument(metavar="MODULE[:FUNCTION]", show_default=False)],
+    queue: Annotated[str | None, typer.Option(show_default="the function's name")] = None,
+    concurrency: Annotated[
+        int | None, typer.Option(min=1, show_default=f"1, or {_TASKS} for async definitions")
+    ] = None,
+    processes: Annotated[int | None, typer.Option(min=1, show_default="none")] = None,
+    renew_after: Annotated[int | None, typer.Option(min=1, show_default="never")] = None,
+    retries: Annotated[int | None, typer.Option(min=0, show_default="4")] = None,
+    wait: Annotated[float | None, typer.Option(min=0, show_default="1")] = None,
+    job_timeout: Annotated[float | None, typer.Option(min=0, show_default="no limit")] = None,
+    keep: Annotated[float | None, typer.Option(min=0, show_default="a day")] = None,
+    keep_dead: Annotated[float | None, typer.Option(min=0, show_default="30 days")] = None,
+    ttl: Annotated[float, typer.Option(min=1)] = TTL_S,
+    grace: Annotated[float, typer.Option(min=0)] = GRACE_S,
+    until_empty: bool = False,
+) -> None:
+    """Run the jobs of a module's definitions, or a function for each job of a queue, until Ctrl-C or SIGTERM.
+
+    A definition has its own queue and settings, from --retries to --keep-dead.
+
+    Args:
+        function: A module, for all its definitions. Or one definition, or a function that takes a job. The
+            module may be in this folder.
+        queue: The queue's name.
+        concurrency: How many jobs run at once: on threads, or as tasks of asyncio.
+        processes: Run jobs in so many child processes instead. A timeout kills, and a crash costs one job.
+        renew_after: Replace a child process after so many jobs.
+        retries: How often a job runs again after it has failed.
+        wait: Seconds before the first retry. The wait doubles each time.
+        job_timeout: Seconds after which a try counts as failed.
+        keep: Seconds for which a job that is done stays.
+        keep_dead: Seconds for which a dead job stays.
+        ttl: If this process dies, its jobs begin again elsewhere after so many seconds.
+        grace: Seconds that jobs may still run after Ctrl-C or SIGTERM.
+        until_empty: End when no job waits or runs. Waits without a timeout don't count.
+    """
+    if processes and (concurrency or 1) > 1:
+        raise typer.BadParameter("give --concurrency or --processes, not both")
+    definitions = _definitions_in(function)
+    given = {"retries": retries, "wait": wait, "timeout": job_timeout, "keep": keep, "keep_dead": keep_dead}
+    rules: dict[str, Any] = {each: value for each, value in given.items() if value is not None}
+    how: dict[str, Any] = {"ttl": ttl, "grace": grace, "until_empty": until_empty}
+    how |= {"processes": processes, "renew_after": renew_after}
+    logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")  # unless the module has
+    if definitions:
+        if rules or queue:
+            raise typer.BadParameter(
+                "a definition has its own queue and settings; give them to @raftstate.job"
+            )
+        _serve(options, definitions, concurrency, how)
+        return
+    do, name = _job_function(function), queue or function.rpartition(":")[2]
+    whence = "" if queue else " (the function's name; --queue names another)"
+    typer.echo(f"raftstate: working on queue {name!r}{whence}; interrupt to stop", err=True)
+
+    async def as_tasks() -> None:
+        async with connect_async(options.url, timeout=options.timeout) as store:
+            await store.queue(name, **rules).work(do, tasks=concurrency or 1, **how)
+
+    if inspect.iscoroutinefunction(do) and not processes:
+        asyncio.run(as_tasks())
+        return
+    with options.client() as client:
+        client.queue(name, **rules).work(do, threads=concurrency or 1, **how)
+
+
+def _definitions_in(path: str) -> list[Definition]:
+    """Return the definitions that MODULE has, or the one that MODULE:NAME is; empty: that is a function."""
+    if ":" in path:
+        found = imported(path, "shop:send_mail")
+        return [found] if isinstance(found, Definition) else []
+    named = vars(imported_module(path, path, "shop or shop:send_mail")).values()
+    if definitions := list(dict.fromkeys(each for each in named if isinstance(each, Definition))):
+        return definitions
+    raise InvalidArgumentError(
+        f"module {path!r} has no definition of @raftstate.job; for a plain function give MODULE:FUNCTION,"
+        " such as"
+        " shop:send_mail"
+    )
+
+
+def _serve(
+    options: ClusterOptions, definitions: list[Definition], concurrency: int | None, how: dict[str, Any]
+) -> None:
+    coroutines = [each for each in definitions if each._is_async]
+    names = ", ".join(repr(each.name) for each in definitions)
+    typer.echo(
+        f"raftstate: working on queue{'s' * (len(definitions) > 1)} {names}; interrupt to stop", err=True
+    )
+
+    async def as_tasks() -> None:
+        async with connect_async(options.url, timeout=options.timeout) as store:
+            tasks = concurrency or (_TASKS if coroutines == definitions else 1)
+            await store.work(*definitions, tasks=tasks, **how)
+
+    if coroutines and not how["processes"]:
+        asyncio.run(as_tasks())
+        return
+    with options.client() as client:
+        client.work(*definitions, threads=concurrency or 1, **how)
+
+
+def _job_function(path: str) -> Callable[..., Any]:
+    found, name = imported(path, "shop:send_mail"), path.partition(":")[2]
+    if not _takes_a_job(found):  # a worker would fail with every job, until the whole queue is dead
+        raise InvalidArgumentError(
+            f"{path} must take one argument, as in `def {name}(job)`; what was added is `job.data`"
+        )
+    return found
+
+
+def _takes_a_job(function: Callable[..., Any]) -> bool:
+    try:
+        inspect.signature(function, follow_wrapped=False).bind(None)  # a decorator may add arguments
+    except TypeError:
+        return False
+    except ValueError:
+        return True  # a compiled function may not tell
+    return True

@@ -1,0 +1,160 @@
+"""The calls that open queues: for asyncio, and for threads."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from datetime import timedelta
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar, overload
+
+from raftstate._util.sync_wrapper import Run, SyncIterator, SyncWrapper, opening
+from raftstate.errors import InvalidArgumentError
+
+if TYPE_CHECKING:
+    from raftstate.models import AsyncQueue, Definition, Queue
+    from raftstate.models.base.store import Store
+
+In = TypeVar("In")
+Out = TypeVar("Out")
+
+
+class QueueCalls:
+    """A client's access to queues, which are imported on first use."""
+
+    def queues(self: Store) -> AsyncIterator[str]:
+        """Return the names of all queues that have jobs or workers, as an async iterator."""
+        from raftstate.models.queue.queue import queues
+
+        return queues(self)
+
+    @overload
+    def queue(self: Store, name: Definition[In, Out]) -> AsyncQueue[In, Out]: ...
+    @overload
+    def queue(
+        self: Store,
+        name: str,
+        *,
+        retries: int = 4,
+        wait: float | timedelta = 1.0,
+        timeout: float | timedelta | None = None,
+        keep: float | timedelta = 86_400,
+        keep_dead: float | timedelta = 30 * 86_400,
+        limit: int | None = None,
+        rate: tuple[int, float | timedelta] | None = None,
+        limit_per_key: int | None = None,
+        rate_per_key: tuple[int, float | timedelta] | None = None,
+        fair: bool | None = None,
+        strict: bool = False,
+    ) -> AsyncQueue: ...
+    def queue(
+        self: Store,
+        name: str | Definition,
+        *,
+        retries: int = 4,
+        wait: float | timedelta = 1.0,
+        timeout: float | timedelta | None = None,
+        keep: float | timedelta = 86_400,
+        keep_dead: float | timedelta = 30 * 86_400,
+        limit: int | None = None,
+        rate: tuple[int, float | timedelta] | None = None,
+        limit_per_key: int | None = None,
+        rate_per_key: tuple[int, float | timedelta] | None = None,
+        fair: bool | None = None,
+        strict: bool = False,
+    ) -> AsyncQueue:
+        """Return a queue of jobs. Nothing is sent yet, and the queue need not exist.
+
+        The arguments from `retries` to `keep_dead` are not stored. Each worker follows its own. The limits
+        after them hold for all workers together: the first `add` or worker of this object stores those that
+        are not None. Times are seconds, or a `timedelta`.
+
+        Args:
+            name: the queue's name, 1 to 70 bytes. Or a definition of `raftstate.job`, which has all the
+                settings; then the data and the results of its jobs have types.
+            retries: how often a job runs again after it has failed, or its worker has died.
+            wait: seconds before the first retry. The wait doubles each time, up to an hour.
+            timeout: seconds after which a try counts as failed; None: no limit.
+            keep: seconds for which a job that is done or cancelled stays, with its id and its result.
+            keep_dead: the same for a dead job.
+            limit: how many jobs may run at once.
+            rate: how many jobs may begin in a period, such as (100, 60).
+            limit_per_key: a `limit` for each key or owner; see `AsyncQueue.add`. It implies `fair`.
+            rate_per_key: a `rate` for each key or owner. It implies `fair`.
+            fair: let keys and owners take turns. Priorities then hold only within each.
+            strict: refuse a new step or child while there are stored ones that this run has not asked for. So
+                renaming a step can't repeat its work. Each worker follows its own.
+
+        Returns:
+            See `raftstate.models.AsyncQueue`.
+
+        Raises:
+            InvalidArgumentError: an argument is out of its limits.
+        """
+        from raftstate.models import AsyncQueue, Definition
+        from raftstate.models.queue.settings import Settings, given_limits
+
+        limits = given_limits(limit, rate, limit_per_key, rate_per_key, fair)
+        if not isinstance(name, Definition):
+            settings = Settings.of(name, retries, wait, timeout, keep, keep_dead, strict, limits)
+            return AsyncQueue(self, settings, partial(_fire_timeouts, self))
+        if limits or (retries, wait, timeout, keep, keep_dead, strict) != _DEFAULTS:
+            raise InvalidArgumentError(f"job {name.name!r} has its settings; give them to @raftstate.job")
+        # Programs open such a queue for each job that they add. A new object would read its limits each time.
+        opened: dict[Definition, AsyncQueue] = vars(self).setdefault("_opened_queues", {})
+        if name not in opened:
+            # Only workers store a definition's limits, so adding a job undoes no operator's change.
+            opened[name] = AsyncQueue(
+                self, name._checked()._replace(limits={}), partial(_fire_timeouts, self)
+            )
+        return opened[name]
+
+
+_DEFAULTS = 4, 1.0, None, 86_400, 30 * 86_400, False
+
+
+async def _fire_timeouts(store: Store) -> None:
+    from raftstate.models.agent.timeouts import keep_firing
+
+    await keep_firing(store)
+
+
+def _queue(inner: AsyncQueue, run: Run) -> Queue:
+    from raftstate.models import Queue
+
+    return Queue(inner, run)
+
+
+M_co = TypeVar("M_co", bound=QueueCalls, covariant=True)
+
+
+class SyncQueueCalls(SyncWrapper[M_co]):
+    """The same for threads."""
+
+    queues = opening(QueueCalls.queues, SyncIterator[str])
+
+    if TYPE_CHECKING:  # `opening` would keep only the first overload
+
+        @overload
+        def queue(self, name: Definition[In, Out]) -> Queue[In, Out]: ...
+        @overload
+        def queue(
+            self,
+            name: str,
+            *,
+            retries: int = 4,
+            wait: float | timedelta = 1.0,
+            timeout: float | timedelta | None = None,
+            keep: float | timedelta = 86_400,
+            keep_dead: float | timedelta = 30 * 86_400,
+            limit: int | None = None,
+            rate: tuple[int, float | timedelta] | None = None,
+            limit_per_key: int | None = None,
+            rate_per_key: tuple[int, float | timedelta] | None = None,
+            fair: bool | None = None,
+            strict: bool = False,
+        ) -> Queue: ...
+        def queue(self, name: str | Definition, **settings: Any) -> Queue:
+            """Return a queue of jobs; see `AsyncClient.queue`."""
+
+    else:
+        queue = opening(QueueCalls.queue, _queue)

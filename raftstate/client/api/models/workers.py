@@ -1,0 +1,131 @@
+"""The calls that run workers for definitions: for asyncio, and for threads."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import timedelta
+from typing import TYPE_CHECKING, cast
+
+if TYPE_CHECKING:
+    from raftstate.client.async_client import AsyncClient
+    from raftstate.client.sync_client import Client
+    from raftstate.models import AsyncJob, AsyncWorker, Definition, Job, Worker
+
+
+class WorkerCalls:
+    """A client's workers for typed jobs, which are imported on first use."""
+
+    def worker(
+        self,
+        *definitions: Definition,
+        tasks: int = 8,
+        processes: int | None = None,
+        renew_after: int | None = None,
+        ttl: float | timedelta = 10.0,
+        grace: float | timedelta = 5.0,
+        until_empty: bool = False,
+        on_start: Callable[[], object] | None = None,
+        on_stop: Callable[[], object] | None = None,
+        on_end: Callable[[AsyncJob], object] | None = None,
+    ) -> AsyncWorker:
+        """Return a worker that runs jobs in the background, within `async with`. See `work`."""
+        from raftstate.client.jobs.serving import Serving
+
+        serving = Serving(cast("AsyncClient", self), definitions, (on_start, on_stop, on_end))
+        return serving.worker(serving.pool(tasks, processes, renew_after), ttl, grace, until_empty)
+
+    async def work(
+        self,
+        *definitions: Definition,
+        tasks: int = 8,
+        processes: int | None = None,
+        renew_after: int | None = None,
+        ttl: float | timedelta = 10.0,
+        grace: float | timedelta = 5.0,
+        until_empty: bool = False,
+        on_start: Callable[[], object] | None = None,
+        on_stop: Callable[[], object] | None = None,
+        on_end: Callable[[AsyncJob], object] | None = None,
+    ) -> None:
+        """Run the jobs of some definitions until this call is cancelled, or the process gets SIGTERM.
+
+        The worker first stores the definitions' limits and schedules. Their queues take turns.
+
+        Args:
+            definitions: what `raftstate.job` has made. Plain functions run on threads.
+            tasks: how many jobs run at once, of all definitions together.
+            processes, renew_after, ttl, grace, until_empty, on_start, on_stop, on_end: see `AsyncQueue.work`.
+
+        Raises:
+            InvalidArgumentError: an argument is wrong, or an annotation names a type that can't be stored.
+            RaftstateError: the store can't be used at the beginning, or refuses this worker for good.
+        """
+        async with self.worker(
+            *definitions,
+            tasks=tasks,
+            processes=processes,
+            renew_after=renew_after,
+            ttl=ttl,
+            grace=grace,
+            until_empty=until_empty,
+            on_start=on_start,
+            on_stop=on_stop,
+            on_end=on_end,
+        ) as worker:
+            await worker.wait()
+
+
+class SyncWorkerCalls:
+    """The same for threads."""
+
+    def worker(
+        self,
+        *definitions: Definition,
+        threads: int = 1,
+        processes: int | None = None,
+        renew_after: int | None = None,
+        ttl: float | timedelta = 10.0,
+        grace: float | timedelta = 5.0,
+        until_empty: bool = False,
+        on_start: Callable[[], object] | None = None,
+        on_stop: Callable[[], object] | None = None,
+        on_end: Callable[[Job], object] | None = None,
+    ) -> Worker:
+        """Return a worker that runs jobs in the background, within `with`. See `work`."""
+        from raftstate.client.jobs.serving import Serving
+        from raftstate.models import Worker
+
+        client = cast("Client", self)
+        serving = Serving(client, definitions, (on_start, on_stop, on_end))
+        pool = serving.pool(threads, processes, renew_after)
+        return Worker(serving.worker(pool, ttl, grace, until_empty), client._run)
+
+    def work(
+        self,
+        *definitions: Definition,
+        threads: int = 1,
+        processes: int | None = None,
+        renew_after: int | None = None,
+        ttl: float | timedelta = 10.0,
+        grace: float | timedelta = 5.0,
+        until_empty: bool = False,
+        on_start: Callable[[], object] | None = None,
+        on_stop: Callable[[], object] | None = None,
+        on_end: Callable[[Job], object] | None = None,
+    ) -> None:
+        """Run the jobs of some definitions until Ctrl-C or SIGTERM; see `AsyncClient.work`. `threads`: how
+        many run at once. Coroutine functions need `processes`, or a client of `raftstate.connect_async`.
+        """
+        with self.worker(
+            *definitions,
+            threads=threads,
+            processes=processes,
+            renew_after=renew_after,
+            ttl=ttl,
+            grace=grace,
+            until_empty=until_empty,
+            on_start=on_start,
+            on_stop=on_stop,
+            on_end=on_end,
+        ) as worker:
+            worker.wait()

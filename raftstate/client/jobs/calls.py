@@ -1,0 +1,336 @@
+"""What the contexts for threads and for asyncio share."""
+
+from __future__ import annotations
+
+import inspect
+import json
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from datetime import datetime, timedelta
+from functools import cached_property, partial
+from hashlib import blake2b
+from typing import TYPE_CHECKING, Any
+
+from raftstate.client.jobs.awaiting import Unawaited
+from raftstate.client.jobs.handled import HandledErrors
+from raftstate.errors import FailedPreconditionError, InvalidArgumentError, JobCancelledError
+from raftstate.models.base.arguments import check_whole, plain_name
+from raftstate.models.base.steps.blocks import KeepingError
+from raftstate.models.base.tuples import pack
+from raftstate.models.codec import codec
+from raftstate.models.codec.shapes import Shape, result_shape
+from raftstate.models.queue.adding import DATA_BYTES_MAX
+from raftstate.models.queue.definition import Definition, Topic
+from raftstate.models.queue.job import AsyncJob
+from raftstate.models.queue.stream.writer import StreamWriter
+from raftstate.models.queue.waits.calls import NO_DEFAULT, QUESTION_BYTES_MAX, Time
+from raftstate.models.queue.waits.children import Child
+from raftstate.models.queue.waits.escaping import Escaping, JobCancelled, unwrapped
+from raftstate.models.queue.waits.keys import check_name
+from raftstate.models.queue.waits.raised import Raised
+from raftstate.models.queue.waits.record import JobLink
+from raftstate.protocol.operations import Put
+
+if TYPE_CHECKING:
+    from raftstate.client.jobs.clients import Clients
+
+_OWN_KINDS = "token", "reset", "progress", "question", "answered", "retried", "end", "deleted"
+
+
+class TypedRun:
+    """One run of a typed job's function. The copies of its context share this."""
+
+    def __init__(self, job: AsyncJob, clients: Clients) -> None:
+        self.clients = clients
+        self.unawaited = Unawaited()
+        self.failure: Escaping | None = None
+        """What the try must end with, even if the function gets past it."""
+        self._run = job._run
+
+    @cached_property
+    def handled(self) -> HandledErrors:
+        """The errors that its tasks have caught."""
+        return HandledErrors(self._run)
+
+    @cached_property
+    def writer(self) -> StreamWriter:
+        """Writes its events."""
+        return StreamWriter(self._run)
+
+    def fail(self, error: Exception) -> Escaping:
+        """Return an error of the program itself as it leaves the function. No handler should act on it."""
+        self.failure = Escaping(error)
+        return self.failure
+
+    def calling(self) -> KeepingError:
+        """Return the block around each call of the context."""
+        return KeepingError(self._calling())
+
+    @contextmanager
+    def _calling(self) -> Iterator[None]:
+        self.unawaited.check()
+        if self.failure is not None:
+            raise self.failure
+        try:
+            yield
+        except JobCancelledError as error:
+            raise JobCancelled(error) from None
+        except FailedPreconditionError as error:
+            if error.field != "strict":
+                raise
+            raise self.fail(error) from None
+
+    async def store_handled(self, errors: list[Raised]) -> None:
+        """Store errors before the step that handles them; see `handled`."""
+        if not self._run.calls.steps.is_in_step():
+            with self._run.calling():
+                await self._run.store_caught(errors)
+
+    def checked(self, work: Callable[..., Any], *args: object) -> Any:
+        """Return `work(*args)`, which checks or converts a type. If it refuses, the try fails."""
+        try:
+            return work(*args)
+        except InvalidArgumentError as error:
+            raise self.fail(error) from None
+
+
+class StepFunction:
+    """The function of a step, whose result is stored by a shape. Spans and steps know it as `given`."""
+
+    def __init__(self, function: Callable[..., Any], shape: Shape, given: object) -> None:
+        self._function = function
+        self._shape = shape
+        while isinstance(given, partial):
+            given = given.func
+        self.__qualname__ = getattr(given, "__qualname__", type(given).__qualname__)
+        self.__code__ = getattr(given, "__code__", None)
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        """Return the result, or a coroutine for it."""
+        with KeepingError(_cancel_as_error()):
+            result = self._function(*args, **kwargs)
+        return (
+            self._awaited(result)
+            if inspect.isawaitable(result)
+            else codec.Declared(result, self._shape.encode)
+        )
+
+    async def _awaited(self, result: Awaitable[object]) -> codec.Declared:
+        with KeepingError(_cancel_as_error()):
+            return codec.Declared(await result, self._shape.encode)
+
+
+@contextmanager
+def _cancel_as_error() -> Iterator[None]:
+    """A step stores the cancel of a call within it, as it does in a plain job."""
+    try:
+        yield
+    except JobCancelled as error:
+        raise unwrapped(error) from None
+
+
+class BaseContext:
+    """The attributes of a context, and the work of its calls."""
+
+    def __init__(self, job: AsyncJob, shared: TypedRun) -> None:
+        self._job = job
+        self._shared = shared
+
+    def __repr__(self) -> str:
+        return f"<the context of {self._job._what}>"
+
+    @property
+    def id(self) -> str:
+        """The job's id."""
+        return self._job.id
+
+    @property
+    def queue(self) -> str:
+        """The name of its queue."""
+        return self._job.queue
+
+    @property
+    def owner(self) -> str | None:
+        """See `AsyncQueue.add`."""
+        return self._job.owner
+
+    @property
+    def key(self) -> str | None:
+        """See `AsyncQueue.add`."""
+        return self._job.key
+
+    @property
+    def parent(self) -> JobLink | None:
+        """The job that has started this one; None: `add` has."""
+        return self._job.parent
+
+    @property
+    def created_at(self) -> datetime:
+        """When it was added. This is the same in all its runs."""
+        return self._job.created_at
+
+    @property
+    def tries(self) -> int:
+        """How often it has begun since its last wait."""
+        return self._job.tries
+
+    @property
+    def token(self) -> int:
+        """A number that grows with each try. Pass it to other systems that the job writes to."""
+        return self._job.token
+
+    @property
+    def is_stopped(self) -> bool:
+        """Whether the job was cancelled, has taken too long, or went back to the queue; see `AsyncJob`."""
+        return self._job.is_stopped
+
+    # ---- steps
+
+    def _step_function(
+        self, name: str, function: Callable[..., Any], args: tuple[object, ...]
+    ) -> StepFunction:
+        self._require_function(name, function)
+        shape = self._shared.checked(result_shape, function, args, f"the result of step {name!r:.80}")
+        return StepFunction(function, shape, function)
+
+    def _require_function(self, name: str, function: object) -> None:
+        if isinstance(function, Definition):
+            told = f"job {function.name!r} is a definition; run it as a child, with job.call({name!r}, ...)"
+        elif not callable(function):
+            told = f"step {name!r} takes a function and then its arguments, as in ({name!r}, load, path)"
+            told += f"; got {function!r:.80}"
+            if inspect.iscoroutine(function):
+                function.close()
+        else:
+            return
+        raise self._shared.fail(InvalidArgumentError(told, field="function"))
+
+    def _step_result(self, name: str, function: StepFunction, plain: object) -> Any:
+        return self._shared.checked(function._shape.convert, plain, f"the result of step {name!r:.80}")
+
+    # ---- children
+
+    def _children(
+        self,
+        name: str,
+        child: Definition,
+        data: Iterable[object],
+        at_once: int | None,
+        priority: int,
+        key: str | None,
+    ) -> list[Child]:
+        """Return the children of `map`. With `at_once`, they stand in so many groups."""
+        if not isinstance(data, Iterable) or isinstance(data, str | bytes | Mapping | set | frozenset):
+            raise InvalidArgumentError(
+                f"map takes items in a fixed order, such as a list; got {data!r:.80}", field="data"
+            )
+        if at_once is not None:
+            check_whole(at_once, "at_once", 1)
+        check_name(name, "child")
+        job, rules = self._job, self._job._rules_of(child)
+        identity = pack((*job._run.calls.steps.identity, plain_name(name)))
+        lanes = f"map {blake2b(identity, digest_size=12).hexdigest()}"
+        groups = (lambda _: None) if at_once is None else (lambda index: f"{lanes} {index % at_once}")
+        return [
+            job._new_child(f"{plain_name(name)}[{index}]", rules, each, 0, priority, groups(index), key)
+            for index, each in enumerate(data)
+        ]
+
+    def _child(
+        self, name: str, child: Definition, data: object, priority: int, group: str | None, key: str | None
+    ) -> list[Child]:
+        return [self._job._new_child(name, self._job._rules_of(child), data, 0, priority, group, key)]
+
+    def _require_definition(self, child: object) -> None:
+        if not isinstance(child, Definition):
+            told = (
+                f"a child must be a definition of @raftstate.job, got {child!r:.80}; job.step() calls a"
+                " function"
+            )
+            raise self._shared.fail(InvalidArgumentError(told, field="child"))
+
+    async def _call(
+        self, name: str, child: Definition, children: list[Child], timeout: Time | None
+    ) -> list[Any]:
+        ended = await self._job._call(name, children, timeout)
+        decode = partial(self._shared.checked, child._result_shape.decode)
+        return [
+            decode(raw, f"the result of child {it.name!r:.80}")
+            for it, raw in zip(children, ended, strict=True)
+        ]
+
+    async def _start(
+        self, name: str, child: Definition | str, data: object, delay: float | timedelta, **options: Any
+    ) -> AsyncJob:
+        self._shared.checked(
+            lambda: self._job._new_child(name, self._job._rules_of(child), data, delay, **options)
+        )
+        return await self._job.start(name, child, data, delay=delay, **options)
+
+    async def _join(self, name: str, children: Iterable[AsyncJob], first: bool, timeout: Time | None) -> Any:
+        ended = await self._job._join(name, children, first, timeout)
+        results = [
+            self._shared.checked(shape.decode, raw, f"a result of {name!r:.80}") for shape, raw in ended
+        ]
+        return results[0] if first else results
+
+    # ---- messages and events
+
+    async def _receive(
+        self, topic: Topic, name: str | None, timeout: Time | None, default: object, question: object
+    ) -> Any:
+        if not isinstance(topic, Topic):
+            told = f'receive takes a topic, such as raftstate.Topic("approval", bool); got {topic!r:.80}'
+            raise self._shared.fail(InvalidArgumentError(told, field="topic"))
+        name, shared = topic.name if name is None else name, self._shared
+        shape: Shape = shared.checked(getattr, topic, "_shape")
+        if question is None:
+            raw = await self._job._receive(name, topic.name, timeout, None)
+        else:
+            asked = {"name": plain_name(name), "topic": topic.name, "question": question}
+            ask = partial(shared.writer.write, "question", _event_data(asked))
+            raw = await self._job._receive(name, topic.name, timeout, question, _schema_of(shape), ask)
+            await shared.writer.emit(
+                "answered", _event_data({"name": asked["name"], "timed_out": raw is None})
+            )
+        if raw is not None:
+            return shared.checked(shape.decode, raw, f"the message on topic {topic.name!r:.80}")
+        if default is NO_DEFAULT:
+            raise self._job._timed_out(name, topic.name)
+        return default
+
+    async def _emit(self, kind: str, data: object) -> None:
+        self._shared.checked(_check_kind, kind)
+        await self._shared.writer.emit(plain_name(kind), self._shared.checked(_event_data, data))
+
+    async def _progress(self, value: object) -> None:
+        job, data = self._job, self._shared.checked(_event_data, value)
+        last = Put(job._rows.key_in(job.id, "progress"), data)
+        if not await self._shared.writer.emit("progress", data, last):
+            await job._run.report(last)
+
+
+def _check_kind(kind: str) -> None:
+    check_name(kind, "event", "kind")
+    if kind in _OWN_KINDS:
+        advice = "call job.progress(value)" if kind == "progress" else "choose another one"
+        raise InvalidArgumentError(
+            f"a job's stream has its own events of the kind {kind!r}; {advice}", field="kind"
+        )
+
+
+def _event_data(data: object) -> bytes:
+    """Readers get plain data, so an event may also have enums, sets and Decimals."""
+    encoded = codec.encode(data, "the data of an event", as_fields=True)
+    if len(encoded) > DATA_BYTES_MAX // 2:  # progress is stored twice
+        raise InvalidArgumentError(
+            f"the event takes {len(encoded):,} bytes; the limit is {DATA_BYTES_MAX // 2:,}", field="data"
+        )
+    return encoded
+
+
+def _schema_of(shape: Shape) -> str:
+    """Return the schema for the pages. A large one is left out, because a job's record holds it."""
+    schema = shape.json_schema()
+    text = "" if schema is None else json.dumps(schema, separators=(",", ":"))
+    return text if len(text) <= QUESTION_BYTES_MAX else ""

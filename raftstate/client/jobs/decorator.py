@@ -1,0 +1,133 @@
+"""`raftstate.job`, which makes a definition of a function."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Awaitable, Callable
+from datetime import timedelta
+from typing import Any, Protocol, TypeVar, overload
+
+from raftstate.client.jobs.context import AsyncJobContext
+from raftstate.client.jobs.sync import JobContext
+from raftstate.errors import InvalidArgumentError
+from raftstate.models.base.records import now_ms
+from raftstate.models.queue.cron import next_ms
+from raftstate.models.queue.definition import Definition, Schedule
+from raftstate.models.queue.settings import Rate, Settings, given_limits
+from raftstate.protocol.limits import check_flag
+
+In = TypeVar("In")
+Out = TypeVar("Out")
+
+
+class Decorator(Protocol):
+    """Makes a definition of a function that takes a context, and the job's data unless it has none."""
+
+    @overload
+    def __call__(
+        self, function: Callable[[AsyncJobContext, In], Awaitable[Out]], /
+    ) -> Definition[In, Out]: ...
+    @overload
+    def __call__(self, function: Callable[[JobContext, In], Out], /) -> Definition[In, Out]: ...
+    @overload
+    def __call__(self, function: Callable[[AsyncJobContext], Awaitable[Out]], /) -> Definition[None, Out]: ...
+    @overload
+    def __call__(self, function: Callable[[JobContext], Out], /) -> Definition[None, Out]: ...
+
+
+@overload
+def job(function: Callable[[AsyncJobContext, In], Awaitable[Out]], /) -> Definition[In, Out]: ...
+@overload
+def job(function: Callable[[JobContext, In], Out], /) -> Definition[In, Out]: ...
+@overload
+def job(function: Callable[[AsyncJobContext], Awaitable[Out]], /) -> Definition[None, Out]: ...
+@overload
+def job(function: Callable[[JobContext], Out], /) -> Definition[None, Out]: ...
+@overload
+def job(
+    *,
+    name: str | None = None,
+    retries: int = 4,
+    wait: float | timedelta = 1.0,
+    timeout: float | timedelta | None = None,
+    keep: float | timedelta = 86_400,
+    keep_dead: float | timedelta = 30 * 86_400,
+    limit: int | None = None,
+    rate: Rate | None = None,
+    limit_per_key: int | None = None,
+    rate_per_key: Rate | None = None,
+    fair: bool | None = None,
+    strict: bool = False,
+    schedule: str | Schedule | None = None,
+    show_arguments: bool = False,
+) -> Decorator: ...
+def job(
+    function: Callable[..., Any] | None = None,
+    /,
+    *,
+    name: str | None = None,
+    retries: int = 4,
+    wait: float | timedelta = 1.0,
+    timeout: float | timedelta | None = None,
+    keep: float | timedelta = 86_400,
+    keep_dead: float | timedelta = 30 * 86_400,
+    limit: int | None = None,
+    rate: Rate | None = None,
+    limit_per_key: int | None = None,
+    rate_per_key: Rate | None = None,
+    fair: bool | None = None,
+    strict: bool = False,
+    schedule: str | Schedule | None = None,
+    show_arguments: bool = False,
+) -> Definition | Decorator:
+    """Define a job: `@raftstate.job`, or `@raftstate.job(retries=5)`, above a plain or a coroutine function.
+
+    The function takes a `JobContext` or an `AsyncJobContext`, and the job's data. Its annotations say how the
+    data and the result come back from the store. `AsyncClient.queue` adds its jobs, and `AsyncClient.work`
+    runs them.
+
+    Args:
+        name: the queue's name; None: the function's. Stored jobs know only this name.
+        retries, wait, timeout, keep, keep_dead, strict: see `AsyncClient.queue`.
+        limit, rate, limit_per_key, rate_per_key, fair: see `AsyncClient.queue`. Workers store them when they
+            start.
+        schedule: when to add a job: a text for `cron`, such as "0 3 * * *", or a `Schedule` with data.
+        show_arguments: store the arguments of a step's failed attempts, for the timeline and the pages.
+
+    Raises:
+        InvalidArgumentError: a setting is wrong, or the function has other parameters.
+    """
+    limits = given_limits(limit, rate, limit_per_key, rate_per_key, fair)
+    check_flag(show_arguments, "show_arguments")
+    timed = schedule if schedule is None or isinstance(schedule, Schedule) else Schedule(schedule)
+    if timed is not None:
+        next_ms(timed.cron, timed.zone, now_ms())
+
+    def define(function: Callable[..., Any]) -> Definition:
+        _check_function(function)
+        named = getattr(function, "__name__", "") if name is None else name
+        settings = Settings.of(named, retries, wait, timeout, keep, keep_dead, strict, limits)
+        rules = settings.rules._replace(shows_arguments=show_arguments)
+        return Definition(function, settings._replace(rules=rules), timed)
+
+    return define if function is None else define(function)
+
+
+def _check_function(function: object) -> None:
+    if not callable(function) or isinstance(function, Definition):
+        raise InvalidArgumentError(
+            f'@raftstate.job stands above a function, and takes settings by name, as in name="mail"; got'
+            f" {function!r:.80}",
+            field="function",
+        )
+    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        raise InvalidArgumentError(
+            "a job's function can't yield; use job.emit() or job.stream(), and return a result",
+            field="function",
+        )
+    names = getattr(getattr(inspect.unwrap(function), "__code__", None), "co_names", ())
+    if "JobCancelledError" in names and "JobCancelled" not in names:  # its handler would silently never run
+        raise InvalidArgumentError(
+            "a typed job gets raftstate.JobCancelled at a tidy cancel, not JobCancelledError; catch that",
+            field="function",
+        )

@@ -1,0 +1,68 @@
+"""Tells which errors of its calls a function has handled, when it begins another step.
+
+Those are stored first. Otherwise the next try could get past the failed step, and ship what was refunded. But
+a sibling that merely goes on has handled nothing, and a retry must still be able to mend that error.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from types import TracebackType
+from typing import Any
+
+from raftstate.models.queue.waits.raised import Raised
+from raftstate.models.queue.waits.run import JobRun
+
+Task = asyncio.Task[Any]
+
+
+class _Witnesses:
+    """Who can have seen an error. `caller`: the task that has made the call, perhaps for `gather`."""
+
+    def __init__(self, error: Exception, caller: Task | None) -> None:
+        self._error = error
+        self._caller = caller
+        self._task = task = asyncio.current_task()
+        self._older = asyncio.all_tasks()
+        assert task is not None
+        # One callback is the job's own. Another means that `gather`, a group or an `await` gets the error.
+        self._is_awaited = len(getattr(task, "_callbacks", None) or ()) > 1
+        self._last_frame: TracebackType | None = None
+        task.add_done_callback(self._note_end)
+
+    def _note_end(self, _: Task) -> None:
+        self._last_frame = self._error.__traceback__
+
+    def include(self, task: Task | None, main: Task | None) -> bool:
+        assert self._task is not None
+        if task is self._task:
+            return True
+        if task in self._older and task is not self._caller and task is not main:
+            return False
+        if not self._task.done():
+            return task not in self._older
+        is_raised = not self._task.cancelled() and self._task.exception() is self._error
+        was_raised_again = self._last_frame is not None and self._error.__traceback__ is not self._last_frame
+        return not is_raised or self._is_awaited or was_raised_again
+
+
+class HandledErrors:
+    """The errors of one run of a coroutine function."""
+
+    def __init__(self, run: JobRun) -> None:
+        self._run = run
+        self._witnesses: dict[int, _Witnesses] = {}
+
+    def note(self, error: Exception, caller: Task | None) -> None:
+        """Take note of an error that a call raises in the current task."""
+        if self._run.has_calls and any(each.error is error for each in self._run.caught):
+            self._witnesses[id(error)] = _Witnesses(error, caller)
+
+    def of_current_task(self) -> list[Raised]:
+        """Return the errors that are not stored yet, and that the current task has seen."""
+        if not self._witnesses:
+            return []
+        task, main, known = asyncio.current_task(), self._run.task, self._witnesses
+        return [
+            it for it in self._run.caught if id(it.error) in known and known[id(it.error)].include(task, main)
+        ]

@@ -1,0 +1,128 @@
+"""Typed jobs and their messages. A definition is one more way to name a queue."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Callable
+from dataclasses import KW_ONLY, dataclass
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, Generic, overload
+
+from typing_extensions import TypeVar
+
+from raftstate.errors import InvalidArgumentError
+from raftstate.models.base.arguments import plain_name
+from raftstate.models.codec.shapes import Shape, parameter_shape, result_shape, shape_of
+from raftstate.models.queue.settings import Settings
+from raftstate.models.queue.waits.keys import check_name
+
+# With these defaults, a bare `Job` or `Queue` passes a strict type check.
+In = TypeVar("In", default=Any)
+Out = TypeVar("Out", default=Any)
+T = TypeVar("T", default=Any)
+
+
+class Topic(Generic[T]):
+    """The name of a job's messages, and their type: `APPROVAL = Topic("approval", Approval)`.
+
+    Give it to `Job.send` and to `JobContext.receive`. For a union or a `Literal`, also tell the type checker,
+    as in `CHOICE: Topic[Yes | No] = Topic("choice", Yes | No)`.
+    """
+
+    @overload
+    def __init__(self, name: str, type: type[T]) -> None: ...
+    @overload
+    def __init__(self: Topic[Any], name: str, type: object) -> None: ...
+    def __init__(self, name: str, type: object) -> None:
+        check_name(name, "topic")
+        self.name = plain_name(name)
+        """What the command line and the pages call it."""
+        self._type = type
+
+    def __repr__(self) -> str:
+        return f"<topic {self.name!r}>"
+
+    @cached_property
+    def _shape(self) -> Shape:
+        return shape_of(self._type, f"topic {self.name!r}")
+
+
+@dataclass(frozen=True)
+class Schedule:
+    """When a definition's workers add a job, and with which data; see `AsyncQueue.add`."""
+
+    cron: str
+    data: object = None
+    _: KW_ONLY
+    zone: str = "UTC"
+    owner: str | None = None
+
+
+class Definition(Generic[In, Out]):
+    """A job's function with its queue's name and settings. `raftstate.job` makes it. It knows no store."""
+
+    def __init__(self, function: Callable[..., Any], settings: Settings, schedule: Schedule | None) -> None:
+        self.name = settings.name
+        """The name of its queue."""
+        self.function = function
+        """The function. Another job can call it as a part of itself."""
+        self._settings = settings._replace(rules=settings.rules._replace(types=self))
+        self._schedule = schedule
+        self._parameter = _data_parameter(function)
+        self._is_async = inspect.iscoroutinefunction(function)
+        self.__module__, self.__doc__ = function.__module__, function.__doc__
+
+    def __repr__(self) -> str:
+        return f"<definition of job {self.name!r}>"
+
+    def __reduce__(self) -> str | tuple[Any, ...]:
+        """A child process imports the definition, or else its function."""
+        name = getattr(self.function, "__qualname__", "")
+        if getattr(sys.modules.get(self.__module__), name, None) is self:
+            return name
+        settings = self._settings._replace(rules=self._settings.rules._replace(types=None))
+        return Definition, (self.function, settings, None)
+
+    # The module may define the classes further down, so annotations are read on first use.
+
+    @cached_property
+    def _data_shape(self) -> Shape:
+        what = f"the data of job {self.name!r}"
+        if self._parameter is None:
+            return shape_of(None, what)
+        return parameter_shape(self.function, self._parameter, what)
+
+    @cached_property
+    def _result_shape(self) -> Shape:
+        return result_shape(self.function, (), f"the result of job {self.name!r}")
+
+    def _checked(self) -> Settings:
+        """Return the settings. Raises InvalidArgumentError if the data or the result can't come back."""
+        _ = self._data_shape, self._result_shape
+        return self._settings
+
+    if not TYPE_CHECKING:  # type checkers should refuse the call
+
+        def __call__(self, *_: object, **__: object) -> None:
+            """Say how to run a definition."""
+            raise InvalidArgumentError(
+                f"job {self.name!r} is a definition, so a worker calls it. Add a job with"
+                " store.queue(definition).add(data), or within a job with job.call(name, definition, data)"
+            )
+
+
+def _data_parameter(function: Callable[..., Any]) -> str | None:
+    """Return the name of the parameter for a job's data; None: the function takes none."""
+    signature = inspect.signature(function)
+    for given in (("job", "data"), ("job",)):
+        try:
+            names = list(signature.bind(*given).arguments)
+        except TypeError:
+            continue
+        return names[-1] if given[1:] else None
+    raise InvalidArgumentError(
+        f"a job's function takes the job and one argument, as in `def send(job: JobContext, mail: Mail)`; got"
+        f" {getattr(function, '__name__', function)}{signature}. Put further arguments into a dataclass",
+        field="function",
+    )

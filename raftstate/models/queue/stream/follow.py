@@ -1,0 +1,82 @@
+"""Reads the stream of a job; see `AsyncJob.events` and `base.follow`."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from functools import partial
+from typing import cast
+
+from raftstate.models.base.follow import AsyncFollower, FoundUpdate, News, Update, numbers_in, position_of
+from raftstate.models.base.log.follow import PAGE
+from raftstate.models.base.store import Row
+from raftstate.models.base.tuples import unpack
+from raftstate.models.codec import codec
+from raftstate.models.queue.follow import status_of
+from raftstate.models.queue.record import ENDED
+from raftstate.models.queue.rows import JobRows
+from raftstate.models.queue.stream.rows import EventRow, Stream, stream_of
+
+_POLL_S = 0.2
+"""How often the reader of a child looks. Its events are in the rows of a job that it does not watch."""
+
+
+class StreamEvent(Update, frozen=True):
+    """An event of a job's stream; see `AsyncJob.events`.
+
+    Attributes:
+        id: the position behind this event. Pass it as `after=` to go on from there, also in another process.
+        kind: what has happened.
+        data: depends on the kind.
+        source: the names of the children that lead to its job, and for tokens then the step's, joined by
+            "/". It is empty for the job's own events.
+    """
+
+    source: str = ""
+
+
+def events(rows: JobRows, id: str, after: str | None) -> AsyncFollower[StreamEvent]:
+    """Return a follower of a job's stream.
+
+    A position has the time at which the stream's job was added, the number of the last event, and the
+    revision of the last end that was told.
+    """
+
+    async def look(position: str, revision: int) -> News:
+        created_ms, number, end = numbers_in(position, 3)
+        # The job is read first, so all events before its end are in the rows that are read next.
+        if (job := await rows.get(id)) is None:
+            return News([FoundUpdate("0", "deleted", make=StreamEvent)], is_over=True)
+        stream = await stream_of(rows, job)
+        if created_ms not in (0, stream.top.created_ms):
+            return News([FoundUpdate("0", "deleted", make=StreamEvent)], more=True)
+        found: list[FoundUpdate] = []
+        async for row, event in _own_events(rows, stream, number):
+            number = cast(int, unpack(row.key)[-1])
+            make = partial(StreamEvent, source="/".join(event.calls[len(stream.calls) :]))
+            load = partial(codec.decode, bytes(event.data))
+            found.append(FoundUpdate(f"{stream.top.created_ms}-{number}-{end}", event.kind, load, make))
+            if len(found) == PAGE:
+                return News(found, more=True)
+        if job.status not in ENDED:
+            return News(found, again_s=_POLL_S if stream.jobs else None)
+        if job.revision != end:
+            last = f"{stream.top.created_ms}-{number}-{job.revision}"
+            found.append(FoundUpdate(last, "end", partial(status_of, job), StreamEvent))
+        return News(found, is_over=True)
+
+    position = position_of(after or None, partial(numbers_in, count=3))
+    return AsyncFollower(rows.store, [rows.key_of(id), rows.key_in(id, "stream")], look, position, "stream")
+
+
+async def _own_events(rows: JobRows, stream: Stream, after: int) -> AsyncIterator[tuple[Row, EventRow]]:
+    """Yield the events of a job and of those below it."""
+    start = stream.key_of(after + 1)
+    while True:
+        page = await rows.store.range(start, stream.key + b"\xff", limit=PAGE, skip_count=True)
+        for row in page.kvs:
+            event = codec.decode_row(row.value, EventRow, "an event of a job")
+            if event.jobs[: len(stream.jobs)] == stream.jobs:
+                yield row, event
+        if not page.more:
+            return
+        start = page.kvs[-1].key + b"\x00"

@@ -1,0 +1,75 @@
+"""Writes the text of a model's answer to a job's stream, in few commits."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+from raftstate.errors import InvalidArgumentError
+from raftstate.models.base.streams import Streamed
+from raftstate.models.codec import codec
+from raftstate.models.queue.stream.writer import StreamWriter
+
+PAUSE_S = 0.1
+"""The time between two commits. Tokens that come meanwhile share an event."""
+_EVENT_CHARACTERS_MAX = 250_000
+"""An event must fit into a transaction of an etcd."""
+
+
+class Tokens:
+    """The text of one attempt of a step. Call `begin`, and then `finish` or `abandon`."""
+
+    _flushing: asyncio.Task[None]
+
+    def __init__(self, writer: StreamWriter, step: str) -> None:
+        self._writer = writer
+        self._step = step
+        self._streamed = Streamed()
+        self._parts: list[str] = []
+        self._stored = 0
+        """How many parts."""
+        self._has_more = asyncio.Event()
+        self._has_ended = asyncio.Event()
+
+    async def begin(self) -> None:
+        """Tell readers to drop the text of earlier attempts."""
+        await self._writer.write("reset", codec.encode(None), self._step)
+        self._flushing = asyncio.create_task(self._keep_flushing(), name="raftstate-step")
+
+    async def add(self, part: object) -> None:
+        """Take a str, or a chunk of a provider's stream. Raises the error of a commit that has failed."""
+        if self._flushing.done():
+            self._flushing.result()
+        if text := self._streamed.add(part):
+            self._parts.append(text)
+            self._has_more.set()
+        await asyncio.sleep(0)  # a stream that never waits must not keep its tokens from being stored
+
+    async def finish(self) -> str:
+        """Store the rest, and return the whole text."""
+        self._has_ended.set()
+        self._has_more.set()
+        await self._flushing
+        if self._streamed.is_cut_off:
+            raise InvalidArgumentError(
+                f"the stream of step {self._step!r:.80} has ended before its last event, so its text is cut"
+                " off"
+            )
+        return "".join(self._parts)
+
+    async def abandon(self) -> None:
+        """Store no more. The caller has an error of its own to raise."""
+        self._flushing.cancel()
+        await asyncio.gather(self._flushing, return_exceptions=True)
+
+    async def _keep_flushing(self) -> None:
+        while not self._has_ended.is_set() or self._stored < len(self._parts):
+            await self._has_more.wait()
+            self._has_more.clear()
+            text, self._stored = "".join(self._parts[self._stored :]), len(self._parts)
+            for at in range(0, len(text), _EVENT_CHARACTERS_MAX):
+                data = codec.encode(text[at : at + _EVENT_CHARACTERS_MAX], "a token")
+                await self._writer.write("token", data, self._step)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(PAUSE_S):
+                    await self._has_ended.wait()

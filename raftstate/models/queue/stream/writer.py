@@ -1,0 +1,108 @@
+"""Writes the events of a job whose function runs.
+
+An event has no name, so a replay knows it by its kind and its data. Each one leaves a marker with their hash:
+
+    ("step emitted", time, token, n)
+
+A run skips as many equal events as there are markers. So the order of its tasks does not matter.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from hashlib import blake2b
+from typing import NamedTuple
+from weakref import WeakValueDictionary
+
+import msgspec
+
+from raftstate.models.base.change import Change
+from raftstate.models.base.records import now_ms
+from raftstate.models.base.scan import scan
+from raftstate.models.codec.codec import decode_row
+from raftstate.models.queue.stream.rows import Stream, stream_of
+from raftstate.models.queue.waits.keys import below
+from raftstate.models.queue.waits.run import JobRun
+from raftstate.protocol.operations import Put
+
+
+class Marker(NamedTuple):
+    """The kind of an event, and the hash of its data."""
+
+    kind: str
+    digest: bytes
+
+
+class _End:
+    """The end of a stream, which the writers of a process share. Otherwise they would refuse each other."""
+
+    def __init__(self) -> None:
+        self.lock = asyncio.Lock()
+        self.length = 0
+
+
+_ends: WeakValueDictionary[object, _End] = WeakValueDictionary()
+
+
+class StreamWriter:
+    """Adds the events of one run to its stream."""
+
+    def __init__(self, run: JobRun) -> None:
+        self._run = run
+        self._stream: tuple[Stream, _End] | None = None
+        self._markers: Counter[Marker] | None = None
+        """The events of earlier runs that this one has not come to yet."""
+        self._kinds: Counter[str] = Counter()
+        self._loading = asyncio.Lock()
+
+    async def emit(self, kind: str, data: bytes, *beside: Put) -> bool:
+        """Add an event, unless an earlier run has. Return whether it was added."""
+        run = self._run
+        with run.calling():
+            if not run.calls.steps.is_in_step():  # a step is not replayed
+                marker = Marker(kind, blake2b(data, digest_size=16).digest())
+                if await self._take_marker(marker):
+                    return False
+                key = run.keys.of_run("step emitted", now_ms(), run.token, next(run.numbers))
+                beside += (Put(key, msgspec.msgpack.encode(marker)),)
+            await self.write(kind, data, None, *beside)
+            return True
+
+    async def _take_marker(self, marker: Marker) -> bool:
+        run, kind = self._run, marker.kind
+        async with self._loading:
+            if self._markers is None:
+                rows = scan(run.rows.store, *below(run.keys.of_run("step emitted")))
+                found = [decode_row(row.value, Marker, "the marker of an event") async for row in rows]
+                self._markers, self._kinds = Counter(found), Counter(each.kind for each in found)
+        # The data may differ from run to run, as a time does. But the replay after a wait has nothing new.
+        is_known = self._markers[marker] > 0 or (run.calls.replay.is_on and self._kinds[kind] > 0)
+        if is_known:
+            self._markers[marker] -= 1
+            self._kinds[kind] -= 1
+        return is_known
+
+    async def write(self, kind: str, data: bytes, step: str | None = None, *beside: Put) -> None:
+        """Add an event. `step`: the call that it belongs to. `beside`: rows for the same commit."""
+        run, writer = self._run, (self._run.token, next(self._run.numbers))
+        while True:
+            stream, end = self._stream or await self._find_stream()
+            event = stream.event(kind, data, step, writer)
+            async with end.lock:
+                length = end.length
+                if await run.commit(stream.append(length, event) + Change((), beside)):
+                    end.length += 1
+                    return
+                row = await run.rows.store.get(stream.key_of(length + 1))
+                end.length = await stream.length(run.rows)
+            if row is not None and row.value == event:  # only the answer was lost
+                return
+            if row is None:  # the job above may be gone
+                self._stream = None
+
+    async def _find_stream(self) -> tuple[Stream, _End]:
+        stream = await stream_of(self._run.rows, self._run.record)
+        key = asyncio.get_running_loop(), self._run.rows.store.outside, stream.key
+        self._stream = stream, _ends.setdefault(key, _End())
+        return self._stream

@@ -1,0 +1,31 @@
+"""Errors that must get past a function's `except Exception`, which would take them for a step's failure."""
+
+from __future__ import annotations
+
+from typing import Any
+
+
+class Escaping(BaseException):
+    """Carries an error out of a typed job's function. The try then ends as if that had raised the error."""
+
+    def __init__(self, error: Exception) -> None:
+        super().__init__(str(error))
+        self._error = error
+
+
+class JobCancelled(Escaping):
+    """A typed job was cancelled with `tidy=True`. Its function gets this once, and may still run steps.
+
+    It is no `Exception`, like asyncio's `CancelledError`. Catch it by its name to undo work.
+    """
+
+
+def unwrapped(error: BaseException) -> BaseException:
+    """Return the error that an exception carries, also within a group. Others are returned as they are."""
+    if isinstance(error, Escaping):
+        return error._error
+    if isinstance(error, BaseExceptionGroup) and error.subgroup(Escaping) is not None:
+        group: Any = error
+        derived: BaseException = group.derive([unwrapped(each) for each in group.exceptions])
+        return derived
+    return error

@@ -1,0 +1,43 @@
+"""What the tests of typed jobs share."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Any
+
+import pytest
+
+import raftstate
+from raftstate.testing import JobDriver
+from tests.models.queue import queues
+
+store = queues.store
+DAY = timedelta(days=1)
+
+
+async def run(store: raftstate.AsyncClient, *definitions: raftstate.Definition, skip: Any = math.inf) -> None:
+    await JobDriver().run_async(store, *definitions, skip=skip)
+
+
+async def failure_of(store: raftstate.AsyncClient, function: Callable[..., Any], *others: Any) -> str:
+    """Run a function that takes no data as a job without retries, and return its error."""
+    definition = raftstate.job(retries=0)(function)
+    job = await store.queue(definition).add()
+    await run(store, definition, *others)
+    await job.refresh()
+    if job.status != "dead":
+        pytest.fail(f"the job is {job.status}")
+    return job.error
+
+
+async def told(job: raftstate.AsyncJob, after: str | None = None) -> list[tuple[str, str, Any]]:
+    """Return the stream of a job that has ended. The tokens of a step are joined."""
+    found: list[tuple[str, str, Any]] = []
+    async for event in job.events(after=after):
+        if event.kind == "token" and found and found[-1][:2] == ("token", event.source):
+            found[-1] = "token", event.source, found[-1][2] + event.data
+        else:
+            found.append((event.kind, event.source, event.data.status if event.kind == "end" else event.data))
+    return found

@@ -1,0 +1,216 @@
+"""Children, cancels and caught errors of typed jobs."""
+
+import asyncio
+from collections import Counter
+from contextlib import suppress
+
+import pytest
+
+import raftstate
+from raftstate import AsyncJobContext, JobContext
+from tests.client.jobs import running
+from tests.client.jobs.running import DAY, run
+
+pytestmark = pytest.mark.gate
+store = running.store
+
+
+class Flaky:
+    """Steps that note their calls. Each name in `failing` fails once."""
+
+    def __init__(self, *failing):
+        self.failing, self.calls = set(failing), Counter()
+
+    def __call__(self, name: str) -> str:
+        self.calls[name] += 1
+        if name in self.failing:
+            self.failing.remove(name)
+            raise ConnectionError(name)
+        return name
+
+
+@pytest.mark.parametrize("at_once", [None, 1, 3])
+async def test_map_keeps_the_order_and_its_limit(store, at_once):
+    under_way, most = set(), []
+
+    @raftstate.job
+    async def square(job: AsyncJobContext, number: int) -> int:
+        under_way.add(number)
+        most.append(len(under_way))
+        await asyncio.sleep(0.02)
+        under_way.remove(number)
+        return number**2
+
+    @raftstate.job
+    async def squares(job: AsyncJobContext) -> list[int]:
+        return await job.map("none", square, []) + await job.map("all", square, range(40), at_once=at_once)
+
+    job = await store.queue(squares).add(owner="ann")
+    await run(store, squares, square)
+    assert await job.result(0) == [number**2 for number in range(40)]
+    assert (len(most), max(most) <= (at_once or 8)) == (40, True)
+    assert {each.owner async for each in store.queue(square).jobs()} == {"ann"}
+
+
+async def test_retry_runs_only_the_items_that_have_died(store):
+    flaky = Flaky("b", "d")
+
+    @raftstate.job(retries=0)
+    def item(job: JobContext, name: str) -> str:
+        return flaky(name)
+
+    @raftstate.job(retries=1)
+    def items(job: JobContext) -> list[str]:
+        return job.map("items", item, list("abcd"))
+
+    job = await store.queue(items).add()
+    await run(store, items, item)
+    with pytest.raises(ConnectionError, match=r"^b"):
+        await job.result(0)
+    await job.retry()
+    await run(store, items, item)
+    assert (await job.result(0), flaky.calls) == (list("abcd"), Counter("abcdbd"))
+
+
+async def test_a_caught_error_of_a_child_comes_again_in_each_replay(store):
+    flaky = Flaky("first")
+
+    @raftstate.job(retries=0)
+    async def child(job: AsyncJobContext, name: str) -> str:
+        return flaky(name)
+
+    @raftstate.job
+    async def parent(job: AsyncJobContext) -> list[str]:
+        with suppress(ConnectionError):
+            return [await job.call("first", child, "first")]
+        await job.sleep("a while", DAY)
+        started = [await job.start(name, child, name) for name in ("second", "third")]
+        return [await job.join("any", started, first=True), *await job.join("both", started)]
+
+    job = await store.queue(parent).add()
+    await run(store, parent, child)
+    assert (await job.result(0))[1:] == ["second", "third"]
+    assert flaky.calls == Counter(["first", "second", "third"])
+
+
+async def directly(job, flaky):
+    await job.step("ship", flaky, "ship")
+
+
+async def in_gather(job, flaky):
+    await asyncio.gather(job.step("ship", flaky, "ship"), job.step("other", str))
+
+
+async def in_a_group(job, flaky):
+    async with asyncio.TaskGroup() as group:
+        group.create_task(directly(job, flaky))
+
+
+async def awaited_later(job, flaky):
+    task = asyncio.create_task(directly(job, flaky))
+    await asyncio.wait([asyncio.create_task(asyncio.sleep(0.2))])
+    await task
+
+
+@pytest.mark.parametrize("ship", [directly, in_gather, in_a_group, awaited_later])
+@pytest.mark.parametrize("refunds_in_a_task", [False, True])
+async def test_a_refund_is_never_followed_by_the_shipment(store, ship, refunds_in_a_task):
+    flaky = Flaky("ship", "crash")
+
+    @raftstate.job
+    async def order(job: AsyncJobContext) -> str:
+        with suppress(Exception):
+            await ship(job, flaky)
+            return "shipped"
+        refund = job.step("refund", flaky, "refund")
+        await (asyncio.gather(refund) if refunds_in_a_task else refund)
+        flaky("crash")
+        return "refunded"
+
+    job = await store.queue(order).add()
+    await run(store, order)
+    assert (await job.result(0), flaky.calls) == ("refunded", {"ship": 1, "refund": 1, "crash": 2})
+
+
+async def test_the_same_holds_for_a_plain_function(store):
+    flaky = Flaky("ship", "crash")
+
+    @raftstate.job
+    def order(job: JobContext) -> str:
+        with suppress(Exception):
+            return job.step("ship", flaky, "ship")
+        return job.step("refund", flaky, "refund") + flaky("crash")
+
+    job = await store.queue(order).add()
+    await run(store, order)
+    assert (await job.result(0), flaky.calls["ship"]) == ("refundcrash", 1)
+
+
+@pytest.mark.parametrize("form", ["a sibling goes on", "the function has not looked yet"])
+async def test_an_error_that_nobody_has_handled_is_retried(store, form):
+    flaky = Flaky("ship")
+
+    async def sibling(job):
+        await job.step("nap", asyncio.sleep, 0.2)
+        await job.step("other", flaky, "other")
+
+    @raftstate.job
+    async def order(job: AsyncJobContext) -> None:
+        if form == "a sibling goes on":
+            for each in await asyncio.gather(directly(job, flaky), sibling(job), return_exceptions=True):
+                if each is not None:
+                    raise each
+        else:
+            task = asyncio.create_task(directly(job, flaky))
+            await sibling(job)
+            await task
+
+    job = await store.queue(order).add()
+    await run(store, order)
+    assert (await job.result(0), flaky.calls) == (None, {"ship": 2, "other": 1})
+
+
+@pytest.mark.parametrize("form", ["plain", "async", "group"])
+async def test_except_exception_does_not_swallow_a_cancel(store, form):
+    flaky = Flaky()
+
+    def plain(job):
+        try:
+            with suppress(Exception):
+                job.sleep("trip", DAY)
+            job.step("bill", flaky, "bill")
+        except raftstate.JobCancelled:
+            job.step("release", flaky, "release")
+            job.sleep("a while", DAY)
+            raise
+
+    async def in_asyncio(job):
+        try:
+            with suppress(Exception):
+                if form == "async":
+                    await job.sleep("trip", DAY)
+                async with asyncio.TaskGroup() as group:
+                    group.create_task(job.sleep("other trip", DAY))
+            await job.step("bill", flaky, "bill")
+        except* raftstate.JobCancelled:
+            await job.step("release", flaky, "release")
+            await job.sleep("a while", DAY)
+            raise
+
+    trip = raftstate.job(plain if form == "plain" else in_asyncio)
+    job = await store.queue(trip).add()
+    await run(store, trip, skip=0)
+    await job.cancel(tidy=True)
+    await run(store, trip)
+    await job.refresh()
+    assert (job.status, job.error, flaky.calls) == ("cancelled", None, {"release": 1})
+
+
+async def test_again_takes_typed_data(store):
+    @raftstate.job
+    async def count(job: AsyncJobContext, seen: frozenset[int]) -> frozenset[int]:
+        return seen if len(seen) == 3 else await job.again(seen | {len(seen)})
+
+    job = await store.queue(count).add(frozenset())
+    await run(store, count)
+    assert await job.result(0) == frozenset({0, 1, 2})
