@@ -9,11 +9,23 @@ from collections.abc import Iterator
 from itertools import pairwise
 from typing import NamedTuple
 
-from tests.system.effects.function import WAITS
+from tests.system.effects.function import FIRST_JOB, WAITS
 from tests.system.effects.model import OK, WORKER_DIED, lasting_ends, possible_ends
 from tests.system.effects.notes import Note
-from tests.system.effects.play import CANCELLED, Played, Results
-from tests.system.effects.programs import Log, Receive, Step, Try, parts_in
+from tests.system.effects.play import CANCELLED, Played, Results, message_for
+from tests.system.effects.programs import (
+    Block,
+    Child,
+    Emit,
+    Log,
+    Map,
+    Receive,
+    Step,
+    Try,
+    blocks_in,
+    parts_in,
+)
+from tests.system.effects.typed import EMITTED, receipt_for
 from tests.system.effects.workers import Life
 
 Findings = Iterator[tuple[str, str]]
@@ -60,6 +72,11 @@ class History:
             next_run.at_s if next_run else math.inf
         )
 
+    def is_aborted(self, note: Note) -> bool:
+        """Return whether a task group around a step has cancelled its tasks in that run."""
+        groups = [self.parts[each.name] for each in self.notes("aborted", run=note.run)]
+        return any(note.name == part.name for part in parts_in(groups))
+
     def has_only_waited(self, entered: Note) -> bool:
         """Return whether a run has ended at a wait, and nothing has disturbed it."""
         return not self.may_have_lost_claim(entered) and any(
@@ -71,7 +88,10 @@ class History:
         """Return whether a call or a handler may get this error."""
         if error.detail == "ConflictError":
             return self.may_have_lost_claim(error)
-        if error.detail in ("JobCancelledError", "JobFailedError"):
+        if error.detail in (
+            "JobCancelled" if self.program.is_typed else "JobCancelledError",
+            "JobFailedError",
+        ):
             return self.cancelled_at_s < error.at_s
         return error.detail in planned or error.detail == WORKER_DIED
 
@@ -85,7 +105,8 @@ def _finished_steps_stay_finished(history: History) -> Findings:
             elif note.name != step.name:
                 continue
             elif note.kind == "returned" and not history.may_have_lost_claim(note):
-                returned = note
+                # A stream is at its end only when its last tokens are stored.
+                returned = None if step.streams and history.is_aborted(note) else note
             elif note.kind == "answered" or note.detail in ("InvalidArgumentError", "StepFailedError"):
                 is_stored = True
             elif note.kind == "began" and (returned or is_stored) and not _is_fenced(history, note):
@@ -114,8 +135,7 @@ def _steps_are_not_cut(history: History) -> Findings:
         ends = history.notes("returned", "failed", name=began.name, run=began.run)
         if any(end.at_s >= began.at_s for end in ends) or history.may_have_lost_claim(began):
             continue
-        groups = [history.parts[note.name] for note in history.notes("aborted", run=began.run)]
-        if not any(began.name == part.name for part in parts_in(groups)):
+        if not history.is_aborted(began):
             yield "a step was cut off", f"{began.name} did not get to its end in {began.run}"
 
 
@@ -128,13 +148,20 @@ def _steps_keep_to_their_retries(history: History) -> Findings:
 
 
 def _calls_return_what_happened(history: History) -> Findings:
+    """The text of a result shows its class, and those of its fields."""
+    if history.played.result not in (None, str(receipt_for(FIRST_JOB))):
+        yield "a job has a wrong result", history.played.result
     for note in history.notes("answered"):
         part = history.parts[note.name]
         if isinstance(part, Step):
             first = history.notes("answered", name=note.name)[0].detail
             expected = {first} & {each.detail for each in history.notes("returned", name=note.name)}
         elif isinstance(part, Receive):
-            expected = {f"for {note.name}"}
+            expected = {str(message_for(part, history.program))}
+        elif isinstance(part, Child) and history.program.is_typed:
+            expected = {str(receipt_for(part.name))}
+        elif isinstance(part, Map):
+            expected = {str([receipt_for(item.name) for item in part.items])}
         else:
             continue
         if note.detail not in expected:
@@ -233,6 +260,64 @@ def _fatal_errors_end_the_job(history: History) -> Findings:
             yield "a job ran again after NonRetryableError", left.run
 
 
+def _handlers_stay_in_force(history: History) -> Findings:
+    """Once the handler of a typed job has begun a step, no run may get past the error."""
+    for passed in history.notes("passed") if history.program.is_typed else ():
+        handler = {part.name for part in history.parts[passed.name].handler}
+        for began in history.notes("began"):
+            errors = {note.detail for note in history.notes("caught", name=passed.name, run=began.run)}
+            if began.name in handler and errors != {"ConflictError"}:
+                how = f"{began.name} began in {began.run}, but {passed.name} passed in {passed.run}"
+                yield "both a handler and the code after its error ran", how
+
+
+def _sources(block: Block, above: tuple[str, ...] = ()) -> Iterator[tuple[str, tuple[str, ...]]]:
+    """Yield the name of each part, and those of the children that lead to it."""
+    for part in block:
+        yield part.name, above
+        for inner in blocks_in(part):
+            yield from _sources(inner, (*above, part.name) if isinstance(part, Child) else above)
+
+
+def _events_come_once(history: History) -> Findings:
+    if history.played.end is None or not history.program.is_typed:
+        return
+    events = history.played.events
+    for name, above in _sources(history.program.body):
+        part, is_answered = history.parts[name], bool(history.notes("answered", name=name))
+        if isinstance(part, Emit):
+            count = events.count((EMITTED, "/".join(above), name))
+        elif isinstance(part, Receive) and part.timeout_s is None:
+            count = sum(each.kind == "answered" and each.data["name"] == name for each in events)
+        else:
+            continue
+        if count > 1:
+            yield "an event was repeated", f"that of {name} is there {count} times"
+        elif is_answered and not count:
+            yield "an event is missing", f"that of {name}"
+
+
+def _tokens_are_the_result(history: History) -> Findings:
+    if history.played.end is None:
+        return
+    texts: dict[str, str] = defaultdict(str)
+    for kind, source, data in history.played.events:
+        if kind in ("reset", "token"):
+            texts[source] = "" if kind == "reset" else texts[source] + data
+    for name, above in _sources(history.program.body):
+        part, text = history.parts[name], texts["/".join((*above, name))]
+        results = {note.detail for note in history.notes("answered", name=name)}
+        if isinstance(part, Step) and part.streams and results - {text}:
+            yield "a step's tokens are not its result", f"{name} has the tokens {text!r}"
+
+
+def _readers_see_the_same(history: History) -> Findings:
+    played = history.played
+    if played.end is not None and played.followed != played.events:
+        how = f"it got {len(played.followed)} events, and one that came later {len(played.events)}"
+        yield "a reader that reconnected saw another stream", how
+
+
 _CHECKS = (
     _finished_steps_stay_finished,
     _steps_are_not_cut,
@@ -245,6 +330,10 @@ _CHECKS = (
     _lines_are_logged_once,
     _job_ends_as_in_the_model,
     _fatal_errors_end_the_job,
+    _handlers_stay_in_force,
+    _events_come_once,
+    _tokens_are_the_result,
+    _readers_see_the_same,
 )
 
 

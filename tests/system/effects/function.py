@@ -1,4 +1,4 @@
-"""The function of all jobs. It runs the program in the job's data by the public API, and notes the effects.
+"""The function of plain jobs. It runs the program in the job's data by the public API, and notes the effects.
 
 The code stands once, as coroutines. With a plain job none of them ever suspends, so they need no event loop.
 """
@@ -25,7 +25,9 @@ WORKER_VARIABLE = "EFFECTS_WORKER"
 FIRST_JOB = "job"
 WAITS = "waits"
 """How a run ends if the worker takes it out of the function, as for a wait."""
-_DAYS = timedelta(days=3)
+DAYS = timedelta(days=3)
+RULES: dict[str, Any] = {"retries": 2, "wait": 0.02, "timeout": None, "keep": 86_400, "keep_dead": 86_400}
+_ERRORS = Exception, raftstate.JobCancelled
 
 
 class JobData(msgspec.Struct):
@@ -45,21 +47,24 @@ def children_queue(queue: str) -> str:
 
 
 def plain_function(job: Any) -> None:
+    run_plainly(Run(job, msgspec.convert(job.data, JobData), is_async=False))
+
+
+def run_plainly(run: Run) -> None:
     try:
-        _Run(job, is_async=False).whole().send(None)
+        run.whole().send(None)
     except StopIteration:
         return
     raise AssertionError("a plain job has awaited something")
 
 
 async def coroutine_function(job: Any) -> None:
-    await _Run(job, is_async=True).whole()
+    await Run(job, msgspec.convert(job.data, JobData), is_async=True).whole()
 
 
-class _Run:
-    def __init__(self, job: Any, is_async: bool) -> None:
-        self._job, self._is_async = job, is_async
-        self._data = msgspec.convert(job.data, JobData)
+class Run:
+    def __init__(self, job: Any, data: JobData, is_async: bool) -> None:
+        self._job, self._data, self._is_async = job, data, is_async
         self._file = Path(self._data.file)
 
     def _note(self, kind: str, name: str, detail: str = "") -> None:
@@ -71,7 +76,7 @@ class _Run:
         try:
             await self._block(self._data.body)
         except BaseException as error:
-            is_wait = not isinstance(error, Exception | asyncio.CancelledError)
+            is_wait = not isinstance(error, (*_ERRORS, asyncio.CancelledError))
             self._note("left", self._data.name, WAITS if is_wait else name_of(error))
             raise
         self._note("left", self._data.name, OK)
@@ -104,13 +109,15 @@ class _Run:
             async with asyncio.TaskGroup() as group:
                 for branch in part.branches:
                     group.create_task(self._branch_of_group(part, branch))
-        except ExceptionGroup as errors:
+        except BaseExceptionGroup as errors:
+            if errors.split(_ERRORS)[1] is not None:  # a wait
+                raise
             raise errors.exceptions[0] from None
 
     async def _branch_of_group(self, part: Parallel, branch: Block) -> None:
         try:
             await self._block(branch)
-        except Exception:
+        except _ERRORS:
             self._note("aborted", part.name)
             raise
 
@@ -118,7 +125,7 @@ class _Run:
         self._note("called", part.name)
         try:
             result = await self._call(part)
-        except Exception as error:
+        except _ERRORS as error:
             self._note("refused", part.name, name_of(error))
             raise
         self._note("answered", part.name, str(result))
@@ -128,17 +135,17 @@ class _Run:
         match part:
             case Step():
                 function = self._async_step if self._is_async else self._plain_step
-                return await _result(_with_options(job, part).step(part.name, function, part))
+                return await awaited(with_options(job, part).step(part.name, function, part))
             case Sleep():
-                return await _result(job.sleep(part.name, part.seconds))
+                return await awaited(job.sleep(part.name, part.seconds))
             case Receive():
-                return await _result(job.receive(part.name, timeout=part.timeout_s or _DAYS))
+                return await awaited(job.receive(part.name, timeout=part.timeout_s or DAYS))
             case Log():
-                return await _result(job.log(part.name))
+                return await awaited(job.log(part.name))
             case Child():
                 data = msgspec.to_builtins(JobData(self._data.file, part.name, part.body))
-                child = await _result(job.start(part.name, children_queue(job.queue), data))
-                return await _result(job.join(f"join {part.name}", [child], timeout=_DAYS))
+                child = await awaited(job.start(part.name, children_queue(job.queue), data))
+                return await awaited(job.join(f"join {part.name}", [child], timeout=DAYS))
         raise AssertionError(part)
 
     # ---- within a step
@@ -162,6 +169,15 @@ class _Run:
         self._note("began", step.name, raftstate.idempotency_key() if step.reads_key else "")
 
     def _end(self, step: Step) -> object:
+        self._fail_as_planned(step)
+        result = self._result_of(step, str(time.monotonic_ns()))
+        self._note("returned", step.name, str(result))
+        return result
+
+    def _result_of(self, step: Step, number: str) -> object:
+        return {"amount": Decimal(number)} if step.kind == "unstorable" else number
+
+    def _fail_as_planned(self, step: Step) -> None:
         error = {"broken": BrokenError, "fatal": raftstate.NonRetryableError}.get(step.kind)
         if step.kind == "flaky":
             failures = sum((note.kind, note.name) == ("failed", step.name) for note in read_notes(self._file))
@@ -169,12 +185,9 @@ class _Run:
         if error is not None:
             self._note("failed", step.name)
             raise error(step.name)
-        receipt = str(time.monotonic_ns())
-        self._note("returned", step.name, receipt)
-        return {"amount": Decimal(receipt)} if step.kind == "unstorable" else receipt
 
 
-def _with_options(job: Any, step: Step) -> Any:
+def with_options(job: Any, step: Step) -> Any:
     options: dict[str, Any] = {}
     if step.retries:
         options |= {"retries": step.retries, "wait": 0.02}
@@ -189,5 +202,5 @@ def _first_wait_is_long(_: Exception, attempt: int) -> float:
     return 1.2 if attempt == 1 else 0.02
 
 
-async def _result(returned: object) -> Any:
+async def awaited(returned: object) -> Any:
     return await returned if inspect.isawaitable(returned) else returned

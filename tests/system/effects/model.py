@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import raftstate
-from tests.system.effects.programs import Block, Child, Parallel, Part, Receive, Step, Try
+from tests.system.effects.programs import Block, Child, Map, Parallel, Part, Receive, Step, Try
 
 
 class ServiceError(Exception):
@@ -18,7 +18,7 @@ class BrokenError(ServiceError):
     pass
 
 
-CLASSES: dict[str, type[Exception]] = {
+CLASSES: dict[str, type[BaseException]] = {
     each.__name__: each
     for each in (
         FlakyError,
@@ -29,6 +29,7 @@ CLASSES: dict[str, type[Exception]] = {
         raftstate.StepFailedError,
         raftstate.WaitTimeoutError,
         raftstate.DeadlineError,
+        raftstate.JobCancelled,
         Exception,
     )
 }
@@ -79,6 +80,8 @@ def _of_part(part: Part) -> set[str]:
             return {"WaitTimeoutError"}
         case Child():
             return _of_block(part.body)
+        case Map():  # it raises the error of its first item that has one
+            return _of_block(part.items)
         case Parallel():
             return _of_all([_of_block(branch) for branch in part.branches])
         case Try():

@@ -10,17 +10,18 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
 import raftstate
-from raftstate.models import AsyncJob
+from raftstate.models import AsyncJob, StreamEvent
 from tests.system.effects.function import FIRST_JOB, JobData
 from tests.system.effects.model import OK, name_of
 from tests.system.effects.notes import Note, read_notes, write_note
 from tests.system.effects.programs import Program, Receive, parts_in
 from tests.system.effects.stores import ENGINES, Store
+from tests.system.effects.typed import definitions, order_for, receipt_for, topic_of
 from tests.system.effects.workers import Life, Workers
 
 T = TypeVar("T")
@@ -33,12 +34,20 @@ _STUCK_S = 120.0
 _OUTAGES = raftstate.NoLeaderError, raftstate.DeadlineError, raftstate.IndefiniteError
 
 
+class Event(NamedTuple):
+    kind: str
+    source: str
+    data: Any
+
+
 @dataclass
 class Played:
     """A program, and what has come of it.
 
     `end`: that of its first job: OK, CANCELLED, or an error's name. None: one of its jobs has not ended.
     `lines`: the logs of all its jobs. `lost_tries`: how many of their tries may have ended with a lost claim.
+    `result`: that of a typed job, as text. `events`: its stream, read at once after all jobs have ended.
+    `followed`: what a reader has got that was there from the start, and has often reconnected.
     """
 
     number: int
@@ -47,6 +56,10 @@ class Played:
     lines: list[str] = field(default_factory=list)
     notes: list[Note] = field(default_factory=list)
     lost_tries: int = 0
+    result: str | None = None
+    events: list[Event] = field(default_factory=list)
+    followed: list[Event] = field(default_factory=list)
+    reconnects: int = 0
 
 
 class Results(NamedTuple):
@@ -69,7 +82,7 @@ def play(
     for name in ("programs", "workers"):
         (folder / name).mkdir(parents=True)
     with ENGINES[engine](folder / "store") as store:
-        workers = Workers(store.url, folder / "workers", seed, without, len(programs))
+        workers = Workers(store.url, folder / "workers", seed, without, programs)
         game = _Play(store, workers, folder, seed, tell, may_retry="retry" not in without)
         return asyncio.run(game.all(programs, stalls))
 
@@ -136,9 +149,11 @@ class _Play:
     async def _one(self, played: Played) -> None:
         program, file = played.program, self._file(played)
         draw = random.Random(f"{self._seed}/{played.number}/others")
-        data = msgspec.to_builtins(JobData(str(file), FIRST_JOB, program.body))
-        job = await _answer(partial(self._client.queue(program.way).add, data, id=str(played.number)))
-        await asyncio.gather(_send_messages(job, program, draw), _cancel(job, program, file, draw))
+        job = await self._add(played)
+        reader = _Reader(job, played, draw)
+        await asyncio.gather(
+            _send_messages(job, program, draw), _cancel(job, program, file, draw), reader.follow()
+        )
         end = await _end_of(job)
         # A job that has died of a flaky step is retried for as long as that brings it further.
         failures, is_due = 0, program.is_retried
@@ -149,10 +164,22 @@ class _Play:
             is_due = False
             write_note(file, Note("retry", detail=end))
             await _answer(job.retry)
-            await _send_messages(job, program, draw)
+            await asyncio.gather(_send_messages(job, program, draw), reader.follow())
             end = await _end_of(job)
         await self._read_jobs(job, played)
+        if program.is_typed:
+            await reader.follow()  # children can outlast the job
+            played.events = [_event(each) async for each in job.events() if each.kind != "end"]
+            played.result = str(await _answer(job.result)) if end == OK else None
         played.end = end
+
+    async def _add(self, played: Played) -> AsyncJob:
+        program, file = played.program, str(self._file(played))
+        if program.is_typed:
+            queue, data = definitions(program.way).first, order_for(file, FIRST_JOB, program.body)
+        else:
+            queue, data = program.way, msgspec.to_builtins(JobData(file, FIRST_JOB, program.body))
+        return await _answer(partial(self._client.queue(queue).add, data, id=str(played.number)))
 
     async def _read_jobs(self, job: AsyncJob, played: Played) -> None:
         """Wait for a job and all jobs below it, and read their logs and attempts."""
@@ -165,6 +192,32 @@ class _Play:
         for link in await _answer(job.children):
             child = await _answer(partial(self._client.queue(link.queue).job, link.id))
             await self._read_jobs(child, played)
+
+
+class _Reader:
+    """Follows the stream of a typed job, as a browser does whose connection often breaks."""
+
+    def __init__(self, job: AsyncJob, played: Played, draw: random.Random) -> None:
+        self._job, self._played, self._draw = job, played, draw
+        self._after: str | None = None
+
+    async def follow(self) -> None:
+        """Read until the job has ended."""
+        while self._played.program.is_typed and not await self._read_a_while():
+            self._played.reconnects += 1
+
+    async def _read_a_while(self) -> bool:
+        async with self._job.events(after=self._after) as events:
+            async for event in events:
+                self._after = event.id
+                self._played.followed += [] if event.kind == "end" else [_event(event)]
+                if self._draw.random() < 0.3:
+                    return False
+        return True
+
+
+def _event(event: StreamEvent) -> Event:
+    return Event(event.kind, event.source, event.data)
 
 
 async def _answer(call: Callable[[], Awaitable[T]]) -> T:
@@ -195,8 +248,13 @@ async def _send_messages(job: AsyncJob, program: Program, draw: random.Random) -
     for part in parts_in(program.body):
         if isinstance(part, Receive) and part.timeout_s is None:
             await asyncio.sleep(draw.choice([0, 0, draw.uniform(0, 2)]))
+            topic = topic_of(part) if program.is_typed else part.name
             with suppress(raftstate.FailedPreconditionError):  # the job has ended
-                await _answer(partial(job.send, part.name, f"for {part.name}", id=part.name))
+                await _answer(partial(job.send, topic, message_for(part, program), id=part.name))
+
+
+def message_for(part: Receive, program: Program) -> object:
+    return receipt_for(part.name) if program.is_typed else f"for {part.name}"
 
 
 async def _cancel(job: AsyncJob, program: Program, file: Path, draw: random.Random) -> None:

@@ -36,7 +36,12 @@ def counts(results: Results) -> Counter[str]:
     for played in results.played:
         history = History(played, results.lives)
         found.update(_COUNTED[note.kind] for note in history.notes(*_COUNTED))
-        found.update([f"programs in {played.program.way}", f"ends: {played.end}"])
+        found.update([f"{_kind(played)} programs in {played.program.way}", f"ends: {played.end}"])
+        found.update(f"events: {event.kind}" for event in played.events)
+        found["reconnects of readers"] += played.reconnects
+        found["handlers run for JobCancelled"] += sum(
+            note.detail == "JobCancelled" for note in history.notes("caught")
+        )
         found["runs that could lose their claim"] += sum(
             map(history.may_have_lost_claim, history.notes("entered"))
         )
@@ -46,6 +51,10 @@ def counts(results: Results) -> Counter[str]:
             elif left.detail == WAITS:
                 found["runs that ended at a wait"] += 1
     return found
+
+
+def _kind(played: Played) -> str:
+    return "typed" if played.program.is_typed else "plain"
 
 
 def shown(found: list[Violation], lives: dict[str, Life]) -> Iterator[str]:
@@ -66,7 +75,8 @@ def shown(found: list[Violation], lives: dict[str, Life]) -> Iterator[str]:
 
 def _story(played: Played, lives: dict[str, Life]) -> Iterator[str]:
     program = played.program
-    yield f"program {played.number}, in {program.way}; cancel: {program.cancel}; end: {played.end}"
+    title = f"{_kind(played)} program {played.number}, in {program.way}"
+    yield f"{title}; cancel: {program.cancel}; end: {played.end}"
     yield from listing(program.body, "    ")
     for note in played.notes[:_NOTES_SHOWN]:
         life = lives.get(note.worker)

@@ -2,38 +2,54 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from tests.system.effects.checks import violations
 from tests.system.effects.notes import Note
-from tests.system.effects.play import Played, Results
-from tests.system.effects.programs import Log, Parallel, Program, Receive, Step, Try
+from tests.system.effects.play import Event, Played, Results
+from tests.system.effects.programs import Child, Emit, Log, Map, Parallel, Program, Receive, Step, Try
+from tests.system.effects.typed import EMITTED, receipt_for
 from tests.system.effects.workers import Life
 
 BODY = [
     Log("log"),
     Try("try", [Receive("approval")], "DeadlineError", [Step("refund")]),
     Parallel("group", "group", [[Step("charge")], [Step("mail", "flaky", fails=1)]]),
+    Map("map", [Child("item", [Emit("emit"), Step("talk", streams=True)])]),
 ]
 CHARGED = "began charge key, returned charge 7"
 
 
-def broken_rules(*runs: str, worker: str = "steady", end: str = "ok", lines: int = 1) -> list[str]:
-    """Check runs whose notes are separated by commas. `worker`: that of the first run."""
+def broken_rules(
+    *runs: str, worker: str = "steady", end: str = "ok", lines: int = 1, **typed: Any
+) -> list[str]:
+    """Check runs whose notes are separated by commas.
+
+    `worker`: that of the first run. `typed`: fields of `Played`, for a typed program.
+    """
     lives = {
         name: Life(Path(name), has_short_lease=name == "killed") for name in ("steady", "killed", "ending")
     }
     lives["ending"].notes, lives["ending"].exit_code = [Note("stopping", at_s=0)], 143
     notes = [
         Note(
-            *text.split(), run=f"job@{token}", worker="steady" if token else worker, at_s=100 * token + at + 1
+            *text.split(maxsplit=2),
+            run=f"job@{token}",
+            worker="steady" if token else worker,
+            at_s=100 * token + at + 1,
         )
         for token, run in enumerate(runs)
-        for at, text in enumerate(["entered job", *run.split(", ")])
+        for at, text in enumerate(["entered job", *re.split(", (?!names=)", run)])
     ]
-    played = Played(0, Program("tasks", BODY), end, ["log"] * lines, notes)
+    program, fields = (
+        Program("tasks", BODY, is_typed=bool(typed)),
+        {"followed": typed.get("events", [])} | typed,
+    )
+    played = Played(0, program, end, ["log"] * lines, notes, **fields)
     return [violation.rule for violation in violations(Results([played], lives, 0))]
 
 
@@ -64,3 +80,37 @@ def broken_rules(*runs: str, worker: str = "steady", end: str = "ok", lines: int
 )
 def test_the_checks(runs: list[str], others: dict[str, object], expected: list[str]) -> None:
     assert broken_rules(*runs, **others) == expected
+
+
+EVENT = Event(EMITTED, "item", "emit")
+RESET, TOKEN = Event("reset", "item/talk", None), Event("token", "item/talk", "a")
+TALKED = "returned talk aa, answered talk aa"
+
+
+@pytest.mark.parametrize(
+    ("runs", "fields", "expected"),
+    [
+        ([f"answered map {[receipt_for('item')]}"], {"result": str(receipt_for("job"))}, []),
+        (["answered map [{}]"], {}, ["a call returned a wrong result"]),
+        (
+            ["answered approval {}"],
+            {"events": [Event("answered", "", {"name": "approval"})]},
+            ["a call returned a wrong result"],
+        ),
+        ([CHARGED], {"result": "{}"}, ["a job has a wrong result"]),
+        (["answered emit"], {"events": [EVENT]}, []),
+        (["answered emit"], {"events": [EVENT, EVENT]}, ["an event was repeated"]),
+        (["answered emit"], {"events": [EVENT._replace(source="")]}, ["an event is missing"]),
+        ([TALKED], {"events": [RESET, TOKEN, RESET, TOKEN, TOKEN]}, []),
+        ([TALKED], {"events": [RESET, TOKEN, TOKEN, TOKEN]}, ["a step's tokens are not its result"]),
+        ([CHARGED], {"events": [EVENT], "followed": []}, ["a reader that reconnected saw another stream"]),
+        (
+            ["began refund, returned refund", "passed try"],
+            {},
+            ["both a handler and the code after its error ran"],
+        ),
+        (["refused charge JobCancelledError"], {}, ["a call raised an error that was not planned"]),
+    ],
+)
+def test_the_checks_of_typed_jobs(runs: list[str], fields: dict[str, object], expected: list[str]) -> None:
+    assert broken_rules(*runs, **{"events": []} | fields) == expected

@@ -21,6 +21,7 @@ from pathlib import Path
 import msgspec
 
 from tests.system.effects.notes import Note, read_notes
+from tests.system.effects.programs import Program
 from tests.system.effects.worker import GRACE_S, Setup
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -54,9 +55,12 @@ class Life:
 class Workers:
     """A life is measured in programs that end. By the clock, a slow machine would do nothing but restart."""
 
-    def __init__(self, url: str, folder: Path, seed: int, without: Collection[str], programs: int) -> None:
+    def __init__(
+        self, url: str, folder: Path, seed: int, without: Collection[str], programs: list[Program]
+    ) -> None:
         self._url, self._folder, self._seed, self._without = url, folder, seed, without
-        self._programs = programs
+        self._programs = len(programs)
+        self._kinds = {(program.way, program.is_typed) for program in programs}
         self.lives: dict[str, Life] = {}
         self.programs_ended = 0
         self.is_over = False
@@ -112,7 +116,8 @@ class Workers:
         ttl_s = _SHORT_TTL_S if life.has_short_lease else _TTL_S
         rate = 0 if "faults" in self._without else _FAULT_RATE
         scale = 0.125 if life.has_short_lease else min(1, self._programs / 120)
-        setup = Setup(self._url, way, str(life.file), f"{self._seed}/{life.file.name}", ttl_s, rate, scale)
+        seed, kinds = f"{self._seed}/{life.file.name}", [(way, each) in self._kinds for each in (False, True)]
+        setup = Setup(self._url, way, str(life.file), seed, ttl_s, rate, scale, *kinds)
         command = [sys.executable, "-X", "faulthandler", "-m", "tests.system.effects.worker"]
         with life.file.with_suffix(".log").open("wb") as log:
             process = subprocess.Popen(command, stdin=subprocess.PIPE, stderr=log, cwd=ROOT, bufsize=0)
