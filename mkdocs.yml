@@ -41,10 +41,11 @@ nav:
   - choosing.md
   - upgrading.md
   - Models:
-      - models/workflows.md
+      - models/typed-jobs.md
       - models/jobs.md
       - models/waits.md
       - models/payments.md
+      - models/workflows.md
       - models/conversations.md
       - models/live-chats.md
       - models/agents.md

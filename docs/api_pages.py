@@ -25,7 +25,7 @@ from raftstate import models
 PACKAGE = Path(raftstate.__file__).parent
 WIDTH = 84
 """Longer signatures get a line for each parameter."""
-CONSTRUCTED = {"Delete", "Get", "Keyring", "LocalCluster", "Put", "Range"}
+CONSTRUCTED = {"Delete", "Get", "Keyring", "LocalCluster", "Put", "Range", "Schedule", "Topic"}
 """Programs call these classes. They get all others from a call, so the constructors are left out."""
 INTERNAL = {"done", "fill", "holds_for", "response", "result", "size_bytes"}
 """Members of operations and compares that only the library uses, although they have no underscore."""
@@ -104,7 +104,7 @@ def api_pages() -> dict[str, str]:
         entry.heading.removeprefix("class "): f"{page}.md#{_anchor(entry.heading)}"
         for page in ("client", "models")
         for entry in pages[page][2]
-        if entry.heading not in (*FIRST[:2], "idempotency_key", "where")
+        if entry.heading not in (*FIRST[:2], "idempotency_key", "job", "where")
     }
     links |= {
         entry.heading.removeprefix("langgraph.Async"): f"integrations.md#{_anchor(entry.heading)}"
@@ -162,9 +162,8 @@ def _class(path: str, kind: type, twin: type) -> Iterator[Entry]:
         method = getattr(kind, key, None)
         if _is_shown(name, key) and (inspect.isfunction(method) or inspect.ismethod(method)):
             other = getattr(twin, key, method)
-            awaited = (
-                "  # in asyncio: await" if twin is not kind and inspect.iscoroutinefunction(other) else ""
-            )
+            is_awaited = twin is not kind and inspect.iscoroutinefunction(inspect.unwrap(other))
+            awaited = "  # in asyncio: await" if is_awaited else ""
             yield Entry(3, f"{name}.{key}", _signature(key, method) + awaited, _merged(method, other))
 
 

@@ -7,7 +7,7 @@ from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
-from raftstate._util.sync_wrapper import Run, SyncIterator, SyncWrapper, opening
+from raftstate._util.sync_wrapper import SyncIterator, SyncWrapper, opening
 from raftstate.errors import InvalidArgumentError
 
 if TYPE_CHECKING:
@@ -118,12 +118,6 @@ async def _fire_timeouts(store: Store) -> None:
     await keep_firing(store)
 
 
-def _queue(inner: AsyncQueue, run: Run) -> Queue:
-    from raftstate.models import Queue
-
-    return Queue(inner, run)
-
-
 M_co = TypeVar("M_co", bound=QueueCalls, covariant=True)
 
 
@@ -132,29 +126,57 @@ class SyncQueueCalls(SyncWrapper[M_co]):
 
     queues = opening(QueueCalls.queues, SyncIterator[str])
 
-    if TYPE_CHECKING:  # `opening` would keep only the first overload
+    @overload
+    def queue(self, name: Definition[In, Out]) -> Queue[In, Out]: ...
+    @overload
+    def queue(
+        self,
+        name: str,
+        *,
+        retries: int = 4,
+        wait: float | timedelta = 1.0,
+        timeout: float | timedelta | None = None,
+        keep: float | timedelta = 86_400,
+        keep_dead: float | timedelta = 30 * 86_400,
+        limit: int | None = None,
+        rate: tuple[int, float | timedelta] | None = None,
+        limit_per_key: int | None = None,
+        rate_per_key: tuple[int, float | timedelta] | None = None,
+        fair: bool | None = None,
+        strict: bool = False,
+    ) -> Queue: ...
+    def queue(
+        self,
+        name: str | Definition,
+        *,
+        retries: int = 4,
+        wait: float | timedelta = 1.0,
+        timeout: float | timedelta | None = None,
+        keep: float | timedelta = 86_400,
+        keep_dead: float | timedelta = 30 * 86_400,
+        limit: int | None = None,
+        rate: tuple[int, float | timedelta] | None = None,
+        limit_per_key: int | None = None,
+        rate_per_key: tuple[int, float | timedelta] | None = None,
+        fair: bool | None = None,
+        strict: bool = False,
+    ) -> Queue:
+        """Return a queue of jobs; see `AsyncClient.queue`."""
+        from raftstate.models import Queue
 
-        @overload
-        def queue(self, name: Definition[In, Out]) -> Queue[In, Out]: ...
-        @overload
-        def queue(
-            self,
-            name: str,
-            *,
-            retries: int = 4,
-            wait: float | timedelta = 1.0,
-            timeout: float | timedelta | None = None,
-            keep: float | timedelta = 86_400,
-            keep_dead: float | timedelta = 30 * 86_400,
-            limit: int | None = None,
-            rate: tuple[int, float | timedelta] | None = None,
-            limit_per_key: int | None = None,
-            rate_per_key: tuple[int, float | timedelta] | None = None,
-            fair: bool | None = None,
-            strict: bool = False,
-        ) -> Queue: ...
-        def queue(self, name: str | Definition, **settings: Any) -> Queue:
-            """Return a queue of jobs; see `AsyncClient.queue`."""
-
-    else:
-        queue = opening(QueueCalls.queue, _queue)
+        inner: Any = self._async
+        opened = inner.queue(
+            name,
+            retries=retries,
+            wait=wait,
+            timeout=timeout,
+            keep=keep,
+            keep_dead=keep_dead,
+            limit=limit,
+            rate=rate,
+            limit_per_key=limit_per_key,
+            rate_per_key=rate_per_key,
+            fair=fair,
+            strict=strict,
+        )
+        return Queue(opened, self._run)
