@@ -16,8 +16,10 @@ from datetime import timedelta
 from pathlib import Path
 
 import raftstate
-from raftstate.models import Job
+from raftstate import Job, JobContext
 from raftstate.supervisor import LocalCluster
+
+APPROVAL = raftstate.Topic("approval", bool)
 
 
 def do(what: str) -> str:
@@ -26,12 +28,18 @@ def do(what: str) -> str:
     return what
 
 
-def order(job: Job) -> str:
+@raftstate.job
+def pack(job: JobContext, item: str) -> str:
+    """Pack one item."""
+    return f"a box with a {item}"
+
+
+@raftstate.job
+def order(job: JobContext, items: list[str]) -> str:
     """Charge, pack, and then ship or refund."""
     job.with_options(retries=5).step("charge", do, f"charged {job.id}")
-    boxes = [job.start(f"pack {item}", "packing", item) for item in job.data["items"]]
-    labels = job.join("packed", boxes)
-    if not job.receive("approval", timeout=timedelta(days=3), default=False, question="May it be shipped?"):
+    labels = job.map("packed", pack, items)
+    if not job.receive(APPROVAL, timeout=timedelta(days=3), default=False, question="May it be shipped?"):
         return job.step("refund", do, "refunded")
     job.sleep("cool off", timedelta(days=1))
     return job.step("ship", do, f"shipped {' and '.join(labels)}")
@@ -62,9 +70,9 @@ def see_through(cluster: LocalCluster, store: raftstate.Client, job: Job, *, app
         [wait] = job.waiting_for
         print(f"{job.id} waits for {wait.kind} {wait.name!r}: killed the worker and the leader")
         if wait.kind == "children":
-            store.queue("packing").work(lambda box: f"a box with a {box.data}", until_empty=True)
+            store.work(pack, until_empty=True)
         elif wait.kind == "message" and approves:
-            job.send("approval", True, id="click-1")
+            job.send(APPROVAL, True, id="click-1")
         else:
             job.wake()
 
@@ -72,9 +80,9 @@ def see_through(cluster: LocalCluster, store: raftstate.Client, job: Job, *, app
 def main(folder: Path) -> None:
     """Run two orders, and check that no step was repeated."""
     with LocalCluster(folder, port=0) as cluster, raftstate.connect(cluster.url, timeout=60) as store:
-        orders = store.queue("orders")
-        done = see_through(cluster, store, orders.add({"items": ["book"]}, id="order-7"), approves=True)
-        done += see_through(cluster, store, orders.add({"items": ["pen"]}, id="order-8"), approves=False)
+        orders = store.queue(order)
+        done = see_through(cluster, store, orders.add(["book"], id="order-7"), approves=True)
+        done += see_through(cluster, store, orders.add(["pen"], id="order-8"), approves=False)
     expected = ["charged order-7", "shipped a box with a book", "charged order-8", "refunded"]
     print("each step ran once:", done == expected)
     sys.exit(done != expected)
@@ -83,7 +91,7 @@ def main(folder: Path) -> None:
 if __name__ == "__main__":
     if sys.argv[1:]:
         with raftstate.connect(sys.argv[1], timeout=60) as client:
-            client.queue("orders").work(order)
+            client.work(order)
     else:
         with tempfile.TemporaryDirectory() as temporary:
             main(Path(temporary))
