@@ -15,6 +15,7 @@ import msgspec
 _EPOCH: datetime = msgspec.msgpack.decode(b"\xd6\xff\x00\x00\x00\x00")
 DATETIMES: tuple[type[datetime]] = (type(_EPOCH),)
 """The real class, as `isinstance` and msgspec need it."""
+DATES: tuple[type[date]] = (type(_EPOCH.date()),)
 
 
 def is_datetime(value: object) -> TypeGuard[datetime]:

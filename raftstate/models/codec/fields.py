@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import dataclasses
-import typing
 from collections.abc import Callable, Iterator
 from functools import lru_cache
 from typing import Any, NamedTuple, Optional
 
 import msgspec
+
+from raftstate.models.codec.hints import annotations_of
 
 _BEFORE = ("__attrs_pre_init__",)
 _AFTER = ("__post_init__", "__attrs_post_init__")
@@ -52,7 +53,7 @@ def fields_of(kind: Any) -> tuple[Field, ...]:
             Field(each.name, each.encode_name, each.type, _default_of_struct(each), each.required)
             for each in msgspec.structs.fields(kind)
         )
-    hints = typing.get_type_hints(kind, include_extras=True)
+    hints = annotations_of(kind)
     if any(hint is dataclasses.InitVar or isinstance(hint, dataclasses.InitVar) for hint in hints.values()):
         raise TypeError("`InitVar` fields are not supported")
     is_dataclass = hasattr(kind, "__dataclass_fields__")

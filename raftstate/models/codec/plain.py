@@ -174,9 +174,7 @@ def _plain_dict(value: dict[object, object], path: str, records: list[SavedInsta
 def _with_plain_keys(value: dict[object, object], path: str) -> dict[object, object]:
     keys: dict[object, object] = {}
     for key in value:
-        # A subclass of str counts as a plain str here, as it did in the dict.
-        is_text = isinstance(key, str) and not isinstance(key, enum.Enum)
-        plain = str.__str__(key) if is_text else _plain(key, f"{path}[{key!r}]", None)
+        plain = str(key) if isinstance(key, UUID) else _plain(key, f"{path}[{key!r}]", None)
         if type(plain) not in _KEYS:
             return value
         if plain in keys:
@@ -233,6 +231,10 @@ def _plain_in_record(value: object, path: str) -> object:
         return _plain_list(value, path, None)
     if isinstance(value, set | frozenset):
         return _plain_set(value, path)
+    if isinstance(value, str):
+        return str.__str__(value)
+    if isinstance(value, int | float):  # a subclass, such as numpy's float64
+        return int(value) if isinstance(value, int) else float(value)
     if is_date(value):
         return real_date(value).isoformat()
     if isinstance(value, time) and (value.utcoffset() or timedelta()) % timedelta(minutes=1):

@@ -9,7 +9,7 @@ import sys
 from collections import deque
 from collections.abc import Iterator
 from functools import lru_cache
-from typing import Any
+from typing import Any, Literal, get_args, get_origin
 
 import msgspec
 
@@ -151,7 +151,7 @@ def _items(value: Any, count: int) -> Any:
     return value if isinstance(value, list | tuple | deque) and len(value) == count else [None] * count
 
 
-def validated(kind: Any, saved: object) -> object:
+def validated(kind: Any, saved: Any) -> object:
     """Return saved data as an instance of a class.
 
     Raises:
@@ -161,6 +161,8 @@ def validated(kind: Any, saved: object) -> object:
         # Not strict, since a date, a set or an enum is saved as plain data.
         model = kind.model_validate(saved, strict=False, by_alias=True, by_name=True)
     except sys.modules["pydantic_core"].ValidationError as error:
+        if is_sdk_class(kind) and _is_answer_of(kind, saved):
+            return kind.model_construct(**saved)
         first, *others = error.errors(include_url=False, include_input=False)
         more = f" (and {len(others)} more)" if others else ""
         at = "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in first["loc"])
@@ -170,6 +172,34 @@ def validated(kind: Any, saved: object) -> object:
     return model
 
 
+def is_sdk_class(kind: Any) -> bool:
+    """Return whether a model builds itself without validation, as those of OpenAI's and Anthropic's SDKs do.
+
+    They hold whatever a server has sent, even if that does not fit their annotations.
+    """
+    return any("model_construct" in vars(base) and "construct" in vars(base) for base in kind.__mro__[:-2])
+
+
+def _is_answer_of(kind: Any, saved: object) -> bool:
+    """Return whether data were saved from this class of an SDK, and not from another member of a union."""
+    known = fields_of_model(kind)
+    if not isinstance(saved, dict) or any(
+        each.is_required() and name not in saved for name, each in known.items()
+    ):
+        return False
+    tag = known["type"].annotation if "type" in known else None
+    return get_origin(tag) is not Literal or saved.get("type") in (None, *get_args(tag))
+
+
+def is_known_to_pydantic(kind: Any) -> bool:
+    """Return whether Pydantic can write and read instances of a class that has no fields."""
+    try:
+        _adapter(kind)
+    except (TypeError, RuntimeError):  # the base of Pydantic's errors depends on its version
+        return False
+    return True
+
+
 def _dropped(value: Any, saved: Any) -> Iterator[tuple[str, object]]:
     """Yield the saved keys that models have dropped, each with the name of its class."""
     if isinstance(saved, list):
@@ -177,7 +207,7 @@ def _dropped(value: Any, saved: Any) -> Iterator[tuple[str, object]]:
             yield from _dropped(part, each)
     elif isinstance(saved, dict):
         kind: Any = type(value)
-        known = _known_keys(kind) if is_model_class(kind) else None
+        known = known_keys(kind) if is_model_class(kind) else None
         for key, each in saved.items():
             if known is not None and key not in known:
                 yield kind.__name__, key
@@ -185,7 +215,7 @@ def _dropped(value: Any, saved: Any) -> Iterator[tuple[str, object]]:
 
 
 @lru_cache(maxsize=1_024)
-def _known_keys(kind: Any) -> frozenset[str] | None:
+def known_keys(kind: Any) -> frozenset[str] | None:
     """Return the keys that a class reads. None: the class decides what becomes of unknown keys."""
     own, known = kind.__pydantic_decorators__, fields_of_model(kind)
     aliases = [field.validation_alias for field in known.values() if field.validation_alias is not None]

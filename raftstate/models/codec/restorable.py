@@ -9,14 +9,16 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 from typing import Any, get_args, get_origin
+from uuid import UUID
 
 import msgspec
 
 from raftstate.models.codec.datetimes import is_datetime
 from raftstate.models.codec.fields import is_record_class
+from raftstate.models.codec.hints import UNIONS
 from raftstate.models.codec.plain import SavedInstance, UnsupportedError, is_plain
 from raftstate.models.codec.pydantic_models import is_model, values_of
-from raftstate.models.codec.typed import UNIONS, Sketch, direct_types, hints_of, native_type, sketch_of
+from raftstate.models.codec.typed import Sketch, direct_types, hints_of, native_type, sketch_of
 
 _ADVICE = "Annotate the field with all types that it may have, as in `list[Task | Payment]`, or save a dict"
 
@@ -77,7 +79,8 @@ def _compare(value: Any, sketch: Any, path: str) -> None:
             back = values_of(sketch)
             parts = ((part, back.get(name), f".{name}") for name, part in values_of(value).items())
     elif isinstance(value, dict) and isinstance(sketch, dict):
-        if len(value) == len(sketch) and _has_factory_of(value, sketch):
+        has_uuids = all(key in sketch for key in value if isinstance(key, UUID))
+        if len(value) == len(sketch) and has_uuids and _has_factory_of(value, sketch):
             parts = (
                 (value[key], part, f"[{key!r}]") for key, part in zip(value, sketch.values(), strict=True)
             )
@@ -87,7 +90,7 @@ def _compare(value: Any, sketch: Any, path: str) -> None:
     elif isinstance(value, set | frozenset) and isinstance(sketch, set | frozenset):
         kinds = {each.kind if isinstance(each, Sketch) else None for each in sketch}
         parts = () if len(value) == len(sketch) and kinds == {*map(type, value)} else None
-    elif _are_equal(value, sketch):
+    elif are_equal(value, sketch):
         return
     if parts is None:
         kind = sketch.kind if isinstance(sketch, Sketch) else type(sketch) if is_model(sketch) else None
@@ -96,11 +99,12 @@ def _compare(value: Any, sketch: Any, path: str) -> None:
             f"can't save {path}: it is a {type(value).__name__}, and would come back as {shown}. {_ADVICE}"
         )
     for part, other, place in parts:
-        if not _are_equal(part, other) or isinstance(part, defaultdict):
+        if not are_equal(part, other) or isinstance(part, defaultdict):
             _compare(part, other, path + place)
 
 
-def _are_equal(one: Any, other: Any) -> bool:
+def are_equal(one: Any, other: Any) -> bool:
+    """Return whether two values are equal, or both NaN, or the same instant."""
     try:
         if is_datetime(one) and is_datetime(other):
             # Where clocks were set back, `==` is false for all times of another zone (PEP 495).

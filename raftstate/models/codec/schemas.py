@@ -6,19 +6,22 @@ classes with fields are described here, as `typed` reads them.
 
 from __future__ import annotations
 
+import enum
 import re
 from collections.abc import Mapping
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
-from typing import Annotated, Any, NotRequired, Required, get_args, get_origin, is_typeddict
+from itertools import chain, repeat
+from typing import Annotated, Any, get_args, get_origin
 from uuid import UUID
 
 import msgspec
 
 from raftstate.models.codec.fields import fields_of, is_record_class
+from raftstate.models.codec.hints import UNIONS, bare, is_named_tuple, is_typed_dict, members_of
 from raftstate.models.codec.pydantic_models import is_model_class
-from raftstate.models.codec.typed import UNIONS, hints_of, native_type, sketch_of
+from raftstate.models.codec.typed import hints_of, native_type, sketch_of
 
 Schema = dict[str, Any]
 
@@ -101,9 +104,10 @@ def _schema_of_fields(hint: Any, defs: dict[str, Schema]) -> Schema:
 
 def from_json(data: Any, hint: Any) -> Any:
     """Return data with datetimes, UUIDs, bytes and int keys where its type wants these, and it has text."""
+    hint = bare(hint)
     origin, args = get_origin(hint), get_args(hint)
     kind = origin or hint
-    if origin in (Annotated, Required, NotRequired):
+    if origin is Annotated:
         return from_json(data, args[0])
     if origin in UNIONS:
         return _from_json_to_one_of(data, hint)
@@ -112,17 +116,24 @@ def from_json(data: Any, hint: Any) -> Any:
     if isinstance(data, str) and hint in (time, timedelta):
         with suppress(msgspec.ValidationError):
             return msgspec.to_builtins(from_text(data, hint))
+    if isinstance(data, list) and (is_named_tuple(kind) or is_record_class(kind)):
+        places = [each.hint for each in hints_of(hint).values()]
+        tags = [Any] if getattr(getattr(kind, "__struct_config__", None), "tag", None) is not None else []
+        return [*map(from_json, data, chain(tags, places, repeat(Any)))]
     if isinstance(data, list) and args:
         is_fixed = origin is tuple and args[-1] is not ... and len(args) == len(data)
         return [from_json(each, args[place if is_fixed else 0]) for place, each in enumerate(data)]
-    if isinstance(data, dict) and is_typeddict(kind):
+    if isinstance(data, dict) and is_typed_dict(kind):
         hints = {name: each.hint for name, each in hints_of(hint).items()}
     elif isinstance(data, dict) and is_record_class(kind):
         hints = {field.key: hints_of(hint)[field.name].hint for field in fields_of(kind)}
     elif isinstance(data, dict) and len(args) == 2 and isinstance(kind, type) and issubclass(kind, Mapping):
-        has_text = args[0] is int or args[0] in _NEVER_TEXT
+        keys = bare(args[0])
+        if isinstance(keys, enum.EnumType) and issubclass(keys, int):
+            keys = int
+        has_text = keys is int or keys in _NEVER_TEXT
         return {
-            _converted(key, args[0]) if has_text and isinstance(key, str) else key: from_json(each, args[1])
+            _converted(key, keys) if has_text and isinstance(key, str) else key: from_json(each, args[1])
             for key, each in data.items()
         }
     else:
@@ -134,7 +145,7 @@ def _from_json_to_one_of(data: Any, union: Any) -> Any:
     """Leave data that fits as it is: a member may want the text that another one would read as bytes."""
     if not isinstance(data, str | list | dict):
         return data
-    for member in (Any, *get_args(union)):
+    for member in (Any, *members_of(union)):
         with suppress(msgspec.ValidationError):
             sketch_of(native_type(union), converted := from_json(data, member))
             return converted

@@ -1,18 +1,28 @@
-"""Stores values as plain data, and brings them back as their annotations say."""
+"""Stores values as plain data, and brings them back as their annotations say.
+
+Nothing that is stored names a class. Three checks make sure that a value comes back: `annotation_checks`
+looks at the type before there is a value, `round_trip` at each value that is stored, and `typed` at the data
+that are read, which another version of the program may have stored.
+"""
 
 from __future__ import annotations
 
-import inspect
-import typing
 from collections.abc import Callable
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from typing import Any
 
 import msgspec
 
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.codec import codec
-from raftstate.models.codec.typed import as_type
+from raftstate.models.codec.annotation_checks import check_annotation
+from raftstate.models.codec.hints import bare, name_of
+from raftstate.models.codec.input_schemas import input_schema
+from raftstate.models.codec.plain import SavedInstance, UnsupportedError, encode_plain
+from raftstate.models.codec.round_trip import compare
+from raftstate.models.codec.schemas import from_json
+from raftstate.models.codec.signatures import RESULT, annotation_of
+from raftstate.models.codec.typed import as_hint, hint_of
 
 
 class Shape:
@@ -23,7 +33,7 @@ class Shape:
         return codec.encode(value, field)
 
     def convert(self, plain: object, what: str) -> Any:
-        """Return decoded data as their type. Raises InvalidArgumentError, which names `what` and the field."""
+        """Return decoded data as their type. InvalidArgumentError names `what` and the field."""
         return plain
 
     def decode(self, raw: bytes, what: str) -> Any:
@@ -38,39 +48,129 @@ class Shape:
 PLAIN = Shape()
 
 
-class _Annotated(Shape):
-    def __init__(self, hint: Any) -> None:
-        self._hint = hint
+class _Unannotated(Shape):
+    """Takes only plain data, since nothing says which class to make of them."""
 
     def encode(self, value: object, field: str) -> bytes:
-        raw = codec.encode(value, field, as_fields=True)
-        self.decode(raw, field)
+        advice = "annotate the function with its type (a lambda can't be annotated, so write a `def`)"
+        records: list[SavedInstance] = []
+        try:
+            raw = encode_plain(value, field, records)
+        except UnsupportedError as error:
+            raise InvalidArgumentError(f"{error}. Or {advice}", field=field) from None
+        except RecursionError:
+            return super().encode(value, field)  # it refuses the value, and says why
+        for record in records:
+            raise InvalidArgumentError(
+                f"can't save {record.path}: it is a {type(record.value).__name__}, and would come back as"
+                f" plain data. Convert it to a dict, or {advice}",
+                field=field,
+            )
+        return raw
+
+
+_UNANNOTATED = _Unannotated()
+
+
+class _Annotated(Shape):
+    """Takes the values of one type."""
+
+    def __init__(self, hint: Any) -> None:
+        self._hint = hint_of(hint)
+        self._name = name_of(hint)
+
+    def encode(self, value: object, field: str) -> bytes:
+        try:
+            raw = codec.encode(value, field, as_fields=True)
+        except InvalidArgumentError:
+            raise
+        except Exception as error:  # a model's serializer may raise anything
+            raise InvalidArgumentError(f"can't save {field}: {_reason(error)}", field=field) from error
+        if type(value) in self._hint.direct:
+            return raw
+        try:
+            back = self._convert(codec.decode(raw))
+        except Exception as error:  # so may a validator
+            raise InvalidArgumentError(
+                f"can't save {field}: it is a {type(value).__name__} that would not come back as"
+                f" {self._name}: {_reason(error)}. Correct the value, or add its type to the annotation",
+                field=field,
+            ) from error
+        try:
+            compare(value, back, field)
+        except UnsupportedError as error:
+            raise InvalidArgumentError(str(error), field=field) from None
         return raw
 
     def convert(self, plain: object, what: str) -> Any:
         try:
-            return as_type(plain, self._hint)
-        except msgspec.ValidationError as error:
-            raise InvalidArgumentError(f"{what} can't be read as {self._hint}: {error}") from None
+            return self._convert(plain)
+        except Exception as error:  # a validator may raise anything
+            raise InvalidArgumentError(f"{what} can't be read as {self._name}: {_reason(error)}") from error
+
+    def json_schema(self) -> dict[str, Any] | None:
+        return self._schema
+
+    @cached_property
+    def _schema(self) -> dict[str, Any] | None:
+        return input_schema(self._hint.hint) or None
+
+    def _convert(self, plain: object) -> Any:
+        try:
+            return as_hint(plain, self._hint)
+        except msgspec.ValidationError:
+            pass  # the data may come from JSON, which has text for datetimes, UUIDs and bytes
+        return as_hint(from_json(plain, self._hint.hint), self._hint)
+
+
+def _reason(error: Exception) -> str:
+    if isinstance(error, msgspec.ValidationError):
+        return str(error)
+    return ", ".join([f"{type(error).__name__}: {error}", *getattr(error, "__notes__", ())])
+
+
+class _Key:
+    """A hint as the key of a cache. Some hints can't be hashed, and `int | str` equals `str | int`."""
+
+    def __init__(self, hint: Any) -> None:
+        self.hint = hint
+        self._text = repr(hint)
+
+    def __hash__(self) -> int:
+        return hash(self._text)
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, _Key) and self._text == other._text and bool(self.hint == other.hint)
 
 
 def shape_of(hint: Any, what: str) -> Shape:
     """Return the shape of a type. Raises InvalidArgumentError if its values can't come back."""
-    return _shape(hint)
+    try:
+        return _shape(_Key(hint))
+    except (UnsupportedError, NameError, TypeError, RecursionError) as error:
+        raise InvalidArgumentError(f"{what} can't be stored as `{name_of(hint)}`: {error}") from None
 
 
 @lru_cache(maxsize=1_024)
-def _shape(hint: Any) -> Shape:
-    return _Annotated(hint)
+def _shape(key: _Key) -> Shape:
+    if bare(key.hint) is Any:
+        return _UNANNOTATED
+    check_annotation(key.hint)
+    return _Annotated(key.hint)
 
 
 def result_shape(function: Callable[..., object], args: tuple[object, ...], what: str) -> Shape:
     """Return the shape of what a call returns, once it is awaited. Raises as `shape_of` does."""
-    return shape_of(
-        typing.get_type_hints(function).get("return", Any) if inspect.isroutine(function) else Any, what
-    )
+    return _shape_in(function, RESULT, args, what)
 
 
 def parameter_shape(function: Callable[..., object], name: str, what: str) -> Shape:
     """Return the shape of a function's parameter. Raises as `shape_of` does."""
-    return shape_of(typing.get_type_hints(function).get(name, Any), what)
+    return _shape_in(function, name, (), what)
+
+
+def _shape_in(function: Callable[..., object], name: str, args: tuple[object, ...], what: str) -> Shape:
+    try:
+        return shape_of(annotation_of(function, name, args), what)
+    except UnsupportedError as error:
+        raise InvalidArgumentError(f"the type of {what} is unknown: {error}") from None

@@ -11,13 +11,15 @@ validate themselves, so their sketches are instances already.
 
 from __future__ import annotations
 
+import enum
 import sys
 import types
 import typing
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from decimal import Decimal
 from functools import lru_cache
-from typing import Annotated, Any, Literal, NamedTuple, TypeVar, Union, get_args, get_origin
+from typing import Annotated, Any, Literal, NamedTuple, get_args, get_origin
 from uuid import UUID
 
 import msgspec
@@ -31,6 +33,17 @@ from raftstate.models.codec.fields import (
     saved_fields,
     set_field,
 )
+from raftstate.models.codec.hints import (
+    UNIONS,
+    annotations_of,
+    bare,
+    bind,
+    is_alias,
+    is_named_tuple,
+    is_typed_dict,
+    members_of,
+    required_keys,
+)
 from raftstate.models.codec.plain import DIRECT, UnsupportedError, encode_plain
 from raftstate.models.codec.pydantic_models import fields_of_model, is_model_class, validated
 
@@ -39,14 +52,16 @@ _READ = DIRECT.union(AS_THEY_ARE)
 """The types that the codec gives back."""
 _JSON = (bool, int, float, str)
 """msgspec supports unions of these, but for instance not of str and datetime."""
-UNIONS = (Union, types.UnionType)
-_QUALIFIERS = (typing.Required, typing.NotRequired, typing.Final, typing.ClassVar)
+_ANY_NUMBER = int | float | bool
+"""Python does not mind other numbers in place of an int or a float, so they come back as they were."""
 
 
 class _StandIn(type):
     """The class of all stand-ins. msgspec takes any object for an instance of one."""
 
     hint: Any
+    sketch: Callable[[_StandIn, Any], object]
+    """Converts saved data."""
     members: list[Hint]
     """Of a union; empty: not looked at yet, since classes may name themselves."""
 
@@ -87,6 +102,11 @@ def as_type(saved: object, hint: Any) -> Any:
     return _made(sketch_of(native_type(hint), saved))
 
 
+def as_hint(saved: object, hint: Hint) -> Any:
+    """Convert saved data as the field of a class would be. Raises as `as_type` does."""
+    return saved if type(saved) in hint.direct else _made(sketch_of(hint.native, saved))
+
+
 # ---- sketches and instances
 
 
@@ -110,7 +130,11 @@ def _instance(kind: Any, values: dict[str, object]) -> object:
     """Make an instance. Fields that its `__post_init__` has changed get their saved values again."""
     if issubclass(kind, tuple):
         return kind(**values)
-    made = new_record(kind, values)
+    try:
+        made = new_record(kind, values)
+    except Exception as error:
+        error.add_note(f"raised by {kind.__name__}")
+        raise
     if makes_fields(kind):
         missing = object()
         for name, value in values.items():
@@ -146,8 +170,7 @@ def _hook(kind: Any, saved: Any) -> object:
     """Convert what msgspec leaves to us."""
     if isinstance(kind, _StandIn):
         try:
-            is_union = get_origin(kind.hint) in UNIONS
-            return _sketch_one_of(kind, saved) if is_union else _sketch_own(kind.hint, saved)
+            return kind.sketch(kind, saved)
         except msgspec.ValidationError as error:
             raise ValueError(str(error)) from None  # msgspec adds where it is
     origin = get_origin(kind) or kind
@@ -162,9 +185,18 @@ def _sketch_dict(origin: Any, args: tuple[Any, ...], saved: dict[Any, Any]) -> o
     made = sketch_of(types.GenericAlias(dict, (args[0] if args else Any, value)), saved)
     if not issubclass(origin, defaultdict):
         return origin(made)
-    factory = getattr(value, "hint", value)
+    factory = int if value is _ANY_NUMBER else getattr(value, "hint", value)
     factory = get_origin(factory) or factory
     return origin(factory if isinstance(factory, type) and factory is not Any else None, made)
+
+
+def _with_keys(native: Any, saved: object) -> object:
+    """Convert the keys of a dict. msgspec calls no hook for them, and a UUID is saved as text there."""
+    if not isinstance(saved, dict):
+        return saved
+    if native is UUID:
+        return {msgspec.convert(key, UUID): part for key, part in saved.items()}
+    return {sketch_of(native, key): part for key, part in saved.items()}
 
 
 def _sketch_own(hint: Any, saved: Any) -> object:
@@ -173,21 +205,17 @@ def _sketch_own(hint: Any, saved: Any) -> object:
     if is_model_class(kind):
         return validated(kind, saved)
     hints = hints_of(hint)
-    if _is_named_tuple(kind):
-        if not isinstance(saved, list) or len(saved) > len(hints):
+    if is_named_tuple(kind):
+        if not isinstance(saved, list) or not 0 <= len(hints) - len(saved) <= len(kind._field_defaults):
             raise msgspec.ValidationError(f"Expected `array` of length {len(hints)}, got {saved!r:.80}")
-        parts = {
-            name: _part(hints[name].native, part, name) for name, part in zip(hints, saved, strict=False)
-        }
+        parts = {name: _part(hints[name], part, name) for name, part in zip(hints, saved, strict=False)}
         return Sketch(kind, parts, [*parts])
-    if typing.is_typeddict(kind):
+    if is_typed_dict(kind):
         if not isinstance(saved, dict):
             raise msgspec.ValidationError(f"Expected `object`, got `{type(saved).__name__}`")
-        if missing := sorted(kind.__required_keys__ - saved.keys()):
+        if missing := sorted(required_keys(kind) - saved.keys()):
             raise msgspec.ValidationError(f"Object missing required field `{missing[0]}`")
-        return {
-            key: _part(hints[key].native, each, key) if key in hints else each for key, each in saved.items()
-        }
+        return {key: _part(hints[key], each, key) if key in hints else each for key, each in saved.items()}
     found = saved_fields(kind, saved)
     values: dict[str, Any] = {}
     later = []
@@ -195,20 +223,28 @@ def _sketch_own(hint: Any, saved: Any) -> object:
         if type(part) in hints[name].direct:
             values[name] = part
         elif type(part) in DIRECT:
-            values[name] = _part(hints[name].native, part, name)
+            values[name] = _part(hints[name], part, name)
         else:
             later.append(name)
     # Plain values came first, since they often tell that a class does not fit. That saves the rest.
     for name in later:
-        values[name] = _part(hints[name].native, found[name], name)
+        values[name] = _part(hints[name], found[name], name)
     return Sketch(kind, values, later)
 
 
-def _part(native: Any, saved: object, key: object) -> object:
+def _part(hint: Hint, saved: object, key: object) -> object:
     try:
-        return sketch_of(native, saved)
+        return saved if type(saved) in hint.direct else sketch_of(hint.native, saved)
     except msgspec.ValidationError as error:
         raise msgspec.ValidationError(f"{error} - at `$.{key}`") from None
+
+
+def _sketch_choice(hint: Any, saved: object) -> object:
+    """Convert to the member of an enum, or the value of a `Literal`, that is saved like this."""
+    for choice in _choices(hint):
+        if _is_saved_alike(choice, saved):
+            return choice
+    raise msgspec.ValidationError(f"Invalid enum value {saved!r:.80}")
 
 
 def _sketch_one_of(union: _StandIn, saved: Any) -> object:
@@ -221,13 +257,19 @@ def _sketch_one_of(union: _StandIn, saved: Any) -> object:
         if is_record_class(kind) and isinstance(saved, dict | list):
             return 1 + abs(len(fields_of(kind)) - len(saved))  # how many fields were not saved
         if is_model_class(kind) and isinstance(saved, dict):
-            return 1 + abs(len(fields_of_model(kind)) - len(saved))
-        return sys.maxsize
+            return 1 + len(fields_of_model(kind).keys() ^ saved.keys())
+        if is_typed_dict(kind) and isinstance(saved, dict):
+            return 1 + len(saved.keys() - hints_of(member.hint).keys())
+        if isinstance(saved, list) and (kind is tuple or is_named_tuple(kind)):
+            return 1 + (0 if kind is tuple else abs(len(kind._fields) - len(saved)))
+        return sys.maxsize if kind is Decimal else sys.maxsize - 1  # Decimal takes numbers, too
 
     if not union.members:
-        union.members = [Hint(each, native_type(each), direct_types(each)) for each in get_args(union.hint)]
+        union.members = [*map(hint_of, members_of(union.hint))]
     errors = []
     for member in sorted(union.members, key=distance):
+        if type(saved) in member.direct:
+            return saved
         try:
             return sketch_of(member.native, saved)
         except msgspec.ValidationError as error:
@@ -239,14 +281,23 @@ def _sketch_one_of(union: _StandIn, saved: Any) -> object:
 
 
 def native_type(hint: Any) -> Any:
-    """Return the type for msgspec: stand-ins replace classes with fields, and unions that have one."""
+    """Return the type for msgspec: stand-ins replace classes with fields, and whatever it can't convert.
+
+    msgspec must never see a class with fields or an alias. If such a type names itself, and several threads
+    first convert it at once, msgspec 0.22 can crash the process.
+    """
+    if is_alias(hint):
+        return _stand_in(hint, _sketch_one_of)
+    hint = bare(hint)
     origin, args = get_origin(hint), get_args(hint)
-    if origin in _QUALIFIERS:
-        return native_type(args[0])
     kind = origin or hint
-    if is_record_class(kind) or is_model_class(kind) or typing.is_typeddict(kind) or _is_named_tuple(kind):
-        return _StandIn("StandIn", (), {"hint": hint, "members": []})
-    if not args or origin in (Literal, Callable):
+    if origin is Literal or (isinstance(kind, enum.EnumType) and not issubclass(kind, enum.Flag)):
+        values = {type(each if origin else each.value) for each in _choices(hint)}
+        is_known = values <= {int, str, type(None)} if origin else values in ({int}, {str})
+        return hint if is_known else _stand_in(hint, lambda _, saved: _sketch_choice(hint, saved))
+    if is_record_class(kind) or is_model_class(kind) or is_typed_dict(kind) or is_named_tuple(kind):
+        return _stand_in(hint, lambda _, saved: _sketch_own(hint, saved))
+    if not args or origin is Callable:
         return hint
     if origin is Annotated:
         native = native_type(args[0])
@@ -256,53 +307,82 @@ def native_type(hint: Any) -> Any:
         is_known = all(each in _JSON for each in members) or (
             len(members) == 1 and native_type(members[0]) is members[0]
         )
-        return hint if is_known else _StandIn("StandIn", (), {"hint": hint, "members": []})
-    parts = tuple(map(native_type, args))
+        return hint if is_known else _stand_in(hint, _sketch_one_of)
+    parts = [_ANY_NUMBER if bare(each) is int else native_type(each) for each in args]
+    if isinstance(origin, type) and issubclass(origin, Mapping):
+        parts[0] = native_type(bare(args[0]))
+        if parts[0] is UUID or isinstance(parts[0], _StandIn):
+            others = origin[(Any, *parts[1:])]
+            return _stand_in(hint, lambda _, saved: sketch_of(others, _with_keys(parts[0], saved)))
     if all(part is arg for part, arg in zip(parts, args, strict=True)):
         return hint
-    return origin[parts]
+    return origin[tuple(parts)]
+
+
+def _stand_in(hint: Any, sketch: Callable[[_StandIn, Any], object]) -> _StandIn:
+    return _StandIn("StandIn", (), {"hint": hint, "sketch": sketch, "members": []})
+
+
+def _choices(hint: Any) -> Any:
+    return get_args(hint) or hint
+
+
+def hint_of(hint: Any) -> Hint:
+    """Return all that a conversion needs to know of a type."""
+    return Hint(hint, native_type(hint), direct_types(hint))
+
+
+def hints_of(hint: Any) -> dict[str, Hint]:
+    """Return the types of a class's fields."""
+    try:
+        hash(hint)
+    except TypeError:  # as `Page[Annotated[int, []]]`
+        return _hints_of.__wrapped__(hint)
+    return _hints_of(hint)
 
 
 @lru_cache(maxsize=1_024)
-def hints_of(hint: Any) -> dict[str, Hint]:
-    """Return the types of a class's fields."""
-    kind = get_origin(hint) or hint
-    bound = dict(zip(getattr(kind, "__parameters__", ()), get_args(hint), strict=False))
+def _hints_of(hint: Any) -> dict[str, Hint]:
     try:
-        if typing.is_typeddict(kind) or _is_named_tuple(kind):
-            hints = typing.get_type_hints(kind, include_extras=True)
-        else:
-            hints = {field.name: field.hint for field in fields_of(kind)}
+        return {name: hint_of(each) for name, each in _bound_fields(hint, get_origin(hint) or hint).items()}
     except NameError as error:
         raise TypeError(
             f"{error}. Classes that annotations name must stand in a module, not in a function"
         ) from None
-    bound_hints = {name: _bind(each, bound) for name, each in hints.items()}
-    return {name: Hint(each, native_type(each), direct_types(each)) for name, each in bound_hints.items()}
+
+
+def _bound_fields(hint: Any, own: Any) -> dict[str, Any]:
+    """Return the annotations of a class's fields, with the type arguments of the class and its bases."""
+    kind = get_origin(hint) or hint
+    bound = {typing.Self: own, **dict(zip(getattr(kind, "__parameters__", ()), get_args(hint), strict=False))}
+    written = _annotations(kind)
+    found = {name: bind(each, bound) for name, each in written.items()}
+    for base in vars(kind).get("__orig_bases__", kind.__bases__):
+        origin = get_origin(base) or base
+        if hasattr(origin, "__orig_bases__") and (is_record_class(origin) or is_typed_dict(origin)):
+            inherited, above = _bound_fields(bind(base, bound), own), _annotations(origin)
+            found |= {name: each for name, each in inherited.items() if above[name] == written.get(name)}
+    return found
+
+
+def _annotations(kind: Any) -> dict[str, Any]:
+    if is_named_tuple(kind):
+        hints = annotations_of(kind)
+        return {name: hints.get(name, Any) for name in kind._fields}
+    return annotations_of(kind) if is_typed_dict(kind) else {each.name: each.hint for each in fields_of(kind)}
 
 
 def direct_types(hint: Any) -> frozenset[Any]:
     """Return the types of saved values that need no conversion to this type."""
+    hint = bare(hint)
     if get_origin(hint) in UNIONS:
-        members = {each: direct_types(each) for each in get_args(hint)}
-        if all(members.values()):
-            return frozenset().union(*members.values())
+        members = [*map(direct_types, members_of(hint))]
+        if all(members):
+            return frozenset().union(*members)
         # Other values may be meant for the member that needs a conversion.
-        return members.get(type(None), frozenset())
+        return frozenset().union(*members) & {type(None)}
     if hint is Any:
         return DIRECT
-    if hint in (int, float):  # Python does not mind other numbers there, so they come back as they were
-        return frozenset({bool, int, float})
+    if hint in (int, float):
+        return frozenset(get_args(_ANY_NUMBER))
     return frozenset({hint}) & _READ if isinstance(hint, type) else frozenset()
-
-
-def _bind(hint: Any, bound: dict[Any, Any]) -> Any:
-    """Replace the variables of a generic class by its arguments."""
-    if isinstance(hint, TypeVar):
-        return bound.get(hint, Any)
-    variables = () if isinstance(hint, type) else getattr(hint, "__parameters__", ())
-    return hint[tuple(bound.get(each, Any) for each in variables)] if variables else hint
-
-
-def _is_named_tuple(kind: Any) -> bool:
-    return isinstance(kind, type) and issubclass(kind, tuple) and hasattr(kind, "__annotations__")

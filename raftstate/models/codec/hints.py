@@ -1,0 +1,121 @@
+"""Reads annotations: resolves their names, binds their variables, and removes what only wraps a type."""
+
+from __future__ import annotations
+
+import re
+import sys
+import types
+import typing
+from collections.abc import Mapping
+from functools import lru_cache
+from typing import Annotated, Any, Literal, NewType, TypeVar, Union, get_args, get_origin
+
+import msgspec
+
+UNIONS = (Union, types.UnionType)
+_QUALIFIERS = ("Required", "NotRequired", "ReadOnly", "Final", "ClassVar")
+"""By name, since `typing_extensions` has its own."""
+
+
+def resolved(annotation: Any, names: dict[str, Any], local_names: Mapping[str, Any]) -> Any:
+    """Return an annotation with types in place of texts. Raises NameError, or what else the text raises."""
+    holder = types.SimpleNamespace(__annotations__={"hint": annotation})
+    return typing.get_type_hints(holder, names, dict(local_names), include_extras=True)["hint"]
+
+
+def annotations_of(kind: type) -> dict[str, Any]:
+    """Return the resolved annotations of a class and its bases. Raises NameError."""
+    try:
+        return typing.get_type_hints(kind, include_extras=True)
+    except NameError:  # a class in a function may name itself
+        return typing.get_type_hints(kind, localns={kind.__name__: kind}, include_extras=True)
+
+
+def is_alias(hint: Any) -> bool:
+    """Return whether a `type` statement or `TypeAliasType` made this hint."""
+    return type(get_origin(hint) or hint).__name__ == "TypeAliasType"
+
+
+def is_typed_dict(kind: Any) -> bool:
+    """Return whether this is a TypedDict. `typing.is_typeddict` misses those of `typing_extensions`."""
+    return isinstance(kind, type) and issubclass(kind, dict) and hasattr(kind, "__required_keys__")
+
+
+def is_named_tuple(kind: Any) -> bool:
+    """Return whether this is a named tuple, with or without annotations."""
+    return isinstance(kind, type) and issubclass(kind, tuple) and hasattr(kind, "_fields")
+
+
+@lru_cache(maxsize=1_024)
+def required_keys(kind: Any) -> frozenset[str]:
+    """Return the keys that a TypedDict needs. The class itself is wrong if its annotations are texts."""
+    required = set(kind.__required_keys__)
+    for key, hint in annotations_of(kind).items():
+        origin = get_origin(hint.__origin__ if get_origin(hint) is Annotated else hint)
+        if origin is typing.Required:
+            required.add(key)
+        elif origin is typing.NotRequired:
+            required.discard(key)
+    return frozenset(required)
+
+
+def bare(hint: Any) -> Any:
+    """Return the type that a hint stands for. `Annotated` stays only if msgspec or Pydantic acts on it."""
+    origin = get_origin(hint)
+    if origin is Annotated:
+        return hint if any(map(_is_rule, hint.__metadata__)) else bare(hint.__origin__)
+    if getattr(origin, "_name", None) in _QUALIFIERS:
+        return bare(get_args(hint)[0])
+    if isinstance(hint, NewType):
+        return bare(hint.__supertype__)
+    if is_alias(hint):
+        alias = origin or hint
+        return bare(bind(_value_of(alias), dict(zip(alias.__type_params__, get_args(hint), strict=False))))
+    if hint is object or hint is typing.Final or isinstance(hint, TypeVar):
+        return Any
+    if hint is typing.LiteralString:
+        return str
+    return type(None) if hint is None else hint
+
+
+def _is_rule(metadata: object) -> bool:
+    return isinstance(metadata, msgspec.Meta) or hasattr(metadata, "__get_pydantic_core_schema__")
+
+
+@lru_cache(maxsize=1_024)
+def _value_of(alias: Any) -> Any:
+    if (alias.__module__, alias.__name__) == ("pydantic.types", "JsonValue"):
+        return Any  # it needs no conversion, and a look at each part of a large value takes long
+    names = getattr(sys.modules.get(alias.__module__), "__dict__", {})
+    variables = {each.__name__: each for each in alias.__type_params__}
+    return resolved(alias.__value__, names, {alias.__name__: alias, **variables})
+
+
+def members_of(hint: Any) -> list[Any]:
+    """Return the bare members of a union and of the unions in it. Any other type is its only member."""
+    hint = bare(hint)
+    if get_origin(hint) not in UNIONS:
+        return [hint]
+    return [member for each in get_args(hint) for member in members_of(each)]
+
+
+def bind(hint: Any, bound: dict[Any, Any]) -> Any:
+    """Replace type variables and `Self` by their entries in `bound`, or by Any."""
+    if hint is typing.Self or isinstance(hint, TypeVar):
+        return bound.get(hint, Any)
+    origin, args = get_origin(hint), get_args(hint)
+    if origin is Literal:
+        return hint
+    parts = tuple(bind(each, bound) for each in args)
+    if all(part is arg for part, arg in zip(parts, args, strict=True)):
+        return hint
+    generic: Any = Union if origin in UNIONS else origin
+    return generic[parts if len(parts) > 1 else parts[0]]
+
+
+def name_of(hint: Any) -> str:
+    """Return a type as its author wrote it, without the names of modules."""
+    if hint is None or hint is type(None):
+        return "None"
+    text = hint.__name__ if isinstance(hint, type) else repr(hint)
+    return re.sub(r"(?:(?:[A-Za-z_]\w*|<locals>)\.)+(?=\w)", "", text)

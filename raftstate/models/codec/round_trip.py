@@ -1,0 +1,83 @@
+"""Compares a value with the one that came back from its stored form.
+
+A refusal may come after the work is done. So harmless differences pass: a tuple for a list, an int for a
+float, the same instant in UTC, and plain data in place of the class that they describe.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Iterable
+from typing import Any
+
+from raftstate.models.codec.fields import fields, is_record
+from raftstate.models.codec.hints import is_named_tuple
+from raftstate.models.codec.plain import DIRECT, UnsupportedError, encode_plain, is_plain
+from raftstate.models.codec.pydantic_models import is_model, values_of
+from raftstate.models.codec.restorable import are_equal
+
+_Parts = Iterable[tuple[Any, Any, str]]
+"""Each part, the part that came back for it, and its place."""
+
+
+def compare(value: Any, back: Any, path: str) -> None:
+    """Raise UnsupportedError if a part of a value did not come back."""
+    parts = _parts(value, back)
+    if parts is None:
+        raise UnsupportedError(f"can't save {path}: {_difference(value, back)}")
+    for part, other, place in parts:
+        if type(part) not in DIRECT or type(other) is not type(part) or part != other:
+            compare(part, other, path + place)
+
+
+def _parts(value: Any, back: Any) -> _Parts | None:
+    """Return the parts that are still to be compared. None: the two differ."""
+    if _has_fields(value):
+        if _class_of(value) is not _class_of(back):
+            return None
+        mine, theirs = _fields(value), _fields(back)
+        return ((part, theirs.get(name), f".{name}") for name, part in mine.items())
+    if _has_fields(back):
+        return () if isinstance(value, dict | list | tuple) or is_plain(value) else None
+    if type(value) in (dict, list) and is_plain(value) and value == back:
+        return ()
+    if isinstance(value, dict) and isinstance(back, dict) and len(value) == len(back):
+        pairs = zip(value.items(), back.items(), strict=True)
+        if value.keys() == back.keys():  # Pydantic may change the order
+            return ((part, back[key], f"[{key!r}]") for key, part in value.items())
+        return ((a, b, f"[{one[0]!r}]") for one, other in pairs for a, b in zip(one, other, strict=True))
+    if isinstance(value, set | frozenset) and isinstance(back, set | frozenset):
+        value, back = (sorted(each, key=_order) for each in (value, back)) if value != back else ((), ())
+    if isinstance(value, list | tuple) and isinstance(back, list | tuple) and len(value) == len(back):
+        if is_named_tuple(type(value)) and not isinstance(back, tuple):
+            return None
+        return ((part, back[place], f"[{place}]") for place, part in enumerate(value))
+    is_converted = type(back) not in DIRECT and not isinstance(back, dict | list | tuple) and is_plain(value)
+    return () if is_converted or are_equal(value, back) else None
+
+
+def _has_fields(value: object) -> bool:
+    return is_model(value) or (is_record(value) and not isinstance(value, enum.Enum))
+
+
+def _fields(value: object) -> dict[str, object]:
+    return values_of(value) if is_model(value) else dict(fields(value))
+
+
+def _class_of(value: object) -> object:
+    """Return the class of a value. Pydantic makes a subclass for each use of a generic model."""
+    return getattr(type(value), "__pydantic_generic_metadata__", {}).get("origin") or type(value)
+
+
+def _order(element: object) -> bytes:
+    return encode_plain(element, "", None)
+
+
+def _difference(value: object, back: object) -> str:
+    name, other = type(value).__name__, type(back).__name__
+    if type(value) is type(back):
+        return (
+            f"it is {value!r:.80}, and would come back as {back!r:.80}. A validator must leave a valid value"
+            " as it is"
+        )
+    return f"it is a {name}, and would come back as a {other}. Name {name} in its annotation, or convert it"

@@ -1,0 +1,108 @@
+"""Finds the annotation of what a callable returns or takes.
+
+Only that one annotation is resolved, since others may name types that exist only for a type checker.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import inspect
+import sys
+import types
+import typing
+from collections import abc
+from contextlib import suppress
+from typing import Any, get_args, get_origin
+
+from raftstate.models.codec.hints import UNIONS, bare, bind, resolved
+from raftstate.models.codec.plain import UnsupportedError
+
+RESULT = "return"
+_AWAITED = (abc.Awaitable, abc.Coroutine, asyncio.Future, asyncio.Task)
+
+
+def annotation_of(function: Any, name: str, args: tuple[object, ...] = ()) -> Any:
+    """Return the type of a parameter, or of the awaited `RESULT` of a call with `args`. Any: it has none.
+
+    Raises UnsupportedError if the annotation can't be resolved.
+    """
+    owner = None
+    # Not `isinstance` for functions and methods: a mock with a spec claims to be one.
+    while type(function) is not types.FunctionType or hasattr(function, "__wrapped__"):
+        if isinstance(get_origin(function) or function, type):
+            if name == RESULT:
+                return function
+            owner, function = function, (get_origin(function) or function).__init__
+        elif issubclass(type(function), functools.partial):
+            partial: Any = function
+            function, args = partial.func, (*partial.args, *args)
+        elif type(function) is types.MethodType:
+            owner = function.__self__ if isinstance(function.__self__, type) else type(function.__self__)
+            function = function.__func__
+        elif hasattr(function, "__wrapped__"):
+            function = inspect.unwrap(function, stop=lambda each: type(each) is types.MethodType)
+        elif callable(function) and type(type(function).__call__) is types.FunctionType:
+            owner, function = type(function), type(function).__call__
+        else:
+            return Any
+    if function is asyncio.to_thread and name == RESULT and args:
+        return annotation_of(args[0], name, args[1:])
+    if name not in _annotations(function):
+        return Any
+    # A function in a function may be made anew for each call, and the cache would keep its variables alive.
+    is_local = "<locals>" in function.__code__.co_qualname
+    return (_annotation.__wrapped__ if is_local else _annotation)(function, name, owner)
+
+
+def _annotations(function: types.FunctionType) -> dict[str, Any]:
+    if sys.version_info >= (3, 14):
+        import annotationlib
+
+        return annotationlib.get_annotations(function, format=annotationlib.Format.FORWARDREF)
+    return function.__annotations__
+
+
+@functools.lru_cache(maxsize=1_024)
+def _annotation(function: types.FunctionType, name: str, owner: type | None) -> Any:
+    written = _annotations(function)[name]
+    try:
+        hint = (
+            written
+            if isinstance(written, type)
+            else resolved(written, function.__globals__, _local_names(function, owner))
+        )
+    except Exception as error:  # noqa: BLE001 - the text of an annotation is code
+        raise UnsupportedError(
+            f"the annotation `{written}` of {function.__qualname__} can't be resolved ({error}). Define or"
+            " import its classes at the top of the module, and not under `if TYPE_CHECKING`"
+        ) from None
+    hint = bind(hint, {typing.Self: owner or Any})
+    return _awaited(hint) if name == RESULT else hint
+
+
+def _local_names(function: types.FunctionType, owner: type | None) -> dict[str, Any]:
+    """Return the names outside of its module that a function's annotations may use."""
+    names: dict[str, Any] = {}
+    for kind in reversed(getattr(owner, "__mro__", ())[:-1]):
+        names |= {name: each for name, each in vars(kind).items() if isinstance(each, type)}
+        names |= {each.__name__: each for each in getattr(kind, "__type_params__", ())}
+        if "<locals>" in kind.__qualname__:
+            names[kind.__name__] = kind
+    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+        with suppress(ValueError):  # the variable has no value yet
+            names[name] = cell.cell_contents
+    return names | {each.__name__: each for each in getattr(function, "__type_params__", ())}
+
+
+def _awaited(hint: Any) -> Any:
+    inner = bare(hint)
+    origin, args = get_origin(inner), get_args(inner)
+    if inner is typing.NoReturn or inner is typing.Never:
+        return Any
+    if (origin or inner) in _AWAITED:
+        return _awaited(args[-1]) if args else Any
+    if origin in UNIONS and any(get_origin(each) in _AWAITED for each in args):
+        union: Any = typing.Union
+        return union[tuple(map(_awaited, args))]
+    return hint
