@@ -100,7 +100,7 @@ _LEAVES = [
     _leaf(bool, st.booleans(), "bool"),
     _leaf(float, st.floats(allow_nan=False), "number"),
     _leaf(bytes, st.binary(max_size=5), "bytes"),
-    _leaf(Decimal, st.decimals(allow_nan=False, allow_infinity=False), "text"),
+    _leaf(Decimal, st.decimals(allow_nan=False, allow_infinity=False), "text number"),
     _leaf(datetime, st.datetimes(datetime(2, 1, 1), datetime(9998, 1, 1), timezones=_ZONES), "datetime"),
     _leaf(time, st.times(timezones=_ZONES), "text"),
     _leaf(timedelta, st.timedeltas(timedelta(days=-(10**6)), timedelta(days=10**6)), "text"),

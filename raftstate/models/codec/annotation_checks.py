@@ -9,7 +9,8 @@ import enum
 from collections import abc
 from decimal import Decimal
 from itertools import combinations
-from typing import Any
+from os import PathLike
+from typing import IO, Any
 from uuid import UUID
 
 import msgspec
@@ -43,6 +44,9 @@ def _check(hint: Any, in_model: bool, where: str, seen: list[tuple[Any, bool]]) 
         raise UnsupportedError(f"`{name_of(hint)}`{where} can't be read: {error}") from None
     if not all(form.only and form.kind is forms[0].kind for form in forms):  # an enum may have many members
         _check_union(forms, where)
+    if any(form.kind is str for form in forms):
+        # The SDKs of language models annotate the text of an image so, because they can read it from a file.
+        forms = [form for form in forms if form.kind not in (IO, PathLike)]
     for form in forms:
         if form.only or (form.hint, form.in_model) in seen:
             continue
@@ -107,8 +111,8 @@ def _check_keys(form: Form, where: str) -> None:
 
 def _check_union(forms: list[Form], where: str) -> None:
     for one, other in combinations(forms, 2):
-        # A union tries Decimal last, so here it does not take the numbers of another member.
-        is_alike = one.stored == other.stored or "any" in (one.stored, other.stored)
+        # Our unions tell a Decimal from a number by its text. Pydantic reads that text as a number, too.
+        is_alike = one.stored == other.stored or "any" in (one.stored, other.stored) or one.in_model
         if is_alike and _overlap_of_forms(one, other, []) is _Overlap.AMBIGUOUS:
             first, second = (name_of(each.kind if each.only else each.hint) for each in (one, other))
             raise UnsupportedError(
@@ -148,10 +152,10 @@ def _overlap_of_forms(one: Form, other: Form, seen: list[Any]) -> _Overlap:
 def _share_a_value(one: Form, other: Form) -> bool:
     if one.only and other.only:
         return one.only == other.only
-    if one.stored != "string" or (str in (one.kind, other.kind) and not (one.only or other.only)):
+    if one.stored != "string":
         return True
-    if not (one.only or other.only):
-        return one.hint is other.hint  # the texts of dates, times and Decimals differ
+    if not (one.only or other.only):  # the texts of dates, times and Decimals differ
+        return one.hint is other.hint or str in (one.hint, other.hint)
     fixed, free = (one, other) if one.only else (other, one)
     try:
         msgspec.convert(fixed.only[0], free.hint)

@@ -74,6 +74,9 @@ def _default_of_struct(field: Any) -> Callable[[object], object] | None:
 
 
 def _default_of_dataclass(field: Any) -> Callable[[object], object] | None:
+    if type(field.default).__module__ == "pydantic.fields":  # `Field(...)` in one of Pydantic's dataclasses
+        info = field.default
+        return None if info.is_required() else lambda _: info.get_default(call_default_factory=True)
     if field.default_factory is not dataclasses.MISSING:
         return lambda _: field.default_factory()
     return None if field.default is dataclasses.MISSING else lambda _: field.default

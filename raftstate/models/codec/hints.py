@@ -13,6 +13,7 @@ from typing import Annotated, Any, Literal, NewType, TypeVar, Union, get_args, g
 import msgspec
 
 UNIONS = (Union, types.UnionType)
+_NAME_MAX = 120
 _QUALIFIERS = ("Required", "NotRequired", "ReadOnly", "Final", "ClassVar")
 """By name, since `typing_extensions` has its own."""
 
@@ -100,16 +101,16 @@ def members_of(hint: Any) -> list[Any]:
 
 
 def bind(hint: Any, bound: dict[Any, Any]) -> Any:
-    """Replace type variables and `Self` by their entries in `bound`, or by Any."""
+    """Replace type variables, `Self` and generics by their entries in `bound`. A free variable is Any."""
     if hint is typing.Self or isinstance(hint, TypeVar):
         return bound.get(hint, Any)
     origin, args = get_origin(hint), get_args(hint)
-    if origin is Literal:
+    if origin is Literal or not args:
         return hint
     parts = tuple(bind(each, bound) for each in args)
-    if all(part is arg for part, arg in zip(parts, args, strict=True)):
+    if origin not in bound and all(part is arg for part, arg in zip(parts, args, strict=True)):
         return hint
-    generic: Any = Union if origin in UNIONS else origin
+    generic: Any = Union if origin in UNIONS else bound.get(origin, origin)
     return generic[parts if len(parts) > 1 else parts[0]]
 
 
@@ -118,4 +119,5 @@ def name_of(hint: Any) -> str:
     if hint is None or hint is type(None):
         return "None"
     text = hint.__name__ if isinstance(hint, type) else repr(hint)
-    return re.sub(r"(?:(?:[A-Za-z_]\w*|<locals>)\.)+(?=\w)", "", text)
+    short = re.sub(r"(?:(?:[A-Za-z_]\w*|<locals>)\.)+(?=\w)", "", text)
+    return short if len(short) <= _NAME_MAX else f"{short[:_NAME_MAX]}..."

@@ -70,6 +70,8 @@ def is_plain(value: object) -> bool:
     This looks at all parts of one depth together, which takes a fraction of the time that `_plain` takes. A
     large state must not stop the event loop for long.
     """
+    if type(value) is list and DIRECT.issuperset(map(type, value)):
+        return True
     level, kinds = [value], {type(value)}
     for _ in range(_LEVELS_MAX):
         if not kinds <= _PLAIN:

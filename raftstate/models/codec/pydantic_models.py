@@ -8,6 +8,7 @@ from __future__ import annotations
 import sys
 from collections import deque
 from collections.abc import Iterator
+from contextlib import suppress
 from functools import lru_cache
 from typing import Any, Literal, get_args, get_origin
 
@@ -158,11 +159,12 @@ def validated(kind: Any, saved: Any) -> object:
         ValidationError: msgspec's. The data does not fit, or has a field that the class would drop.
     """
     try:
-        # Not strict, since a date, a set or an enum is saved as plain data.
-        model = kind.model_validate(saved, strict=False, by_alias=True, by_name=True)
+        model = _validate(kind, saved)
     except sys.modules["pydantic_core"].ValidationError as error:
         if is_sdk_class(kind) and _is_answer_of(kind, saved):
-            return kind.model_construct(**saved)
+            model = kind.model_construct(**saved)
+            _set_aliased_fields(model, saved)
+            return model
         first, *others = error.errors(include_url=False, include_input=False)
         more = f" (and {len(others)} more)" if others else ""
         at = "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in first["loc"])
@@ -172,12 +174,45 @@ def validated(kind: Any, saved: Any) -> object:
     return model
 
 
+def _validate(kind: Any, saved: Any) -> object:
+    """Validate saved data. Pydantic does not validate defaults, so `error: str = None` may hold None."""
+    # Not strict, since a date, a set or an enum is saved as plain data.
+    options = {"strict": False, "by_alias": True, "by_name": True}
+    try:
+        return kind.model_validate(saved, **options)
+    except sys.modules["pydantic_core"].ValidationError as error:
+        places = {each["loc"] for each in error.errors() if each["input"] is None}
+        with suppress(type(error)):
+            model = kind.model_validate(_without(saved, places), **options) if places else None
+            if model is not None and all(_is_none(model, place) for place in places):
+                return model
+        raise
+
+
+def _without(saved: Any, places: set[tuple[Any, ...]], here: tuple[Any, ...] = ()) -> Any:
+    """Return a copy of saved data without the keys at these places."""
+    if isinstance(saved, list):
+        return [_without(part, places, (*here, place)) for place, part in enumerate(saved)]
+    if isinstance(saved, dict):
+        keys = [key for key in saved if (*here, key) not in places]
+        return {key: _without(saved[key], places, (*here, key)) for key in keys}
+    return saved
+
+
+def _is_none(value: Any, place: tuple[Any, ...]) -> bool:
+    """Return whether this place is the field of a model, and holds None."""
+    for key in place[:-1]:
+        value = value[key] if isinstance(value, list | tuple) and isinstance(key, int) else _part(value, key)
+    return is_model(value) and vars(value).get(place[-1], ...) is None
+
+
 def is_sdk_class(kind: Any) -> bool:
     """Return whether a model builds itself without validation, as those of OpenAI's and Anthropic's SDKs do.
 
     They hold whatever a server has sent, even if that does not fit their annotations.
     """
-    return any("model_construct" in vars(base) and "construct" in vars(base) for base in kind.__mro__[:-2])
+    bases = [base for base in kind.__mro__ if base.__module__ != "pydantic.main"]
+    return any("model_construct" in vars(base) and "construct" in vars(base) for base in bases)
 
 
 def _is_answer_of(kind: Any, saved: object) -> bool:
@@ -189,6 +224,18 @@ def _is_answer_of(kind: Any, saved: object) -> bool:
         return False
     tag = known["type"].annotation if "type" in known else None
     return get_origin(tag) is not Literal or saved.get("type") in (None, *get_args(tag))
+
+
+def _set_aliased_fields(value: Any, saved: Any) -> None:
+    """Set the fields that an SDK has left out, because it looks only for their aliases."""
+    if isinstance(saved, list):
+        for part, each in zip(_items(value, len(saved)), saved, strict=True):
+            _set_aliased_fields(part, each)
+    elif isinstance(saved, dict) and is_model(value):
+        for name, field in fields_of_model(type(value)).items():
+            if name in saved and field.alias not in (None, name):
+                vars(value)[name] = saved[name]
+            _set_aliased_fields(vars(value).get(name), saved.get(name))
 
 
 def is_known_to_pydantic(kind: Any) -> bool:

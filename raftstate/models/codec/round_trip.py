@@ -32,15 +32,15 @@ def compare(value: Any, back: Any, path: str) -> None:
 
 def _parts(value: Any, back: Any) -> _Parts | None:
     """Return the parts that are still to be compared. None: the two differ."""
+    if type(value) in (dict, list) and type(back) is type(value) and is_plain(value) and value == back:
+        return ()
     if _has_fields(value):
-        if _class_of(value) is not _class_of(back):
+        if type(value) is not type(back) and _class_of(value) is not _class_of(back):
             return None
         mine, theirs = _fields(value), _fields(back)
         return ((part, theirs.get(name), f".{name}") for name, part in mine.items())
     if _has_fields(back):
         return () if isinstance(value, dict | list | tuple) or is_plain(value) else None
-    if type(value) in (dict, list) and is_plain(value) and value == back:
-        return ()
     if isinstance(value, dict) and isinstance(back, dict) and len(value) == len(back):
         pairs = zip(value.items(), back.items(), strict=True)
         if value.keys() == back.keys():  # Pydantic may change the order

@@ -16,7 +16,7 @@ import sys
 import types
 import typing
 from collections import defaultdict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from decimal import Decimal
 from functools import lru_cache
 from typing import Annotated, Any, Literal, NamedTuple, get_args, get_origin
@@ -355,6 +355,8 @@ def _bound_fields(hint: Any, own: Any) -> dict[str, Any]:
     """Return the annotations of a class's fields, with the type arguments of the class and its bases."""
     kind = get_origin(hint) or hint
     bound = {typing.Self: own, **dict(zip(getattr(kind, "__parameters__", ()), get_args(hint), strict=False))}
+    if is_typed_dict(kind):
+        bound[Iterable] = list  # the SDKs of language models annotate the lists in their messages so
     written = _annotations(kind)
     found = {name: bind(each, bound) for name, each in written.items()}
     for base in vars(kind).get("__orig_bases__", kind.__bases__):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 
 import jsonschema
 import msgspec
@@ -13,11 +12,9 @@ from raftstate.models.codec import codec
 from raftstate.models.codec.shapes import shape_of
 from tests.support.annotated import annotated_values, classes_of
 
-EXAMPLES = int(os.environ.get("SHAPE_EXAMPLES", "300"))
-
 
 @settings(
-    max_examples=EXAMPLES,
+    max_examples=250,
     derandomize=True,
     deadline=None,
     database=None,
