@@ -312,7 +312,7 @@ def native_type(hint: Any) -> Any:
     if isinstance(origin, type) and issubclass(origin, Mapping):
         parts[0] = native_type(bare(args[0]))
         if parts[0] is UUID or isinstance(parts[0], _StandIn):
-            others = origin[(Any, *parts[1:])]
+            others = types.GenericAlias(origin, (Any, *parts[1:]))
             return _stand_in(hint, lambda _, saved: sketch_of(others, _with_keys(parts[0], saved)))
     if all(part is arg for part, arg in zip(parts, args, strict=True)):
         return hint

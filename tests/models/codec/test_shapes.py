@@ -377,12 +377,13 @@ def test_the_schema_and_the_conversion_agree_on_json(hint, right, wrong):
 FIRST_USE_ON_THREADS = """
 import dataclasses, sys, threading, typing
 from concurrent.futures import ThreadPoolExecutor
-import msgspec, typing_extensions
+import msgspec
+from typing_extensions import TypedDict
 from raftstate.models.codec.shapes import shape_of
 
 sys.setswitchinterval(1e-6)
 barrier = threading.Barrier(8, timeout=30)
-HEADS = ["class {}(msgspec.Struct)", "@dataclasses.dataclass\\nclass {}", "class {}(typing_extensions.TypedDict)"]
+HEADS = ["class {}(msgspec.Struct)", "@dataclasses.dataclass\\nclass {}", "class {}(TypedDict)"]
 
 def use(hint):
     barrier.wait()
@@ -392,9 +393,10 @@ with ThreadPoolExecutor(8) as pool:
     for number in range(int(sys.argv[1])):
         names = [f"{letter}{number}" for letter in "ABC"]
         for name, below in zip(names, names[1:] + names[:1]):
-            exec(HEADS[number % 3].format(name) + f":\\n  below: 'list[{below}]'\\n  last: 'list[{names[-1]}]'")
-        first = globals()[names[0]]
-        list(pool.map(use, [first, typing.NewType("New", first), globals()[names[1]], globals()[names[2]]] * 2))
+            head = HEADS[number % 3].format(name)
+            exec(f"{head}:\\n  below: 'list[{below}]'\\n  last: 'list[{names[-1]}]'")
+        classes = [globals()[name] for name in names]
+        list(pool.map(use, [*classes, typing.NewType("New", classes[0])] * 2))
 """
 
 
