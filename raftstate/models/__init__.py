@@ -29,6 +29,7 @@ from raftstate.models.queue.limits import QueueLimits
 from raftstate.models.queue.log import LogLine
 from raftstate.models.queue.queue import AsyncQueue
 from raftstate.models.queue.record import Attempt
+from raftstate.models.queue.retry.plan import RetryPlan
 from raftstate.models.queue.stats import QueueStats
 from raftstate.models.queue.sync import Job, Queue, Worker
 from raftstate.models.queue.waits.record import JobLink, Wait
@@ -96,6 +97,7 @@ __all__ = [
     "Remembered",
     "Report",
     "Restored",
+    "RetryPlan",
     "Run",
     "StateStats",
     "Step",

@@ -8,18 +8,14 @@ from datetime import datetime, timedelta
 from functools import cached_property
 from typing import Any
 
-from msgspec.structs import replace
-
 from raftstate.errors import (
     FailedPreconditionError,
     JobFailedError,
     OutOfRangeError,
-    PermissionDeniedError,
     WaitTimeoutError,
 )
 from raftstate.models.base import telemetry
 from raftstate.models.base.arguments import check_whole, duration_s
-from raftstate.models.base.change import Change
 from raftstate.models.base.filters import time_of
 from raftstate.models.base.follow import AsyncFollower
 from raftstate.models.base.scan import scan
@@ -28,17 +24,18 @@ from raftstate.models.queue.adding import encoded_data
 from raftstate.models.queue.failures import exception_of
 from raftstate.models.queue.follow import follow
 from raftstate.models.queue.log import LogLine, line_of
-from raftstate.models.queue.record import ENDED, Attempt, JobRecord, Rules, Status, queued_us
-from raftstate.models.queue.rows import JobRows, log
+from raftstate.models.queue.record import ENDED, Attempt, JobRecord, Rules, Status
+from raftstate.models.queue.retry.plan import RetryPlan
+from raftstate.models.queue.retry.requeue import Retry
+from raftstate.models.queue.rows import JobRows
 from raftstate.models.queue.waits import cancelling, inbox
 from raftstate.models.queue.waits.calls import WorkerCalls
 from raftstate.models.queue.waits.keys import below, check_name
 from raftstate.models.queue.waits.parents import link_in
 from raftstate.models.queue.waits.record import NEVER_MS, JobLink, Wait
-from raftstate.models.queue.waits.retrying import remedy_for
+from raftstate.models.queue.waits.retrying import causes_of
 from raftstate.models.queue.waits.timeline import JobEvent, timeline
 from raftstate.protocol.limits import check_flag
-from raftstate.protocol.operations import Delete
 from raftstate.protocol.waiting import confirming
 
 
@@ -304,51 +301,54 @@ class AsyncJob(WorkerCalls):
                 return True
         return False
 
-    async def retry(self, *, timeout: float | None = None) -> bool:
+    async def retry(self, *, from_step: str | None = None, timeout: float | None = None) -> bool:
         """Let a job that has ended run again, with all its tries. It keeps its steps, its log and its
         `attempts`, and goes to the end of its group. Return False if it has not ended.
 
         This clears the stored error or timeout that the job has died of, and retries the children that have
         caused it. An error stays if `keep_errors=` has stored it, or if the job has run another step after
         it. A warning in the log `raftstate.queue` then says so.
+
+        Args:
+            from_step: drop this step, wait or child, and every call that began after it had ended. Dropped
+                steps run again with new idempotency keys, waits begin again, and children are cancelled and
+                started anew. Their old results stay in the timeline. `retry_plan` lists them first.
+            timeout: seconds for each request to the store.
+
+        Raises:
+            InvalidArgumentError: the job has no call with the name `from_step`.
+            FailedPreconditionError: `from_step` is given, and the job has not ended.
         """
-        return await self._retry(lambda job: job.status in ENDED, timeout)
+        if from_step is not None:
+            self._retrier(timeout).require_ended(await self._read(timeout))
+        return await self._retry(lambda job: job.status in ENDED, from_step, timeout)
 
-    async def _retry(self, is_meant: Callable[[JobRecord], bool], timeout: float | None) -> bool:
-        while is_meant(job := await self._read(timeout)):
-            if job.cron is not None:
-                raise FailedPreconditionError(f"{self._what} was a schedule; add it again")
-            again = replace(job, status="waiting", queued_us=queued_us(), tries=0, result=b"", failure=None)
-            again = replace(again, due_ms=0, was_due_ms=0, started_ms=0, ended_ms=0, until_ms=0)
-            again = replace(again, attempts=job.history, excused=0)
-            keys = self._rows.keys_of(job)
-            # A job that died while it undid its work goes on with that.
-            marks = () if job.status == "dead" else (Delete(keys.tidy), Delete(keys.of_run("step cancelled")))
-            remedy = await remedy_for(self._rows, job, timeout)
-            # The children go first, or a worker could let this job die of them again.
-            obstacles = [*remedy.obstacles, *[await self._retry_child(it, timeout) for it in remedy.children]]
-            if await self._rows.move(job, again, Change((), marks) + remedy.change, timeout):
-                self._record = again
-                for obstacle in filter(None, obstacles):
-                    log.warning(
-                        "%s will probably fail again: %s. A new job would repeat all its steps",
-                        self._what,
-                        obstacle,
-                    )
-                return True
-        return False
+    def _retrier(self, timeout: float | None) -> Retry:
+        return Retry(self._rows, self.id, self._rules.keep_s, timeout)
 
-    async def _retry_child(self, link: JobLink, timeout: float | None) -> str | None:
-        """Retry a child if it is still dead. Return why this job will fail of it again; None: it won't."""
-        rows = self._rows.of_queue(link.queue)
-        try:
-            if (record := await rows.get(link.id, timeout=timeout)) is None or record.parent is None:
-                return f"its child {link.name!r:.80} was deleted or replaced, or has expired"
-            child = AsyncJob(rows, self._rules._replace(name=link.queue), record, b"")
-            await child._retry(lambda job: job.status == "dead", timeout)
-        except (PermissionDeniedError, OutOfRangeError) as error:
-            return f"its child {link.name!r:.80} can't be retried: {error}"
-        return f"its child {link.name!r:.80} was cancelled" if child.status == "cancelled" else None
+    async def _retry(
+        self, is_meant: Callable[[JobRecord], bool], from_step: str | None, timeout: float | None
+    ) -> bool:
+        again = await self._retrier(timeout).run(lambda: self._read(timeout), is_meant, from_step)
+        self._record = again or self._record
+        return again is not None
+
+    async def retry_plan(self, from_step: str | None = None, *, timeout: float | None = None) -> RetryPlan:
+        """Return what `retry` would do. This writes nothing.
+
+        Raises:
+            InvalidArgumentError: the job has no call with the name `from_step`.
+            FailedPreconditionError: the job has not ended, or is a schedule.
+        """
+        return await self._retrier(timeout).plan(await self._read(timeout), from_step)
+
+    async def failed_step(self, *, timeout: float | None = None) -> str | None:
+        """Return the step, wait or join whose error has killed the job, as the job was last read.
+
+        None: it is not dead, or it has died of something else, such as code outside its steps.
+        """
+        causes = await causes_of(self._rows, self._record, timeout)
+        return causes[-1].name if causes else None
 
     async def wake(self, *, timeout: float | None = None) -> bool:
         """End a job's delay, its sleep, the timeout of its wait, or its wait for a retry. Return False if it

@@ -39,6 +39,7 @@ from raftstate.models.queue.record import (
     owner_hashes,
     with_owner,
 )
+from raftstate.models.queue.retry import bulk
 from raftstate.models.queue.rows import JobRows, Listed, log
 from raftstate.models.queue.runner import JobRunner
 from raftstate.models.queue.stats import QueueStats, stats_of
@@ -259,24 +260,32 @@ class AsyncQueue:
                     yield job
 
     async def retry_all(
-        self, *, status: Status = "dead", owner: str | None = None, timeout: float | None = None
+        self,
+        *,
+        status: Status = "dead",
+        owner: str | None = None,
+        error: str | None = None,
+        failed_step: str | None = None,
+        from_step: str | None = None,
+        timeout: float | None = None,
     ) -> int:
         """Let all jobs of a status run again, and return how many; see `AsyncJob.retry`.
 
         Args:
             status: "dead", "cancelled" or "done". Cancelled schedules are left out.
             owner: only this owner's jobs.
+            error: only jobs whose error has a class with this name, or has this in its text.
+            failed_step: only jobs that have died of this call; see `AsyncJob.failed_step`.
+            from_step: run them again from this call. Jobs without such a call are left out.
             timeout: seconds for each request to the store.
         """
         _check_status(status, ENDED)
-        jobs = [
-            job async for job in self.jobs(status=status, owner=owner, timeout=timeout) if job.cron is None
-        ]
-        jobs.sort(key=lambda job: job._record.queued_us)
+        listed = self.jobs(status=status, owner=owner, timeout=timeout)
+        jobs = await bulk.chosen([job async for job in listed], error, failed_step, from_step, timeout)
         ids = {job.id for job in jobs}
 
         async def retry(job: AsyncJob) -> bool:
-            is_retried = await job._retry(partial(_fits, status, owner), timeout)
+            is_retried = await bulk.retry(job, partial(_fits, status, owner), from_step, timeout)
             parent = job.parent  # its retry may have taken this job along
             is_below = parent is not None and parent.queue == self.name and parent.id in ids
             return is_retried or (is_below and job.status != status)

@@ -67,6 +67,8 @@ class Job(SyncWrapper[AsyncJob]):
     send = blocking(AsyncJob.send)
     cancel = blocking(AsyncJob.cancel)
     retry = blocking(AsyncJob.retry)
+    retry_plan = blocking(AsyncJob.retry_plan)
+    failed_step = blocking(AsyncJob.failed_step)
     wake = blocking(AsyncJob.wake)
     attempts = blocking(AsyncJob.attempts)
     timeline = blocking(AsyncJob.timeline)

@@ -62,7 +62,7 @@ class Track(msgspec.Struct, frozen=True):
     out; /api/workflow/step has it.
     """
 
-    kind: Literal["tries", "runs", "step", "wait", "child", "cancel", "message"]
+    kind: Literal["tries", "runs", "step", "wait", "child", "cancel", "message", "retry"]
     name: str
     bars: list[Bar]
     result: Any = None

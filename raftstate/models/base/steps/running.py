@@ -43,8 +43,9 @@ def idempotency_key() -> str:
     It is the same in all attempts of the step, in every process. It differs between steps, jobs and
     workflows. Give it to the service that the step calls, which can then ignore a repeated request.
 
-    A job that is added anew, or calls `again`, gets new keys. A workflow's keys depend only on its name and
-    the step's, so a workflow that is deleted and begins anew has the same ones.
+    A job that is added anew, or calls `again`, gets new keys. So does a step that `retry(from_step=)` drops.
+    A workflow's keys depend only on its name and the step's, so a workflow that is deleted and begins anew
+    has the same ones.
 
     Raises:
         FailedPreconditionError: the current code does not run in a step.
@@ -55,7 +56,9 @@ def idempotency_key() -> str:
             " arguments. A thread that the step starts needs a copy of its contextvars"
         )
     # Services remember these keys while releases change, so this formula must stay.
-    digest = hashlib.blake2b(pack((*steps[-1].of.identity, steps[-1].name)), digest_size=16).digest()
+    of, name = steps[-1]
+    retry = [of.dropped_by[name]] if name in of.dropped_by else []
+    digest = hashlib.blake2b(pack((*of.identity, name, *retry)), digest_size=16).digest()
     return str(UUID(bytes=digest, version=4))
 
 
@@ -70,6 +73,8 @@ class RunningSteps:
     def __init__(self, what: str, identity: tuple[Element, ...]) -> None:
         self._what = what
         self.identity = identity
+        self.dropped_by: dict[str, int] = {}
+        """For each step that a retry has dropped, the number of that retry."""
         self.is_closed = False
         """Whether the run's own code has ended. Then only steps within others may begin."""
         self.attempts: dict[str, bool] = {}
@@ -82,6 +87,10 @@ class RunningSteps:
     def is_in_step(self, other_than: str | None = None) -> bool:
         """Return whether the current code runs within one of these steps."""
         return any(each.of is self and each.name != other_than for each in open_steps.get())
+
+    def innermost(self) -> str | None:
+        """Return the name of the step that the current code runs in; None: it runs in none."""
+        return next((each.name for each in reversed(open_steps.get()) if each.of is self), None)
 
     @property
     def has_any(self) -> bool:

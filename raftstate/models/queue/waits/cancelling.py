@@ -9,6 +9,7 @@ a worker of the queue or `upkeep` finds the row, and does the rest.
 from __future__ import annotations
 
 import asyncio
+import math
 from contextlib import suppress
 
 import msgspec
@@ -26,6 +27,7 @@ from raftstate.models.queue.rows import JobRows, log
 from raftstate.models.queue.waits.inbox import take_back, tell_unread
 from raftstate.models.queue.waits.keys import below
 from raftstate.models.queue.waits.parents import link_in
+from raftstate.models.queue.waits.record import JobLink
 from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Delete, Put
 
@@ -93,19 +95,30 @@ async def _finish(rows: JobRows, key: bytes, timeout: float | None) -> None:
     await rows.commit(Change((unmoved(row.key, row),), (Delete(row.key),)), timeout)
 
 
-async def _cancel_children(rows: JobRows, order: _Order, before: int, timeout: float | None) -> None:
+async def cancel_links(rows: JobRows, links: list[JobLink], keep_s: float, timeout: float | None) -> None:
+    """Cancel some children of a job, and all jobs below them."""
+    for at in range(0, len(links), _AT_ONCE):
+        some = links[at : at + _AT_ONCE]
+        await asyncio.gather(*(_cancel_child(rows, link, False, keep_s, math.inf, timeout) for link in some))
+
+
+async def _cancel_child(
+    rows: JobRows, link: JobLink, tidy: bool, keep_s: float, before: float, timeout: float | None
+) -> None:
+    its = rows.of_queue(link.queue)
+    while (child := await its.stored(link.id, timeout=timeout)) is not None and child.parent is not None:
+        if not child.is_under_way:  # its own children may still run
+            await _cancel_children(its, _Order(child.id, child.generation, tidy, keep_s), before, timeout)
+            return
+        if await cancel(its, child, tidy, keep_s, timeout) is not None:
+            return
+
+
+async def _cancel_children(rows: JobRows, order: _Order, before: float, timeout: float | None) -> None:
     """Cancel the children that a job has started before a revision. Later ones undo its work."""
 
     async def cancel_child(row: Row) -> None:
-        link = link_in(row)
-        its = rows.of_queue(link.queue)
-        while (child := await its.stored(link.id, timeout=timeout)) is not None and child.parent is not None:
-            if not child.is_under_way:  # its own children may still run
-                of_child = _Order(child.id, child.generation, order.tidy, order.keep_s)
-                return await _cancel_children(its, of_child, before, timeout)
-            if await cancel(its, child, order.tidy, order.keep_s, timeout) is not None:
-                break
-        return None
+        await _cancel_child(rows, link_in(row), order.tidy, order.keep_s, before, timeout)
 
     keys, seen = rows.keys_of(order), set[bytes]()
     own, further = below(keys.of_run("step child")), below(keys.of_run("step children"))

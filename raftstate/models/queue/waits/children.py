@@ -92,6 +92,7 @@ async def join(steps: JobSteps, new: WaitRecord, children: Sequence[JobRecord], 
     look = partial(_first if first else _all, run, names, outcomes)
     with steps.named_call(new.name, "wait"):
         caught = run.caught
+        run.calls.order.note_join(new.name, names)
         await run.replay(new.name, names)
         while (ended := await wait(run, new, look, caught)).value is not None:
             winner = codec.decode(ended.value)

@@ -20,7 +20,7 @@ from raftstate.models.codec.codec import decode_row
 from raftstate.models.queue.record import JobRecord
 from raftstate.models.queue.rows import JobRows, log
 from raftstate.models.queue.waits.keys import below
-from raftstate.models.queue.waits.record import NEVER_MS, WaitRecord
+from raftstate.models.queue.waits.record import NEVER_MS, Sent, WaitRecord
 from raftstate.protocol.operations import Put
 
 _senders: WeakValueDictionary[object, asyncio.Lock] = WeakValueDictionary()
@@ -107,7 +107,8 @@ async def send(
     """Store a message; see `AsyncJob.send`. `known`: the job as it was last read."""
     keys, store = rows.keys_of(known), rows.store
     id_keys = [] if id is None else [keys.message_id(id)]
-    once = Change(tuple(unmoved(key, None) for key in id_keys), tuple(Put(key, b"") for key in id_keys))
+    puts = tuple(Put(key, msgspec.msgpack.encode(Sent.of(topic, data))) for key in id_keys)
+    once = Change(tuple(unmoved(key, None) for key in id_keys), puts)
 
     async def deliver(job: JobRecord, count: Row | None) -> bool:
         change = delivery(rows, job, count, topic, data)

@@ -2,7 +2,7 @@
 
     ("message", topic, number)       a message that no `receive` has taken
     ("message count",)               the number of the last message
-    ("message id", id)               a message with this id was sent
+    ("message id", id)               a message with this id was sent, and which
     ("tidy",)                        `cancel(tidy=True)` was called
     ("under",)                       the job that lists it since its parent was deleted; see `descendants`
 
@@ -22,6 +22,8 @@ stands before them. Those that begin with "step" are read as one interval.
     ("step outcome", name)           how that child has ended
     ("step outcomes",)               is written whenever a child ends
     ("step cancelled",)              the name of the call that has raised `JobCancelledError`
+    ("step retry",)                  the last retry from a step; see `retry.dropping`
+    ("step dropped", name)           the number of the last retry that has dropped this step
     ("timeline", time, token, n)     what has happened; see `timeline`
 """
 
@@ -76,6 +78,11 @@ class JobKeys:
     def messages(self) -> bytes:
         """The prefix of all messages."""
         return self._job + pack(("message",))
+
+    @property
+    def message_ids(self) -> bytes:
+        """The prefix of the ids of all messages."""
+        return self._job + pack(("message id",))
 
     def message(self, topic: str, *number: int) -> bytes:
         """Return the key of a message, or the prefix of a topic."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from datetime import datetime
+from hashlib import blake2b
 from typing import Any, Literal, NamedTuple
 
 import msgspec
@@ -99,6 +100,31 @@ class ChildOutcome(msgspec.Struct, frozen=True, omit_defaults=True):
     status: str
     result: bytes = b""
     failure: Failure | None = None
+
+
+class Sent(msgspec.Struct, frozen=True):
+    """The message that was sent with an id. A retry from a step tells by this which ids it frees."""
+
+    topic: str
+    digest: bytes
+
+    @classmethod
+    def of(cls, topic: str, data: bytes) -> Sent:
+        """Return what is noted of a message."""
+        return cls(topic, blake2b(data, digest_size=8).digest())
+
+
+class LastRetry(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The last retry of a job from a step. Until its calls are dropped, it has the job's times."""
+
+    number: int
+    from_step: str
+    started_ms: int = 0
+    ended_ms: int | None = None
+
+    def is_open_for(self, ended_ms: int) -> bool:
+        """Return whether a job that has ended at this time still has calls to drop."""
+        return self.ended_ms == ended_ms
 
 
 class Parked(NamedTuple):

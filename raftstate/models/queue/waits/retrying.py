@@ -6,6 +6,7 @@ after it, because that may have undone something. So does an error of `keep_erro
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import NamedTuple
 
 from raftstate.models.base.change import Change
@@ -25,11 +26,15 @@ _CAUSES_MAX = 20
 
 
 class Remedy(NamedTuple):
-    """What a retry takes. `children`: those to retry first. `obstacles`: why the job may fail again."""
+    """What a retry takes. `children`: those to retry first. `obstacles`: why the job may fail again.
+
+    `names`: the calls that run again for it.
+    """
 
     deletes: list[Delete]
     children: list[JobLink]
     obstacles: list[str]
+    names: set[str]
 
     @property
     def change(self) -> Change:
@@ -37,17 +42,26 @@ class Remedy(NamedTuple):
         return Change((), tuple({each.key: each for each in self.deletes}.values()))
 
 
-async def remedy_for(rows: JobRows, job: JobRecord, timeout: float | None) -> Remedy:
-    """Return what it takes for a job that has ended to get past its last failure."""
+async def causes_of(rows: JobRows, job: JobRecord, timeout: float | None) -> list[Cause]:
+    """Return the calls whose errors have killed a job, in the order in which they have raised."""
+    if job.status != "dead":
+        return []
+    row = await rows.store.get(rows.keys_of(job).of_run("step causes"), timeout=timeout)
+    stored = None if row is None else codec.decode_row(row.value, Causes, "the causes of a job's failure")
+    return stored.causes if stored is not None and stored.started_ms == job.started_ms else []
+
+
+async def remedy_for(
+    rows: JobRows, job: JobRecord, timeout: float | None, dropped: Collection[str] = ()
+) -> Remedy:
+    """Return what it takes for an ended job to get past its last failure, once some calls are `dropped`."""
     keys = rows.keys_of(job)
     start, end = below(keys.of_run("step pause"))
-    remedy = Remedy([], [], [])
+    remedy = Remedy([], [], [], set())
     if (await rows.store.range(start, end, limit=1, keys_only=True, skip_count=True, timeout=timeout)).kvs:
         remedy.deletes.append(Delete(start, range_end=end))  # so steps get all their attempts back
-    row = await rows.store.get(keys.of_run("step causes"), timeout=timeout) if job.status == "dead" else None
-    if row is not None:
-        stored = codec.decode_row(row.value, Causes, "the causes of a job's failure")
-        for cause in stored.causes[:_CAUSES_MAX] if stored.started_ms == job.started_ms else ():
+    for cause in (await causes_of(rows, job, timeout))[:_CAUSES_MAX]:
+        if cause.name not in dropped:
             await _add(remedy, rows, job, cause, timeout)
     return remedy
 
@@ -73,6 +87,7 @@ async def _add(remedy: Remedy, rows: JobRows, job: JobRecord, cause: Cause, time
     if not cause.is_followed:
         remedy.deletes.extend(Delete(each.key) for each in stored if each is not None)
         remedy.children.extend(children)
+        remedy.names.update([name, *(link.name for link in children)])
     elif children or any(each is not None for each in stored):
         remedy.obstacles.append(
             f"it has run another step after the error of {name!r:.80}, which may have undone its work"

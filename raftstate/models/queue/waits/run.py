@@ -28,6 +28,7 @@ from raftstate.models.base.store import Row
 from raftstate.models.codec import codec
 from raftstate.models.queue.failures import raised as raised_by
 from raftstate.models.queue.record import JobRecord
+from raftstate.models.queue.retry.order import CallOrder
 from raftstate.models.queue.rows import JobRows, log
 from raftstate.models.queue.waits.caught import Caught
 from raftstate.models.queue.waits.claim import JobClaim, Suspended
@@ -66,6 +67,7 @@ class _Calls:
         self.steps = RunningSteps(run.what, identity)
         self.tasks = JobTasks(run.task)
         self.errors = RaisedErrors()
+        self.order = CallOrder(run.numbers)
         self.open_waits: dict[str, Parked] = {}
         """The waits that can't end yet, by their names."""
         self.pauses: set[str] = set()
@@ -131,6 +133,10 @@ class JobRun(JobClaim):
     @cached_property
     def _loading(self) -> LoopLock:
         return LoopLock()
+
+    def entry(self, entry: Entry) -> Put:
+        """Return the row that adds something to the timeline, with notes on the order of the calls."""
+        return super().entry(self.calls.order.noted(entry))
 
     # ---- what earlier runs have stored
 

@@ -59,6 +59,7 @@ class JobSteps(StepRunner):
 
     def _use_name(self, name: str) -> None:
         super()._use_name(name)
+        self.run.calls.order.begin(name, self._running.innermost())
         if len(self._begun) == _MANY_STEPS:
             told = self._what, f"{_MANY_STEPS:,}"
             log.warning("%s has %s steps, and replays them after each wait; loop with job.again()", *told)
@@ -77,9 +78,13 @@ class JobSteps(StepRunner):
             self._use_name(name)
             try:
                 yield
-            except BaseException:
+            except BaseException as error:
                 self.forget_step(name)
+                if what != "child" and isinstance(error, Exception):
+                    self.run.calls.order.end_wait(name)
                 raise
+            if what != "child":
+                self.run.calls.order.end_wait(name)
 
     @contextmanager
     def _attempting(self, name: str) -> Iterator[None]:
@@ -120,6 +125,9 @@ class JobSteps(StepRunner):
             return Kept(name, codec.decode(row.value), None)
         if (row := await run.stored(run.keys.named("step failed", name))) is not None:
             return Kept(name, *codec.decode_row(row.value, tuple[str, str], f"step {name!r:.80}"))
+        if (row := await run.stored(run.keys.named("step dropped", name))) is not None:
+            self._running.dropped_by[name] = codec.decode_row(row.value, int, f"step {name!r:.80}")
+        run.calls.order.note_new_step(name)
         await run.repeat_cut(name)
         await run.check_cancel(name)
         return None

@@ -27,6 +27,9 @@ from raftstate.models.queue.waits.record import NEVER_MS, ChildOutcome, JobLink,
 
 _Place = tuple[int, ...]
 
+ROW_OF = {"step": "step", "wait": "step wait", "child": "step outcome"}
+"""The kinds of entries whose results have a row of their own, and the kind of that row."""
+
 
 class JobEvent(msgspec.Struct, frozen=True):
     """Something in the timeline of a job.
@@ -34,7 +37,8 @@ class JobEvent(msgspec.Struct, frozen=True):
     Attributes:
         id: give it as `after` for the next page.
         kind: "try", "step", "attempt" (a failed call of a step's function), "wait", "child", "cancel" (the
-            call that has raised `JobCancelledError`), or "message" (the job has ended without reading it).
+            call that has raised `JobCancelledError`), "message" (the job has ended without reading it), or
+            "retry" (from the step that it names).
         name: that of the call; for a try, its worker; for a message, its topic.
         status: "done" or "failed". A try or a child can also be "running" or "cancelled", a try "lost", a
             child "dead", "deleted" or "replaced", and a wait "waiting", "timed out" or "cancelled". A message
@@ -47,10 +51,11 @@ class JobEvent(msgspec.Struct, frozen=True):
         traceback: that of the error. Of the tries, only the last that has failed has one.
         wait: what a wait is for.
         child: where a child is.
+        is_dropped: a retry from a step has dropped it, so its result no longer counts.
     """
 
     id: str
-    kind: Literal["try", "step", "attempt", "wait", "child", "cancel", "message"]
+    kind: Literal["try", "step", "attempt", "wait", "child", "cancel", "message", "retry"]
     name: str
     status: str
     started_at: datetime
@@ -61,17 +66,32 @@ class JobEvent(msgspec.Struct, frozen=True):
     traceback: str | None = None
     wait: Wait | None = None
     child: JobLink | None = None
+    is_dropped: bool = False
 
 
 class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     """A row of the timeline. Its key has the time at which it was written."""
 
-    kind: Literal["step", "attempt", "wait", "child", "cancel"]
+    kind: Literal["step", "attempt", "wait", "child", "cancel", "message", "retry"]
     name: str
     seconds: float | None = None
     number: int | None = None
     failure: Failure | None = None
     child: JobLink | None = None
+    began: int | None = None
+    """The run's counter when the call began. `retry.order` writes this field and the next four."""
+    outer: str | None = None
+    """The step that the call runs in."""
+    joined: tuple[str, ...] | None = None
+    """The children of a join; None: they are not known."""
+    beside: dict[str, int] = {}
+    """Other steps that have begun, with the counter at that time."""
+    after: dict[str, int] = {}
+    """Waits that have ended, likewise."""
+    dropped_by: int = 0
+    """The number of the retry that has dropped the call."""
+    dropped_row: bytes | None = None
+    """What the row of the dropped step, wait, child or message held."""
 
 
 async def timeline(
@@ -146,12 +166,14 @@ async def _event(rows: JobRows, job: JobRecord, place: _Place, row: Row, timeout
         entry = codec.decode_row(row.value, Entry, "an entry of a job's timeline")
         event = replace(event, kind=entry.kind, name=entry.name, number=entry.number, child=entry.child)
         event = replace(event, started_at=at - timedelta(seconds=entry.seconds or 0))
+        event = replace(event, is_dropped=bool(entry.dropped_by))
         if entry.failure is not None:
             return _failed(replace(event, status="failed"), entry.failure)
-        if entry.kind == "cancel":
+        if entry.dropped_by:
+            return _dropped(event, job, entry.dropped_row)
+        if entry.kind not in ROW_OF:
             return event
-        kind = {"step": "step", "wait": "step wait", "child": "step outcome"}[entry.kind]
-        found = await rows.store.get(rows.keys_of(job).named(kind, entry.name), timeout=timeout)
+        found = await rows.store.get(rows.keys_of(job).named(ROW_OF[entry.kind], entry.name), timeout=timeout)
         return _completed(event, job, None if found is None else found.value)
     except DataLossError as error:
         return replace(event, status="failed", error=f"this can't be read: {error}")
@@ -161,6 +183,14 @@ def _failed(event: JobEvent, failure: Failure | None) -> JobEvent:
     return (
         event if failure is None else replace(event, error=failure.text, traceback=failure.traceback or None)
     )
+
+
+def _dropped(event: JobEvent, job: JobRecord, raw: bytes | None) -> JobEvent:
+    """Return a dropped event with its old result. Nothing of it runs or waits any more."""
+    if event.kind == "message" and raw is not None:
+        return replace(event, status="unread", result=codec.decode(raw))
+    event = _completed(event, job, raw)
+    return replace(event, status="cancelled") if event.status in ("running", "waiting") else event
 
 
 def _completed(event: JobEvent, job: JobRecord, raw: bytes | None) -> JobEvent:

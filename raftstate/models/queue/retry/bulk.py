@@ -1,0 +1,52 @@
+"""Chooses jobs by their errors, and retries them together."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from raftstate.errors import InvalidArgumentError
+from raftstate.models.queue.job import AsyncJob
+from raftstate.models.queue.record import JobRecord
+
+_READ_AT_ONCE = 100
+
+
+async def chosen(
+    jobs: list[AsyncJob],
+    error: str | None,
+    failed_step: str | None,
+    from_step: str | None,
+    timeout: float | None,
+) -> list[AsyncJob]:
+    """Return the jobs that fit the arguments of `AsyncQueue.retry_all`, in the order of their queue."""
+    for field, text in (("error", error), ("failed_step", failed_step), ("from_step", from_step)):
+        if text is not None and not (isinstance(text, str) and text):
+            raise InvalidArgumentError(
+                f"{field} must be a str that is not empty, got {text!r:.80}", field=field
+            )
+    jobs = [job for job in jobs if job.cron is None and has_error(job.error, job.error_type, error)]
+    if failed_step is not None:
+        names: list[str | None] = []
+        for at in range(0, len(jobs), _READ_AT_ONCE):
+            some = jobs[at : at + _READ_AT_ONCE]
+            names += await asyncio.gather(*(job.failed_step(timeout=timeout) for job in some))
+        jobs = [job for job, name in zip(jobs, names, strict=True) if name == failed_step]
+    return sorted(jobs, key=lambda job: job._record.queued_us)
+
+
+def has_error(text: str | None, kind: str | None, wanted: str | None) -> bool:
+    """Return whether a job's `error` and `error_type` fit a filter. The text begins with the class's name."""
+    return wanted is None or wanted in (text or "") or f".{kind or ''}".endswith(f".{wanted}")
+
+
+async def retry(
+    job: AsyncJob, is_meant: Callable[[JobRecord], bool], from_step: str | None, timeout: float | None
+) -> bool:
+    """Retry a job. Return False if it is no longer meant, or has no call with this name."""
+    try:
+        return await job._retry(is_meant, from_step, timeout)
+    except InvalidArgumentError as error:
+        if error.field != "from_step":
+            raise
+        return False

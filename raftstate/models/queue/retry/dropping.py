@@ -1,0 +1,144 @@
+"""Drops calls of a job that has ended. That can take many commits, and the job stays ended until the last.
+
+The first commit stores which retry is under way, and shuts out late results of old threads. Each further one
+compares the job's record. If the caller dies, the next retry of any kind finishes the drop first; two callers
+at once do the same work. The latest calls go first. So a program of an earlier release, which knows nothing
+of this, finds the job as it was at some earlier time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+
+import msgspec
+from msgspec.structs import replace
+
+from raftstate.models.base.change import Change
+from raftstate.models.base.records import now_ms
+from raftstate.models.codec.codec import decode_row
+from raftstate.models.queue.record import JobRecord
+from raftstate.models.queue.retry.history import Call, History, Written
+from raftstate.models.queue.retry.messages import drop_messages
+from raftstate.models.queue.retry.plan import Drop, drop_from
+from raftstate.models.queue.rows import JobRows
+from raftstate.models.queue.waits.cancelling import cancel_links
+from raftstate.models.queue.waits.keys import below
+from raftstate.models.queue.waits.record import LastRetry
+from raftstate.models.queue.waits.timeline import ROW_OF, Entry
+from raftstate.protocol.operations import Delete, Put
+
+_OPERATIONS_MAX, _BYTES_MAX = 100, 500_000
+"""An etcd takes about 120 operations and 1.5 MB in a transaction."""
+_CALLS_AT_ONCE = 50
+_KEEP_MS = 86_400_000
+"""A job with an unfinished drop is kept at least this long."""
+
+
+async def last_retry(rows: JobRows, job: JobRecord, timeout: float | None) -> LastRetry:
+    """Return a job's last retry from a step. Its number is 0 if there was none."""
+    row = await rows.store.get(rows.keys_of(job).of_run("step retry"), timeout=timeout)
+    return LastRetry(0, "") if row is None else decode_row(row.value, LastRetry, "the last retry of a job")
+
+
+def noting(rows: JobRows, job: JobRecord, retry: LastRetry) -> Change:
+    """Return the change that stores a job's last retry."""
+    key = rows.keys_of(job).of_run("step retry")
+    return Change((), (Put(key, msgspec.msgpack.encode(retry), owner=job.sealed_for),))
+
+
+async def begin(rows: JobRows, job: JobRecord, number: int, from_step: str, timeout: float | None) -> bool:
+    """Begin a drop. Return False if the job has moved since it was read."""
+    retry = LastRetry(number, from_step, job.started_ms, job.ended_ms)
+    key = rows.keys_of(job).of_run("timeline", max(now_ms(), job.ended_ms + 1), job.revision, 0)
+    entry = Put(key, msgspec.msgpack.encode(Entry("retry", from_step, number=number)), owner=job.sealed_for)
+    # A dead job takes the late results of the try that began at `started_ms`; see `JobRecord.follows`.
+    held = replace(job, started_ms=0) if job.status == "dead" else job
+    held = replace(held, until_ms=max(job.until_ms, now_ms() + _KEEP_MS))
+    change = rows.change(job, held) + noting(rows, job, retry) + Change((), (entry,))
+    return bool(await rows.commit(change, timeout))
+
+
+class Dropper:
+    """Finishes the drop that was begun for a job. `keep_s`: for cancelled children; see `retention`."""
+
+    def __init__(
+        self, rows: JobRows, job: JobRecord, retry: LastRetry, keep_s: float, timeout: float | None
+    ) -> None:
+        self._rows = rows
+        self._keys = rows.keys_of(job)
+        self._job = job
+        self._retry = retry
+        self._keep_s = keep_s
+        self._timeout = timeout
+
+    async def finish(self, what: str) -> bool:
+        """Drop all that is left. Return False if the job has moved. `what`: the job, in messages."""
+        rows, job, number, timeout = self._rows, self._job, self._retry.number, self._timeout
+        history = await History.read(rows, job, number, timeout)
+        if await rows.stored(job.id, timeout=timeout) != job:
+            return False  # it may run again, and then the history has its new children
+        drop = drop_from(history, self._retry.from_step, what)
+        await cancel_links(rows, drop.children, self._keep_s, timeout)
+        dropped = set(drop.calls)
+        kept = [call.wait for call in history.calls.values() if call.wait and call not in dropped]
+        changes = await drop_messages(rows, job, drop.topics, kept, number, timeout)
+        if not await self._commit([*changes, *self._drop_marks(history, drop)]):
+            return False
+        calls = sorted(drop.calls, key=lambda call: call.latest, reverse=True)
+        for at in range(0, len(calls), _CALLS_AT_ONCE):
+            some = await asyncio.gather(*map(self._drop_call, calls[at : at + _CALLS_AT_ONCE]))
+            if not await self._commit(change for changes in some for change in changes):
+                return False
+        return True
+
+    def _drop_marks(self, history: History, drop: Drop) -> list[Change]:
+        """Return the changes that let events be emitted again, and that drop a tidy cancel."""
+        steps = [call for call in drop.calls if call.is_step and call.began < drop.after]
+        keys = [
+            key
+            for moment, key in history.emitted
+            if moment > drop.after or any(step.began < moment < step.latest for step in steps)
+        ]
+        if any(call.last("cancel") for call in drop.calls):
+            keys += [self._keys.tidy, self._keys.of_run("step cancelled")]
+        return [Change((), (Delete(key),)) for key in keys]
+
+    async def _drop_call(self, call: Call) -> list[Change]:
+        """Return the changes that drop a call. Each of them is small enough for a commit."""
+        keys, part = self._keys, call.part
+        start, end = below(keys.of_run("step caught", part))
+        operations: list[Put | Delete] = [Delete(start, range_end=end)]
+        if call.is_step:
+            operations += [Delete(keys.of_run(kind, part)) for kind in ("step failed", "step cut")]
+            operations += [Put(keys.of_run("step dropped", part), msgspec.msgpack.encode(self._retry.number))]
+        left, moved = [it for it in reversed(call.written) if not it.entry.dropped_by], set[bytes]()
+        return [Change((), tuple(operations)), *[await self._drop_entry(call, it, moved) for it in left]]
+
+    async def _drop_entry(self, call: Call, written: Written, moved: set[bytes]) -> Change:
+        """Return the change that marks an entry, and moves its result into it unless that is in `moved`."""
+        keys, entry = self._keys, replace(written.entry, dropped_by=self._retry.number)
+        deletes = []
+        if (kind := ROW_OF.get(entry.kind)) is not None:
+            key = keys.of_run(kind, call.part) if entry.name == call.name else keys.named(kind, entry.name)
+            if key not in moved:
+                moved.add(key)
+                row = await self._rows.store.get(key, timeout=self._timeout)
+                entry = replace(entry, dropped_row=None if row is None else row.value)
+                deletes = [key, keys.of_run("step child", call.part)] if entry.kind == "child" else [key]
+        return Change((), (Put(written.key, msgspec.msgpack.encode(entry)), *map(Delete, deletes)))
+
+    async def _commit(self, changes: Iterable[Change]) -> bool:
+        """Apply changes in their order, in few commits. Return False if the job has moved."""
+        batches, count, size = list[Change](), _OPERATIONS_MAX, 0
+        for change in changes:
+            its_size = sum(len(each.value) for each in change.operations if isinstance(each, Put))
+            count, size = count + len(change.operations), size + its_size
+            if count > _OPERATIONS_MAX or size > _BYTES_MAX:
+                batches.append(Change((self._rows.unmoved(self._job),)))
+                count, size = len(change.operations), its_size
+            batches[-1] += change
+        for batch in batches:
+            if not await self._rows.commit(batch.owned_by(self._job.sealed_for), self._timeout):
+                return False
+        return True

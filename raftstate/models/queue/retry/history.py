@@ -1,0 +1,261 @@
+"""Reads the calls of a job from its timeline, with the moments at which they began and ended.
+
+Revisions order the runs, and a run's counter orders what happened in it; see `order`. Clocks decide in two
+cases only. An import writes the timeline in the order of its times. And earlier releases wrote no notes, so
+the beginning of their steps and the end of their waits are known only as times.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from bisect import bisect_right
+from collections import defaultdict
+from dataclasses import dataclass, field
+from itertools import pairwise
+from typing import NamedTuple, cast
+
+from raftstate.models.base.records import id_component
+from raftstate.models.base.scan import scan
+from raftstate.models.base.store import Row
+from raftstate.models.base.tuples import Element, unpack
+from raftstate.models.codec.codec import decode_row
+from raftstate.models.queue.record import JobRecord
+from raftstate.models.queue.retry.order import ENDS_MAX
+from raftstate.models.queue.rows import JobRows
+from raftstate.models.queue.waits.keys import below
+from raftstate.models.queue.waits.record import WaitRecord
+from raftstate.models.queue.waits.timeline import Entry
+
+_PAUSE = re.compile(r"(.*): before attempt \d+( of call \d+)?", re.DOTALL)
+_ITEM = re.compile(r"(.*)\[\d+\]", re.DOTALL)
+
+
+class Moment(NamedTuple):
+    """A place in a job's history. `run`: the revision and the time of that run's first row."""
+
+    run: tuple[float, int]
+    number: float
+
+
+NEVER = Moment((math.inf, 0), 0)
+
+
+class Written(NamedTuple):
+    """An entry of the timeline."""
+
+    moment: Moment
+    time_ms: int
+    key: bytes
+    entry: Entry
+
+
+@dataclass(eq=False)
+class Call:
+    """A step with its attempts and pauses, a wait, a child, or a child and its join under one name."""
+
+    name: str
+    part: Element
+    """Its name as it appears in keys."""
+    began: Moment
+    written: list[Written] = field(default_factory=list)
+    outer: str | None = None
+    """The step that it runs in."""
+    returned: Moment | None = None
+    """When the function got past its wait, if a note tells that."""
+    wait: WaitRecord | None = None
+
+    def last(self, kind: str) -> Written | None:
+        """Return its last entry of a kind. Pauses don't count."""
+        own = (it for it in reversed(self.written) if it.entry.kind == kind and it.entry.name == self.name)
+        return next(own, None)
+
+    @property
+    def latest(self) -> Moment:
+        """The moment of its last entry."""
+        return self.written[-1].moment if self.written else self.began
+
+    @property
+    def is_step(self) -> bool:
+        """Whether it is neither a wait nor a child."""
+        return self.last("wait") is None and self.last("child") is None
+
+    @property
+    def is_estimated(self) -> bool:
+        """Whether it is a step of an earlier release, which did not note its beginning or outer step."""
+        return self.is_step and bool(self.written) and self.written[0].entry.began is None
+
+    @property
+    def map_name(self) -> str | None:
+        """The name of the `map` that has started this child, if its own name has that form."""
+        item = _ITEM.fullmatch(self.name)
+        return item[1] if item is not None and self.last("child") is not None else None
+
+
+class History:
+    """The calls of a job that no retry has dropped.
+
+    Attributes:
+        calls: by their names as they appear in keys.
+        retried: the moment of the last retry from a step; None: there was none.
+        emitted: the keys of the markers of `emit`, with their moments.
+    """
+
+    def __init__(self) -> None:
+        self.calls: dict[Element, Call] = {}
+        self.retried: Moment | None = None
+        self.emitted: list[tuple[Moment, bytes]] = []
+        self._runs: dict[tuple[float, int], list[Written]] = defaultdict(list)
+
+    @classmethod
+    async def read(cls, rows: JobRows, job: JobRecord, unfinished: int, timeout: float | None) -> History:
+        """Read a job's history. `unfinished`: the number of a retry whose drops don't count yet; 0: none."""
+        keys, history = rows.keys_of(job), cls()
+
+        async def read(kind: str, keys_only: bool = False) -> list[Row]:
+            span = below(keys.of_run(kind))
+            return [row async for row in scan(rows.store, *span, keys_only=keys_only, timeout=timeout)]
+
+        entries, markers = await read("timeline"), await read("step emitted", keys_only=True)
+        moments = _moments([*entries, *markers])
+        history.emitted = [(moments[row.key], row.key) for row in markers]
+        for row in sorted(entries, key=lambda row: moments[row.key]):
+            entry = decode_row(row.value, Entry, "an entry of a job's timeline")
+            written = Written(moments[row.key], _place(row)[0], row.key, entry)
+            history._runs[written.moment.run].append(written)
+        history._add_all(unfinished)
+        for row in await read("step wait"):
+            if (call := history.calls.get(unpack(row.key)[-1])) is not None:
+                call.wait = decode_row(row.value, WaitRecord, "a wait")
+        for number, row in enumerate(await read("step", keys_only=True)):
+            history._add_bare_step(row, keys.of_run("timeline", job.created_ms, row.create_revision, number))
+        return history
+
+    def get(self, name: str) -> Call | None:
+        """Return the call with this name."""
+        return self.calls.get(id_component(name, "step", "from_step"))
+
+    def in_order(self) -> list[Call]:
+        """Return the calls in the order in which they began."""
+        return sorted(self.calls.values(), key=lambda call: call.began)
+
+    def outer_steps(self, call: Call) -> list[Call]:
+        """Return the steps that a call runs in, the innermost first."""
+        found: list[Call] = []
+        # A deploy may have swapped two of them, so the chain can be a circle.
+        while call.outer is not None and (outer := self.get(call.outer)) is not None and outer not in found:
+            found.append(call := outer)
+        return found
+
+    def end_of(self, call: Call) -> Moment:
+        """Return when the function got the result or the error of a step or a wait; `NEVER`: it did not."""
+        if (result := call.last("step")) is not None:
+            return result.moment
+        if (begun := call.last("wait")) is not None:
+            return call.returned or self._end_without_note(begun, call.wait)
+        # It has only failed. Later tries repeat it, but the handler of its error ran after the first series.
+        failures = [it for it in call.written if it.entry.kind in ("attempt", "cancel")]
+        for this, following in pairwise(failures):
+            if following.entry.number != (this.entry.number or 0) + 1:
+                return this.moment
+        return failures[-1].moment if failures else NEVER
+
+    def _end_without_note(self, begun: Written, wait: WaitRecord | None) -> Moment:
+        if wait is None or not wait.ended_ms:
+            return NEVER
+        since = [it for run in self._runs.values() for it in run if it.moment >= begun.moment]
+        calls = [it.entry for it in since if it.entry.kind in ("step", "child") or it is begun]
+        if all(it.began is not None for it in calls) and all(len(it.entry.after) < ENDS_MAX for it in since):
+            return since[-1].moment  # any later entry would have the note
+        earlier = (
+            call.began
+            for call in self.calls.values()
+            if call.written and _start_ms(call.written[0]) < wait.ended_ms - 1
+        )
+        return max([begun.moment, *earlier])
+
+    def _add_all(self, unfinished: int) -> None:
+        dropped: dict[int, set[str]] = defaultdict(set)
+        for run in self._runs.values():
+            times_ms = [each.time_ms for each in run]
+            for index, written in enumerate(run):
+                entry = written.entry
+                self._add_notes(written)
+                if entry.kind == "retry" and entry.number != unfinished:
+                    self._forget(dropped[entry.number or 0])
+                    self.retried = written.moment
+                elif entry.dropped_by not in (0, unfinished):
+                    dropped[entry.dropped_by].add(entry.name)
+                elif entry.kind not in ("retry", "message"):
+                    self._add(written, _beginning(run, times_ms, index))
+
+    def _forget(self, names: set[str]) -> None:
+        """Forget the notes about calls that a retry has dropped, and about steps that left no entry."""
+        self.calls = {key: it for key, it in self.calls.items() if it.written and it.name not in names}
+
+    def _call(self, name: str, began: Moment) -> Call:
+        part = id_component(name, "step", "name")
+        call = self.calls.setdefault(part, Call(name, part, began))
+        call.began = min(call.began, began)
+        return call
+
+    def _add_notes(self, written: Written) -> None:
+        run = written.moment.run
+        for name, number in written.entry.beside.items():
+            self._call(name, Moment(run, number))
+        for name, number in written.entry.after.items():
+            if (call := self.get(name)) is not None and call.returned is None:
+                call.returned = Moment(run, number)
+
+    def _add(self, written: Written, began: Moment) -> None:
+        entry = written.entry
+        pause = _PAUSE.fullmatch(entry.name) if entry.kind == "wait" and entry.began is None else None
+        if pause is not None and pause[1] and (step := self.get(pause[1])) is not None:
+            step.written.append(written)
+            return
+        call = self._call(entry.name, began)
+        call.written.append(written)
+        if entry.outer is not None:
+            call.outer = self._call(entry.outer, began).name
+        if entry.kind == "wait":
+            call.returned = None  # a retry has cleared its timeout, and it waits again
+            if entry.dropped_row is not None:
+                call.wait = decode_row(entry.dropped_row, WaitRecord, "a wait")
+
+    def _add_bare_step(self, row: Row, key: bytes) -> None:
+        """Add a step of a release that had no timeline. `key`: for its entry, once it is dropped."""
+        part, run = unpack(row.key)[-1], (row.create_revision, 0)
+        if part not in self.calls:
+            name = part if isinstance(part, str) else "(a long name)"
+            written = Written(Moment(run, 1), 0, key, Entry("step", name))
+            self.calls[part] = Call(name, part, Moment(run, 0), [written])
+
+
+def _place(row: Row) -> tuple[int, int, int]:
+    """Return the time, the token and the number in a row's key."""
+    return cast(tuple[int, int, int], unpack(row.key)[-3:])
+
+
+def _moments(rows: list[Row]) -> dict[bytes, Moment]:
+    """Return the moment of each row. Tokens don't order the runs, because an import mixes those of stores."""
+    runs: dict[int, tuple[float, int]] = {}
+    moments = {}
+    for revision, (time_ms, token, number), key in sorted(
+        (row.create_revision, _place(row), row.key) for row in rows
+    ):
+        moments[key] = Moment(runs.setdefault(token, (revision, time_ms)), number)
+    return moments
+
+
+def _start_ms(written: Written) -> float:
+    return written.time_ms - (written.entry.seconds or 0) * 1_000
+
+
+def _beginning(run: list[Written], times_ms: list[int], index: int) -> Moment:
+    """Return when the call of a run's entry began. `times_ms`: those of the entries, all by one clock."""
+    written = run[index]
+    if written.entry.began is not None:
+        return Moment(written.moment.run, written.entry.began)
+    # Times are cut to whole ms. In doubt a step is the later one, so that no result of a wrong input stays.
+    before = bisect_right(times_ms, _start_ms(written) + 1, hi=index)
+    return Moment(written.moment.run, run[before - 1].moment.number + 0.5 if before else 0)

@@ -1,0 +1,172 @@
+"""Chooses the calls that a retry from a step drops, and says what a retry will do."""
+
+from __future__ import annotations
+
+from difflib import get_close_matches
+from typing import NamedTuple
+
+import msgspec
+
+from raftstate.errors import InvalidArgumentError
+from raftstate.models.base.records import id_component
+from raftstate.models.base.scan import scan
+from raftstate.models.base.tuples import unpack
+from raftstate.models.codec.codec import decode_row
+from raftstate.models.queue.record import JobRecord
+from raftstate.models.queue.retry.history import NEVER, Call, History, Moment
+from raftstate.models.queue.retry.messages import unread_messages
+from raftstate.models.queue.rows import JobRows
+from raftstate.models.queue.waits.keys import below
+from raftstate.models.queue.waits.parents import link_in
+from raftstate.models.queue.waits.record import ChildOutcome, JobLink
+from raftstate.models.queue.waits.retrying import remedy_for
+
+_NAMES_SHOWN = 5
+
+
+class RetryPlan(msgspec.Struct, frozen=True):
+    """What a retry will do; see `AsyncJob.retry_plan`. Names are in the order in which the calls began.
+
+    Attributes:
+        from_step: the name that was given.
+        again: the steps, waits and children that run again.
+        kept: those whose results stay.
+        cancelled_children: the dropped children that still run.
+        retried_children: the dead children that the job has died of. They are retried with it.
+        dropped_messages: how many unread messages go, because they were meant for a dropped `receive`.
+        obstacles: sentences that say why the retry may not have the effect that you want.
+    """
+
+    from_step: str | None
+    again: tuple[str, ...]
+    kept: tuple[str, ...]
+    cancelled_children: tuple[JobLink, ...]
+    retried_children: tuple[JobLink, ...]
+    dropped_messages: int
+    obstacles: tuple[str, ...]
+
+
+class Drop(NamedTuple):
+    """What a retry from a step drops. `after`: when that step ended."""
+
+    calls: list[Call]
+    after: Moment
+
+    @property
+    def children(self) -> list[JobLink]:
+        """The children among the calls."""
+        return [it.entry.child for call in self.calls for it in call.written if it.entry.child is not None]
+
+    @property
+    def topics(self) -> set[str]:
+        """The topics of the waits among the calls."""
+        return {call.wait.topic for call in self.calls if call.wait and call.wait.topic is not None}
+
+
+def drop_from(history: History, name: str, what: str) -> Drop:
+    """Return what a retry from a call drops. Raises InvalidArgumentError. `what`: the job, in messages."""
+    calls, own = history.in_order(), history.get(name)
+    named = [call for call in calls if call is own or call.map_name == name]
+    if not named:
+        raise InvalidArgumentError(_unknown(name, calls, what), field="from_step")
+    if own is not None and own.last("child") is not None:
+        named += _joins_of(own, history)
+    after = min(map(history.end_of, named), default=NEVER)
+    # The steps around a named one must run again to reach it. Their earlier inner steps stay.
+    around = {outer for call in named for outer in history.outer_steps(call)}
+    whole = set(named)
+
+    def is_dropped(call: Call) -> bool:
+        line = [each for each in (call, *history.outer_steps(call)) if each not in around or each in whole]
+        return call in around or not whole.isdisjoint(line) or line[-1].began > after
+
+    return Drop(list(filter(is_dropped, calls)), after)
+
+
+def _joins_of(child: Call, history: History) -> list[Call]:
+    """Return the joins that have waited for a child. One that did not note its children may have."""
+    for name in filter(None, (child.name, child.map_name)):
+        if (join := history.get(name)) is not None and join.last("wait") is not None:
+            return [join]
+    found = []
+    for call in history.calls.values():
+        begun = call.last("wait")
+        if begun is not None and begun.moment > child.began:
+            is_join = call.wait is not None and call.wait.kind == "children" and call.last("child") is None
+            if is_join if begun.entry.joined is None else child.name in begun.entry.joined:
+                found.append(call)
+    return found
+
+
+def _unknown(name: str, calls: list[Call], what: str) -> str:
+    names = [call.name for call in calls]
+    near = get_close_matches(name[:200], names, _NAMES_SHOWN)
+    hint = f"did you mean {_listed(near)}?" if near else f"it has {_listed(names) or 'none'}"
+    return f"{what} has no step, wait or child {name!r:.80}; {hint}"
+
+
+def _listed(names: list[str]) -> str:
+    more = f" and {len(names) - _NAMES_SHOWN:,} more" if len(names) > _NAMES_SHOWN else ""
+    return ", ".join(f"{name!r:.80}" for name in names[:_NAMES_SHOWN]) + more
+
+
+async def plan_for(
+    rows: JobRows, job: JobRecord, history: History, from_step: str | None, drop: Drop, timeout: float | None
+) -> RetryPlan:
+    """Return what a retry of a job that has ended will do."""
+    dropped = {call.name for call in drop.calls}
+    remedy = await remedy_for(rows, job, timeout, dropped)
+    span = below(rows.keys_of(job).of_run("step outcome"))
+    ends = {
+        unpack(row.key)[-1]: decode_row(row.value, ChildOutcome, "the end of a child").status
+        async for row in scan(rows.store, *span, timeout=timeout)
+    }
+    span = below(rows.keys_of(job).of_run("step caught"))
+    caught = {unpack(row.key)[-2] async for row in scan(rows.store, *span, keys_only=True, timeout=timeout)}
+    again, kept = list[Call](), list[Call]()
+    for call in history.in_order():
+        lacks_result = call.is_step and call.last("step") is None and call.part not in caught
+        is_repeated = lacks_result and not any(each.last("step") for each in history.outer_steps(call))
+        (again if call.name in dropped or call.name in remedy.names or is_repeated else kept).append(call)
+    obstacles = [*remedy.obstacles, *await _parent_obstacle(rows, job, timeout)]
+    if cancelled := [call.name for call in kept if ends.get(call.part) == "cancelled"]:
+        obstacles.append(f"these children were cancelled, and stay so: {_listed(cancelled)}")
+    if unsure := _maybe_nested(history, from_step, kept):
+        obstacles.append(
+            f"an earlier release has run {_listed(unsure)} at the same time as {from_step!r:.80}. They stay,"
+            " also if one of these steps ran within the other"
+        )
+    running = [link for link in drop.children if id_component(link.name, "step") not in ends]
+    return RetryPlan(
+        from_step,
+        tuple(call.name for call in again),
+        tuple(call.name for call in kept),
+        tuple(running),
+        tuple(remedy.children),
+        len(await unread_messages(rows, job, drop.topics, timeout)),
+        tuple(obstacles),
+    )
+
+
+def _maybe_nested(history: History, from_step: str | None, kept: list[Call]) -> list[str]:
+    """Return the kept steps that overlap the named one, if no note tells whether they are its siblings."""
+    own = None if from_step is None else history.get(from_step)
+    if own is None or not own.is_estimated:
+        return []
+    return [call.name for call in kept if call.is_estimated and call.latest > own.began]
+
+
+async def _parent_obstacle(rows: JobRows, job: JobRecord, timeout: float | None) -> list[str]:
+    if (parent := job.parent) is None:
+        return []
+    keys, get = rows.of_queue(parent.queue).keys_of(parent), rows.store.get
+    link = await get(keys.named("step child", parent.name), timeout=timeout)
+    if link is None or link_in(link).id != job.id:
+        return [f"its parent {parent.id!r:.80} is gone or has dropped it, and won't get its result"]
+    row = await get(keys.named("step outcome", parent.name), timeout=timeout)
+    if row is None or decode_row(row.value, ChildOutcome, "the end of a child").status != "done":
+        return []
+    return [
+        f"its parent {parent.id!r:.80} keeps its first result. To use a new one, retry the parent from"
+        f" {parent.name!r:.80}"
+    ]

@@ -1,0 +1,132 @@
+"""Puts a job that has ended back into its queue."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from raftstate.errors import FailedPreconditionError, OutOfRangeError, PermissionDeniedError
+from raftstate.models.base.change import Change
+from raftstate.models.queue.record import ENDED, JobRecord, queued_us
+from raftstate.models.queue.retry import dropping
+from raftstate.models.queue.retry.history import NEVER, History
+from raftstate.models.queue.retry.plan import Drop, RetryPlan, drop_from, plan_for
+from raftstate.models.queue.rows import JobRows, log
+from raftstate.models.queue.waits.record import JobLink, LastRetry
+from raftstate.models.queue.waits.retrying import remedy_for
+from raftstate.protocol.operations import Delete
+
+Read = Callable[[], Awaitable[JobRecord]]
+
+
+class Retry(NamedTuple):
+    """The retry of one job. `keep_s`: for cancelled children. `timeout`: for each request to the store."""
+
+    rows: JobRows
+    id: str
+    keep_s: float
+    timeout: float | None
+
+    @property
+    def _what(self) -> str:
+        return f"job {self.id!r:.80} of queue {self.rows.name!r:.80}"
+
+    def require_ended(self, job: JobRecord) -> None:
+        """Raise FailedPreconditionError unless a job can be retried."""
+        if job.cron is not None:
+            verb = "was a schedule; add it again" if job.status in ENDED else "is a schedule; retry its jobs"
+            raise FailedPreconditionError(f"{self._what} {verb}")
+        if job.status not in ENDED:
+            raise FailedPreconditionError(f"{self._what} is {job.status}; cancel it first, or let it end")
+
+    async def plan(self, job: JobRecord, from_step: str | None) -> RetryPlan:
+        """Return what `run` will do."""
+        self.require_ended(job)
+        last = await dropping.last_retry(self.rows, job, self.timeout)
+        is_open = last.is_open_for(job.ended_ms)
+        history = await History.read(self.rows, job, last.number * is_open, self.timeout)
+        names = filter(None, [from_step, last.from_step if is_open else None])
+        drops = [drop_from(history, name, self._what) for name in names]
+        drop = Drop(list(dict.fromkeys(call for each in drops for call in each.calls)), NEVER)
+        job = replace(job, started_ms=last.started_ms) if is_open else job
+        return await plan_for(self.rows, job, history, from_step, drop, self.timeout)
+
+    async def run(
+        self, read: Read, is_meant: Callable[[JobRecord], bool], from_step: str | None = None
+    ) -> JobRecord | None:
+        """Retry the job, and return it as it is then. None: it is not meant, or another caller was first."""
+        has_dropped = False
+        while is_meant(job := await read()):
+            self.require_ended(job)
+            last = await dropping.last_retry(self.rows, job, self.timeout)
+            if last.is_open_for(job.ended_ms):
+                has_dropped = True
+                again = await self._finish(job, last, from_step)
+            elif has_dropped:
+                return None  # another caller has finished the drop, and the job has ended once more
+            elif from_step is None:
+                again = await self._requeue(job, Change())
+            else:
+                drop_from(await History.read(self.rows, job, 0, self.timeout), from_step, self._what)
+                has_dropped = await dropping.begin(self.rows, job, last.number + 1, from_step, self.timeout)
+                continue
+            if again is not None:
+                return again
+        return None
+
+    async def _finish(self, job: JobRecord, last: LastRetry, from_step: str | None) -> JobRecord | None:
+        """Finish a drop, and requeue the job. None: read it again."""
+        rows, timeout, begins_next = self.rows, self.timeout, False
+        if from_step is not None and from_step != last.from_step:
+            history = await History.read(rows, job, last.number, timeout)
+            wanted, begun = (drop_from(history, name, self._what) for name in (from_step, last.from_step))
+            begins_next = not set(wanted.calls) <= set(begun.calls)
+        if not await dropping.Dropper(rows, job, last, self.keep_s, timeout).finish(self._what):
+            return None
+        job = replace(job, started_ms=last.started_ms)
+        if begins_next and from_step is not None:
+            await dropping.begin(rows, job, last.number + 1, from_step, timeout)
+            return None
+        return await self._requeue(job, dropping.noting(rows, job, LastRetry(last.number, last.from_step)))
+
+    async def _requeue(self, job: JobRecord, beside: Change) -> JobRecord | None:
+        """Let the job wait again, and return it as it is then. None: it has moved."""
+        again = replace(job, status="waiting", queued_us=queued_us(), tries=0, result=b"", failure=None)
+        again = replace(again, due_ms=0, was_due_ms=0, started_ms=0, ended_ms=0, until_ms=0)
+        again = replace(again, attempts=job.history, excused=0)
+        keys = self.rows.keys_of(job)
+        # A job that died while it undid its work goes on with that.
+        marks = () if job.status == "dead" else (Delete(keys.tidy), Delete(keys.of_run("step cancelled")))
+        remedy = await remedy_for(self.rows, job, self.timeout)
+        # The children go first, or a worker could let this job die of them again.
+        obstacles = [*remedy.obstacles, *[await self._retry_child(link) for link in remedy.children]]
+        if not await self.rows.move(job, again, Change((), marks) + remedy.change + beside, self.timeout):
+            return None
+        for obstacle in filter(None, obstacles):
+            log.warning(
+                "%s will probably fail again: %s. retry(from_step=) runs it again from an earlier step",
+                self._what,
+                obstacle,
+            )
+        return again
+
+    async def _retry_child(self, link: JobLink) -> str | None:
+        """Retry a child if it is still dead. Return why this job will fail of it again; None: it won't."""
+        retry, seen = self._replace(rows=self.rows.of_queue(link.queue), id=link.id), list[JobRecord]()
+
+        async def read() -> JobRecord:
+            child = await retry.rows.get(link.id, timeout=self.timeout)
+            if child is None or child.parent is None:
+                raise OutOfRangeError("it was deleted or replaced, or has expired")
+            seen.append(child)
+            return child
+
+        try:
+            await retry.run(read, lambda job: job.status == "dead")
+        except OutOfRangeError:
+            return f"its child {link.name!r:.80} was deleted or replaced, or has expired"
+        except PermissionDeniedError as error:
+            return f"its child {link.name!r:.80} can't be retried: {error}"
+        return f"its child {link.name!r:.80} was cancelled" if seen[-1].status == "cancelled" else None
