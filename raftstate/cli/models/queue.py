@@ -8,7 +8,6 @@ import json as jsonlib
 import logging
 from collections.abc import Callable
 from datetime import datetime
-from itertools import islice
 from typing import Annotated, Any, Literal
 
 import msgspec
@@ -27,6 +26,8 @@ from raftstate.cli._shared.common import (
 )
 from raftstate.cli._shared.functions import imported
 from raftstate.cli._shared.remote import ClusterOptions
+from raftstate.cli.models import queue_retry
+from raftstate.cli.models.queue_add import add, json_argument
 from raftstate.cli.models.queue_metrics import metrics
 from raftstate.errors import InvalidArgumentError, OutOfRangeError
 from raftstate.models import Job, Queue, QueueLimits, Wait
@@ -72,6 +73,7 @@ def show(
     waiting_for: Literal["sleep", "message", "children", "question"] | None = None,
     topic: str | None = None,
     limit: Annotated[int, typer.Option(min=1)] = 50,
+    after: Annotated[str | None, typer.Option(metavar="CURSOR")] = None,
 ) -> None:
     """List the jobs of a queue, or show one with its result, tries and log. With --json, one object per job.
 
@@ -82,6 +84,7 @@ def show(
         waiting_for: List only jobs that wait in this way.
         topic: List only jobs that wait for a message of this topic.
         limit: Maximum number of jobs.
+        after: List the next page. The last one has named its cursor.
     """
     with options.client() as client:
         queue = client.queue(name)
@@ -89,7 +92,9 @@ def show(
             _show_job(options, _job(queue, id))
             return
         jobs = list(
-            islice(queue.jobs(status=status, owner=owner, waiting_for=waiting_for, topic=topic), limit + 1)
+            queue.jobs(
+                status=status, owner=owner, waiting_for=waiting_for, topic=topic, limit=limit + 1, after=after
+            )
         )
         if not jobs:
             _require_in_use(queue)
@@ -97,7 +102,7 @@ def show(
     table = new_table("job", "status", "tries", "added (UTC)", "data", "error", *waits, right=["tries"])
     for job in jobs[:limit]:
         if options.json:
-            print_json(_fields(job))
+            print_json(_fields(job) | {"cursor": job.cursor})
             continue
         texts = [_text(each, _SHOWN_MAX) for each in (_json(job.data), job.error or "")]
         texts += [_text("; ".join(map(_wait, job.waiting_for)), 2 * _SHOWN_MAX) for _ in waits]
@@ -105,7 +110,8 @@ def show(
     if table.rows:
         print_table(table)
     if len(jobs) > limit:
-        typer.echo(f"raftstate: there are more than these {limit:,}; see --limit and --status", err=True)
+        more = f"see --limit and --status, or go on with --after {jobs[limit - 1].cursor}"
+        typer.echo(f"raftstate: there are more than these {limit:,}; {more}", err=True)
 
 
 def _show_job(options: ClusterOptions, job: Job) -> None:
@@ -151,6 +157,7 @@ def timeline(options: ClusterOptions, name: QueueArgument, id: _IdArgument) -> N
                     continue
                 more = each.error or ("" if each.result is None else _json(each.result))
                 what = each.kind if each.number is None else f"{each.kind} {each.number}"
+                what += " (dropped)" * each.is_dropped
                 table.add_row(
                     _time(each.started_at), what, _text(each.name), each.status, _text(more, _SHOWN_MAX)
                 )
@@ -174,12 +181,7 @@ def send(
         data: The message as JSON, such as true or '"yes"'.
         message_id: The job takes one message with this id, so you can repeat the command.
     """
-    try:
-        value = jsonlib.loads(data)
-    except ValueError:
-        raise typer.BadParameter(
-            f"DATA must be JSON; a text needs its quotes, as in '\"{data[:40]}\"'"
-        ) from None
+    value = json_argument(data)
     with options.client() as client:
         job = _job(client.queue(name), id)
         topics = sorted({wait.topic for wait in job.waiting_for if wait.topic is not None})
@@ -200,6 +202,11 @@ def retry(
     ids: Annotated[list[str] | None, typer.Argument(show_default=False)] = None,
     dead: bool = False,
     owner: _OwnerOption = None,
+    error: str | None = None,
+    failed_step: str | None = None,
+    from_step: str | None = None,
+    dry_run: bool = False,
+    yes: bool = False,
 ) -> None:
     """Let jobs that have ended run again.
 
@@ -207,15 +214,37 @@ def retry(
         ids: The ids of the jobs.
         dead: Retry all dead jobs.
         owner: With --dead, only this owner's.
+        error: Retry the dead jobs whose error has this class, or has this in its text.
+        failed_step: Retry the jobs that have died of this step.
+        from_step: Run them again from this step, wait or child. This shows first what it drops.
+        dry_run: Only show what would run again.
+        yes: With --from-step, don't ask on a terminal.
     """
+    if "" in (error, failed_step, from_step):
+        raise typer.BadParameter("--error, --failed-step and --from-step must not be empty")
+    dead |= bool(error or failed_step)
     if dead == bool(ids) or (ids and owner):
-        raise typer.BadParameter("give the ids of jobs, or --dead")
+        raise typer.BadParameter("give the ids of jobs, or --dead with its filters")
     with options.client() as client:
         queue = client.queue(name)
-        jobs = list(queue.jobs(status="dead", owner=owner)) if dead else [_job(queue, id) for id in ids or ()]
+        jobs = (
+            [_job(queue, id) for id in ids]
+            if ids
+            else queue_retry.dead_jobs(queue, owner, error, failed_step)
+        )
         if not jobs:
             _require_in_use(queue)
-        _change(options, jobs, Job.retry, "retried")
+        if from_step is None and not dry_run:
+            _change(options, jobs, Job.retry, "retried")
+            return
+        plans = queue_retry.plans_for(jobs, from_step, skips=dead)
+        fields = queue_retry.plan_fields(plans)
+        if dry_run:
+            options.report(fields, queue_retry.plan_text(plans))
+            return
+        if plans:
+            queue_retry.confirm(plans, is_json=options.json, yes=yes)
+        _change(options, list(plans), lambda job: queue_retry.retry_from(job, from_step), "retried", **fields)
 
 
 @app.command()
@@ -329,10 +358,12 @@ def _rate(text: str | None) -> tuple[int, float] | None:
         raise typer.BadParameter(f"a rate is COUNT/SECONDS, such as 100/60; got {text!r}") from None
 
 
-def _change(options: ClusterOptions, jobs: list[Job], change: Callable[[Job], bool], done: str) -> None:
+def _change(
+    options: ClusterOptions, jobs: list[Job], change: Callable[[Job], bool], done: str, **more: object
+) -> None:
     changed = {job: change(job) for job in jobs}
     ids = [job.id for job in jobs if changed[job]]
-    options.report({done: ids}, f"{done} {len(ids):,} job{'s' * (len(ids) != 1)}")
+    options.report({done: ids, **more}, f"{done} {len(ids):,} job{'s' * (len(ids) != 1)}")
     for job in jobs:
         if not changed[job]:
             typer.echo(f"raftstate: job {job.id!r} was not {done}: it is {job.status}", err=True)
@@ -396,6 +427,7 @@ def work(
         client.queue(name, **rules).work(do, threads=concurrency, **how)
 
 
+app.command()(add)
 app.command()(metrics)
 
 
@@ -420,7 +452,7 @@ def _takes_a_job(function: Callable[..., Any]) -> bool:
 
 def _require_in_use(queue: Queue) -> None:
     # Not by `queues()`: a role may have the right to this queue alone.
-    if not list(islice(queue.jobs(), 1)) and not queue.stats().workers and queue.limits() == QueueLimits():
+    if not list(queue.jobs(limit=1)) and not queue.stats().workers and queue.limits() == QueueLimits():
         raise OutOfRangeError(f"there is no queue {queue.name!r}; `raftstate queue list` shows the names")
 
 

@@ -51,6 +51,8 @@ class AsyncJob(WorkerCalls):
         self.id = record.id
         self.new = False
         """Whether the `add` that returned this has added it. False: there was a job with this id already."""
+        self.cursor: str | None = None
+        """Give it to `AsyncQueue.jobs` as `after` for the next page. None: `jobs` has not returned this."""
 
     def __repr__(self) -> str:
         return f"<{self._what}: {self.status}>"

@@ -20,7 +20,7 @@ from raftstate.errors import InvalidArgumentError, OutOfRangeError
 from raftstate.models.base import telemetry
 from raftstate.models.base.arguments import check_whole, duration_s
 from raftstate.models.base.filters import Selection
-from raftstate.models.base.records import ListRow, id_component, now_ms
+from raftstate.models.base.records import ListRow, id_component
 from raftstate.models.base.store import Store
 from raftstate.models.base.tuples import pack, prefix_range, unpack
 from raftstate.models.queue import adding
@@ -28,6 +28,7 @@ from raftstate.models.queue.adding import check_long_name, seconds
 from raftstate.models.queue.cron import doubt_about, next_ms
 from raftstate.models.queue.job import AsyncJob
 from raftstate.models.queue.limits import QueueLimits
+from raftstate.models.queue.listing import Listing, Place, fits
 from raftstate.models.queue.pools.pool import Calls, Pool, TaskPool
 from raftstate.models.queue.pools.processes import ProcessPool
 from raftstate.models.queue.record import (
@@ -35,8 +36,6 @@ from raftstate.models.queue.record import (
     JobRecord,
     Rules,
     Status,
-    lists_of,
-    owner_hashes,
     with_owner,
 )
 from raftstate.models.queue.retry import bulk
@@ -211,6 +210,8 @@ class AsyncQueue:
         newest_first: bool = False,
         waiting_for: WaitingFor | None = None,
         topic: str | None = None,
+        limit: int | None = None,
+        after: str | None = None,
         timeout: float | None = None,
     ) -> AsyncIterator[AsyncJob]:
         """Return the jobs, as an async iterator. It reads a hundred at a time.
@@ -221,10 +222,14 @@ class AsyncQueue:
             status: only jobs with this status; None: all. "delayed": the waiting jobs that are not due yet.
             owner: only this owner's jobs, the oldest first.
             since, until: only those that were added from `since` on, and before `until`.
-            newest_first: sort them by that time. This reads all of them first.
+            newest_first: sort them by that time. Without `owner`, `waiting_for` or `topic`, this reads all of
+                them first.
             waiting_for: only jobs that wait in a "sleep", for a "message" or for their "children", or
                 that ask a "question"; the oldest first.
             topic: only jobs that wait for a message of this topic, the oldest first.
+            limit: how many to return at most; None: all.
+            after: the `cursor` of the last job that you have, from a call with the same filters. A job whose
+                status changes between two pages may come twice, or not at all.
             timeout: seconds for each request to the store.
         """
         if status is not None:
@@ -237,27 +242,22 @@ class AsyncQueue:
             [] if topic is None else [("parked on", id_component(topic, "message", "topic"))]
         )
         parked += [] if waiting_for is None else [("parked", waiting_for)]
-        found = self._jobs(status, owner, parked, timeout)
-        return Selection.of(since, until, newest_first).among((job, job.created_at) async for job in found)
+        if limit is not None:
+            check_whole(limit, "limit", 1)
+        selection, place = (
+            Selection.of(since, until, newest_first),
+            None if after is None else Place.of(after),
+        )
+        return self._jobs(Listing(self._rows, status, owner, parked, selection, place, limit, timeout))
 
-    async def _jobs(
-        self, status: Listed | None, owner: str | None, parked: list[ListRow], timeout: float | None
-    ) -> AsyncIterator[AsyncJob]:
-        """`parked`: the lists of waits in which the jobs must stand."""
-        rows = self._rows
-        if owner is not None:
-            spans = [rows.span("owner", each) for each in await owner_hashes(rows.store, owner, timeout)]
-        elif parked:
-            spans = [rows.span(*parked[0])]
-        else:
-            spans = [
-                span for each in ([status] if status else get_args(Status)) for span in rows.spans_of(each)
-            ]
-        for span in spans:
-            async for record in rows.listed(*span, timeout=timeout):
-                waits_so = all((*each, record.created_ms) in lists_of(record) for each in parked)
-                if waits_so and _fits(status, owner, record) and (job := await self._opened(record, timeout)):
-                    yield job
+    async def _jobs(self, listing: Listing) -> AsyncIterator[AsyncJob]:
+        count = 0
+        async for place, record in listing.jobs():
+            if (job := await self._opened(record, listing.timeout)) is not None:
+                job.cursor, count = place.cursor, count + 1
+                yield job
+                if count == listing.limit:
+                    return
 
     async def retry_all(
         self,
@@ -285,7 +285,7 @@ class AsyncQueue:
         ids = {job.id for job in jobs}
 
         async def retry(job: AsyncJob) -> bool:
-            is_retried = await bulk.retry(job, partial(_fits, status, owner), from_step, timeout)
+            is_retried = await bulk.retry(job, partial(fits, status, owner), from_step, timeout)
             parent = job.parent  # its retry may have taken this job along
             is_below = parent is not None and parent.queue == self.name and parent.id in ids
             return is_retried or (is_below and job.status != status)
@@ -316,7 +316,7 @@ class AsyncQueue:
         below = {job.id for job in jobs if (it := job.parent) and it.queue == self.name and it.id in ids}
 
         async def cancel(job: AsyncJob) -> bool:
-            is_cancelled = await job._cancel(partial(_fits, status, owner), timeout, tidy)
+            is_cancelled = await job._cancel(partial(fits, status, owner), timeout, tidy)
             return is_cancelled or (job.id in below and job.status == "cancelled")
 
         count = await _change_all([job for job in jobs if job.id not in below], cancel)
@@ -461,13 +461,6 @@ def process_pool(
     if renew_after is not None:
         check_whole(renew_after, "renew_after", 1)
     return ProcessPool(calls, processes, renew_after)
-
-
-def _fits(status: Listed | None, owner: str | None, job: JobRecord) -> bool:
-    """Return whether a job belongs in a list. A change in bulk asks again, since it may have moved on."""
-    is_delayed = job.status == "waiting" and job.due_ms > now_ms()
-    has_status = is_delayed if status == "delayed" else status in (None, job.status)
-    return has_status and owner in (None, job.owner) and not job.has_expired
 
 
 async def _change_all(jobs: list[AsyncJob], change: Callable[[AsyncJob], Awaitable[bool]]) -> int:

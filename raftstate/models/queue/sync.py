@@ -33,6 +33,7 @@ class Job(SyncWrapper[AsyncJob]):
 
     id: str
     new: bool
+    cursor: str | None
     queue: str
     token: int
     is_stopped: bool
@@ -208,6 +209,8 @@ class Queue(SyncWrapper[AsyncQueue]):
         newest_first: bool = False,
         waiting_for: WaitingFor | None = None,
         topic: str | None = None,
+        limit: int | None = None,
+        after: str | None = None,
         timeout: float | None = None,
     ) -> Iterator[Job]:
         """Return the jobs, as an iterator; see `AsyncQueue.jobs`."""
@@ -219,6 +222,8 @@ class Queue(SyncWrapper[AsyncQueue]):
             newest_first=newest_first,
             waiting_for=waiting_for,
             topic=topic,
+            limit=limit,
+            after=after,
             timeout=timeout,
         )
         jobs = SyncIterator(found, self._run)

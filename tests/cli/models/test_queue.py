@@ -5,10 +5,13 @@ from __future__ import annotations
 import json
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
+import typer
 
 import raftstate
+from raftstate.cli.models import queue_retry
 from raftstate.models.base import records
 from raftstate.models.queue import rows
 from tests.support.commands import Run
@@ -150,3 +153,42 @@ def test_a_waiting_job_is_shown_answered_and_cancelled(
         "b": [("wait", "cancelled", None), ("cancel", "done", None), ("try", "cancelled", None)],
     }
     assert b'"ann"' in run("queue", "timeline", "ask", "a").out
+
+
+@pytest.mark.gate
+@pytest.mark.usefixtures("_worked")
+def test_jobs_are_added_and_listed_by_pages(run: Run) -> None:
+    added = ("add", "send", '{"to": "ann"}', "--id", "a", "--owner", "ann", "--priority", 3, "--group", "g")
+    assert [lines(run, *added)[0]["new"] for _ in range(2)] == [True, False]
+    assert lines(run, "add", "send", "--id", "s", "--cron", "@daily")[0]["status"] == "scheduled"
+    assert [run("queue", "add", "send", *wrong).code for wrong in (["ann"], ["--zone", "UTC"])] == [2, 2]
+    _, job = lines(run, "show", "send", "--limit", 2)
+    assert [job[name] for name in ("data", "owner", "priority", "group")] == [{"to": "ann"}, "ann", 3, "g"]
+    assert [it["id"] for it in lines(run, "show", "send", "--after", job["cursor"])] == [
+        "later",
+        "good",
+        "bad",
+    ]
+
+
+@pytest.mark.gate
+@pytest.mark.usefixtures("_worked")
+def test_a_retry_from_a_step_shows_its_plan_and_asks(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    def order(job: raftstate.models.Job) -> None:
+        job.step("reserve", str)
+        job.step("charge", divmod, 1, job.step("price", int))
+
+    with raftstate.connect(timeout=60) as store:
+        store.queue("orders").add(id="a")
+        store.queue("orders", retries=0).work(order, until_empty=True)
+    retry = ("retry", "orders", "--failed-step", "charge", "--from-step", "price")
+    plan = b"job 'a', dead\n  runs again  price, charge\n  keeps       reserve\n"
+    assert run("queue", *retry, "--dry-run").out == plan
+    assert lines(run, *retry, "--error", "KeyError") == [{"retried": [], "plans": []}]
+    assert "did you mean 'price'" in str(run("queue", "retry", "orders", "a", "--from-step", "prize").err)
+    terminal = SimpleNamespace(stdin=SimpleNamespace(isatty=lambda: True), stdout=sys.stdout)
+    monkeypatch.setattr(queue_retry, "sys", terminal)
+    monkeypatch.setattr(typer, "confirm", lambda *_, **__: False)
+    assert run("queue", *retry).code == 1
+    assert run("queue", *retry, "--yes").out == plan + b"retried 1 job\n"
+    assert b"step (dropped)" in run("queue", "timeline", "orders", "a").out

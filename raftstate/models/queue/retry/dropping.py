@@ -94,12 +94,7 @@ class Dropper:
 
     def _drop_marks(self, history: History, drop: Drop) -> list[Change]:
         """Return the changes that let events be emitted again, and that drop a tidy cancel."""
-        steps = [call for call in drop.calls if call.is_step and call.began < drop.after]
-        keys = [
-            key
-            for moment, key in history.emitted
-            if moment > drop.after or any(step.began < moment < step.latest for step in steps)
-        ]
+        keys = [key for moment, key in history.emitted if moment > drop.after]
         if any(call.last("cancel") for call in drop.calls):
             keys += [self._keys.tidy, self._keys.of_run("step cancelled")]
         return [Change((), (Delete(key),)) for key in keys]

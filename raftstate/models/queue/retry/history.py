@@ -27,6 +27,7 @@ from raftstate.models.queue.waits.keys import below
 from raftstate.models.queue.waits.record import WaitRecord
 from raftstate.models.queue.waits.timeline import Entry
 
+NAMES_SHOWN = 5
 _PAUSE = re.compile(r"(.*): before attempt \d+( of call \d+)?", re.DOTALL)
 _ITEM = re.compile(r"(.*)\[\d+\]", re.DOTALL)
 
@@ -229,6 +230,12 @@ class History:
             name = part if isinstance(part, str) else "(a long name)"
             written = Written(Moment(run, 1), 0, key, Entry("step", name))
             self.calls[part] = Call(name, part, Moment(run, 0), [written])
+
+
+def listed(names: list[str]) -> str:
+    """Return the first names of calls, for a message."""
+    more = f" and {len(names) - NAMES_SHOWN:,} more" if len(names) > NAMES_SHOWN else ""
+    return ", ".join(f"{name!r:.80}" for name in names[:NAMES_SHOWN]) + more
 
 
 def _place(row: Row) -> tuple[int, int, int]:

@@ -13,15 +13,13 @@ from raftstate.models.base.scan import scan
 from raftstate.models.base.tuples import unpack
 from raftstate.models.codec.codec import decode_row
 from raftstate.models.queue.record import JobRecord
-from raftstate.models.queue.retry.history import NEVER, Call, History, Moment
+from raftstate.models.queue.retry.history import NAMES_SHOWN, NEVER, Call, History, Moment, listed
 from raftstate.models.queue.retry.messages import unread_messages
 from raftstate.models.queue.rows import JobRows
 from raftstate.models.queue.waits.keys import below
 from raftstate.models.queue.waits.parents import link_in
 from raftstate.models.queue.waits.record import ChildOutcome, JobLink
 from raftstate.models.queue.waits.retrying import remedy_for
-
-_NAMES_SHOWN = 5
 
 
 class RetryPlan(msgspec.Struct, frozen=True):
@@ -100,14 +98,9 @@ def _joins_of(child: Call, history: History) -> list[Call]:
 
 def _unknown(name: str, calls: list[Call], what: str) -> str:
     names = [call.name for call in calls]
-    near = get_close_matches(name[:200], names, _NAMES_SHOWN)
-    hint = f"did you mean {_listed(near)}?" if near else f"it has {_listed(names) or 'none'}"
+    near = get_close_matches(name[:200], names, NAMES_SHOWN)
+    hint = f"did you mean {listed(near)}?" if near else f"it has {listed(names) or 'none'}"
     return f"{what} has no step, wait or child {name!r:.80}; {hint}"
-
-
-def _listed(names: list[str]) -> str:
-    more = f" and {len(names) - _NAMES_SHOWN:,} more" if len(names) > _NAMES_SHOWN else ""
-    return ", ".join(f"{name!r:.80}" for name in names[:_NAMES_SHOWN]) + more
 
 
 async def plan_for(
@@ -130,10 +123,10 @@ async def plan_for(
         (again if call.name in dropped or call.name in remedy.names or is_repeated else kept).append(call)
     obstacles = [*remedy.obstacles, *await _parent_obstacle(rows, job, timeout)]
     if cancelled := [call.name for call in kept if ends.get(call.part) == "cancelled"]:
-        obstacles.append(f"these children were cancelled, and stay so: {_listed(cancelled)}")
+        obstacles.append(f"these children were cancelled, and stay so: {listed(cancelled)}")
     if unsure := _maybe_nested(history, from_step, kept):
         obstacles.append(
-            f"an earlier release has run {_listed(unsure)} at the same time as {from_step!r:.80}. They stay,"
+            f"an earlier release has run {listed(unsure)} at the same time as {from_step!r:.80}. They stay,"
             " also if one of these steps ran within the other"
         )
     running = [link for link in drop.children if id_component(link.name, "step") not in ends]

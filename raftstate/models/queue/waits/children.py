@@ -48,6 +48,7 @@ async def start(
         await run.replay(name)
         key = run.keys.named("step child", name)
         while (row := await run.stored(key)) is None:
+            await steps.check_order(name)
             await run.end_replay(name)
             if not run.calls.steps.is_in_step():
                 await run.require_function()

@@ -19,6 +19,7 @@ from raftstate.models.base.steps.kept import Kept
 from raftstate.models.base.steps.runner import StepRunner
 from raftstate.models.codec import codec
 from raftstate.models.queue.record import Rules
+from raftstate.models.queue.retry.strict import StrictOrder
 from raftstate.models.queue.rows import log
 from raftstate.models.queue.waits.keys import check_name
 from raftstate.models.queue.waits.record import StepPause, WaitRecord
@@ -41,6 +42,12 @@ class JobSteps(StepRunner):
         self.run = run
         self.rules = rules
         self.task = run.task
+        self._strict = StrictOrder(run) if rules.is_strict else None
+
+    async def check_order(self, name: str) -> None:
+        """Call this before a new step or child begins; see `StrictOrder`."""
+        if self._strict is not None and not self._running.is_in_step():
+            await self._strict.check(name)
 
     def _check_name(self, name: str) -> None:
         id_component(name, "step", "name")
@@ -52,6 +59,8 @@ class JobSteps(StepRunner):
     def _calling(self, name: str) -> Iterator[None]:
         with self.run.calling():
             self._note_work()
+            if self._strict is not None and self.task is None and threading.get_ident() != self.run.thread:
+                self._strict.of_threads.add(name)
             yield
 
     def _note_work(self) -> None:
@@ -127,6 +136,7 @@ class JobSteps(StepRunner):
             return Kept(name, *codec.decode_row(row.value, tuple[str, str], f"step {name!r:.80}"))
         if (row := await run.stored(run.keys.named("step dropped", name))) is not None:
             self._running.dropped_by[name] = codec.decode_row(row.value, int, f"step {name!r:.80}")
+        await self.check_order(name)
         run.calls.order.note_new_step(name)
         await run.repeat_cut(name)
         await run.check_cancel(name)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager
 from types import FrameType
 from typing import Any
@@ -105,6 +105,18 @@ class JobTasks:
         if (parts := _parts_of(awaited)) is not None:
             return max(map(self._time_for_s, parts), default=0)
         return _HANDLER_S
+
+    def all_wait(self, callers: Collection[object]) -> bool:
+        """Return whether no part of the function can go on, except the tasks of some calls."""
+
+        def waits(awaited: asyncio.Future[Any]) -> bool:
+            if awaited.done() or awaited in self._idle or awaited in callers:
+                return True
+            return (parts := _parts_of(awaited)) is not None and all(map(waits, parts))
+
+        if self._main is None:
+            return not self.is_shared or len(self.calls) <= len(callers)
+        return all(map(waits, [self._main, *self.others]))
 
     def errors_after(self, error: BaseException, known: int) -> list[Exception]:
         """Return the errors of tasks that came too late for the function, which has ended with `error`.

@@ -1,0 +1,69 @@
+"""queue add: adds a job or a schedule."""
+
+from __future__ import annotations
+
+import json as jsonlib
+from typing import Annotated, Any
+
+import typer
+
+from raftstate.cli._shared.remote import ClusterOptions
+
+
+def json_argument(data: str) -> Any:
+    """Return the value of the argument DATA."""
+    try:
+        return jsonlib.loads(data)
+    except ValueError:
+        raise typer.BadParameter(
+            f"DATA must be JSON; a text needs its quotes, as in '\"{data[:40]}\"'"
+        ) from None
+
+
+def add(
+    options: ClusterOptions,
+    name: Annotated[str, typer.Argument(show_default=False)],
+    data: Annotated[str, typer.Argument()] = "null",
+    id: Annotated[str | None, typer.Option(show_default="a new id")] = None,
+    owner: str | None = None,
+    delay: Annotated[float, typer.Option(min=0)] = 0,
+    priority: int = 0,
+    group: str | None = None,
+    key: Annotated[str | None, typer.Option(show_default="the owner")] = None,
+    cron: str | None = None,
+    zone: Annotated[str | None, typer.Option(show_default="UTC")] = None,
+) -> None:
+    """Add a job, or a schedule.
+
+    Args:
+        name: The queue's name.
+        data: The job's data as JSON, such as '{"to": "ann"}'.
+        id: The job's id. While a job with this id is kept, nothing is added, so you can repeat the command.
+        owner: Whose job it is.
+        delay: Seconds before it may begin.
+        priority: Jobs with a higher one begin first.
+        group: The jobs of a group run one at a time, in order.
+        key: What the limits for each key count it under.
+        cron: Make it a schedule with these times, such as "0 7 * * 1". It needs --id.
+        zone: The time zone of --cron, such as Europe/Berlin.
+    """
+    if zone is not None and cron is None:
+        raise typer.BadParameter("--zone is the time zone of a schedule; give --cron, too")
+    value = json_argument(data)
+    with options.client() as client:
+        job = client.queue(name).add(
+            value,
+            id=id,
+            owner=owner,
+            delay=delay,
+            priority=priority,
+            group=group,
+            key=key,
+            cron=cron,
+            zone=zone or "UTC",
+        )
+    if cron is not None:
+        told = f"{'added' if job.new else 'replaced'} schedule {job.id!r}"
+    else:
+        told = f"added job {job.id!r}" if job.new else f"job {job.id!r} was added before, and is {job.status}"
+    options.report({"id": job.id, "new": job.new, "status": job.status}, told)

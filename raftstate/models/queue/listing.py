@@ -1,0 +1,161 @@
+"""Lists the jobs of a queue, by pages.
+
+A cursor names a job's row in one of the lists, so it stays valid when that job moves on or is deleted.
+"""
+
+from __future__ import annotations
+
+from base64 import urlsafe_b64decode, urlsafe_b64encode
+from collections.abc import AsyncIterator, Sequence
+from itertools import pairwise
+from typing import NamedTuple, cast, get_args
+
+from raftstate.errors import InvalidArgumentError
+from raftstate.models.base.filters import Selection, time_of
+from raftstate.models.base.records import ListRow, id_component, now_ms
+from raftstate.models.base.scan import scan
+from raftstate.models.base.store import Row
+from raftstate.models.base.tuples import pack, unpack
+from raftstate.models.queue.record import JobRecord, Status, lists_of, owner_hashes
+from raftstate.models.queue.rows import JobRows, Listed
+
+_PAGE_ROWS = 100
+
+
+class Place(NamedTuple):
+    """Where a job stands. `span`: the number of its list. `rest`: its row's key, without an owner's hash."""
+
+    created_ms: int
+    span: int
+    rest: bytes
+
+    @classmethod
+    def of(cls, cursor: str) -> Place:
+        """Return what `cursor` was made of. Raises InvalidArgumentError."""
+        try:
+            match unpack(urlsafe_b64decode(cursor + "==")):
+                case (int(created_ms), int(span), bytes(rest)) if unpack(rest):
+                    return cls(created_ms, span, rest)
+        except (InvalidArgumentError, TypeError, ValueError):
+            pass
+        raise InvalidArgumentError(
+            f"after must be the `cursor` of a job that `jobs` has returned, got {cursor!r:.80}", field="after"
+        )
+
+    @property
+    def cursor(self) -> str:
+        """It as text."""
+        return urlsafe_b64encode(pack(tuple(self))).decode().rstrip("=")
+
+    @property
+    def by_age(self) -> tuple[int, int, bytes]:
+        """Sorts the newest first."""
+        return -self.created_ms, self.span, self.rest
+
+
+class _Span(NamedTuple):
+    prefix: bytes
+    start: bytes
+    end: bytes
+
+
+Placed = tuple[Place, JobRecord]
+
+
+def fits(status: Listed | None, owner: str | None, job: JobRecord) -> bool:
+    """Return whether a job belongs in a list. A change in bulk asks again, since it may have moved on."""
+    is_delayed = job.status == "waiting" and job.due_ms > now_ms()
+    has_status = is_delayed if status == "delayed" else status in (None, job.status)
+    return has_status and owner in (None, job.owner) and not job.has_expired
+
+
+class Listing(NamedTuple):
+    """The arguments of `AsyncQueue.jobs`. `parked`: the lists of waits in which the jobs must stand."""
+
+    rows: JobRows
+    status: Listed | None
+    owner: str | None
+    parked: list[ListRow]
+    selection: Selection
+    after: Place | None
+    limit: int | None
+    timeout: float | None
+
+    async def jobs(self) -> AsyncIterator[Placed]:
+        """Yield the jobs. `limit` only sizes the first read; the caller stops."""
+        spans = await self._spans()
+        if not self.selection.newest_first:
+            found = self._in_order(spans, self.after)
+        elif self.owner is not None or self.parked:
+            found = self._newest_by_keys(spans)
+        else:
+            found = self._newest_by_records(spans)
+        async for place, job in found:
+            waits_so = all((*each, job.created_ms) in lists_of(job) for each in self.parked)
+            is_in_time = self.selection.period.has(time_of(job.created_ms))
+            if waits_so and is_in_time and fits(self.status, self.owner, job):
+                yield place, job
+
+    async def _spans(self) -> list[_Span]:
+        rows = self.rows
+        lists = self.parked[:1]
+        if self.owner is not None:
+            lists = [("owner", each) for each in await owner_hashes(rows.store, self.owner, self.timeout)]
+        if lists:
+            return [_Span(rows.key(*each), *rows.span(*each)) for each in lists]
+        statuses = [self.status] if self.status else get_args(Status)
+        return [_Span(rows.key(), *span) for each in statuses for span in rows.spans_of(each)]
+
+    @property
+    def _first_rows(self) -> int:
+        """How many rows to read first. If those are not enough, a filter leaves jobs out."""
+        return min(self.limit or _PAGE_ROWS, _PAGE_ROWS)
+
+    async def _in_order(self, spans: list[_Span], after: Place | None) -> AsyncIterator[Placed]:
+        size = self._first_rows
+        for number, (prefix, start, end) in enumerate(spans):
+            if after is not None and number <= after.span:
+                start = max(start, prefix + after.rest + b"\x00") if number == after.span else end
+            while start < end:
+                page = await self.rows.store.range(
+                    start, end, limit=size, skip_count=True, timeout=self.timeout
+                )
+                for row, job in await self._read(page.kvs):
+                    yield Place(job.created_ms, number, row.key[len(prefix) :]), job
+                start = page.kvs[-1].key + b"\x00" if page.more else end
+                size = _PAGE_ROWS if page.more else size
+
+    async def _newest_by_records(self, spans: list[_Span]) -> AsyncIterator[Placed]:
+        found = [each async for each in self._in_order(spans, None) if self._is_older(each[0])]
+        for each in sorted(found, key=lambda each: each[0].by_age):
+            yield each
+
+    async def _newest_by_keys(self, spans: list[_Span]) -> AsyncIterator[Placed]:
+        """The keys of these lists have the time. No store reads backwards, so this sorts the keys."""
+        places: dict[bytes, Place] = {}
+        listed: list[Row] = []
+        for number, (prefix, start, end) in enumerate(spans):
+            if self.after is not None:
+                end = prefix + pack((self.after.created_ms + 1,))
+            async for row in scan(self.rows.store, start, end, keys_only=True, timeout=self.timeout):
+                rest = row.key[len(prefix) :]
+                place = places[row.key] = Place(cast(int, unpack(rest)[0]), number, rest)
+                if self._is_older(place) and self.selection.period.has(time_of(place.created_ms)):
+                    listed.append(row)
+        listed.sort(key=lambda row: places[row.key].by_age)
+        for at, stop in pairwise([0, *range(self._first_rows, len(listed), _PAGE_ROWS), len(listed)]):
+            for row, job in await self._read(listed[at:stop]):
+                yield places[row.key], job
+
+    def _is_older(self, place: Place) -> bool:
+        """Return whether a job comes after the cursor's. That one may stand in a later list by now."""
+        after = self.after
+        return after is None or (
+            place.by_age > after.by_age and unpack(place.rest)[-1] != unpack(after.rest)[-1]
+        )
+
+    async def _read(self, page: Sequence[Row]) -> list[tuple[Row, JobRecord]]:
+        """Return the jobs of some rows, each with its row."""
+        by_id = {unpack(row.key)[-1]: row for row in page}
+        jobs = await self.rows.of(page, timeout=self.timeout)
+        return [(by_id[id_component(job.id, "job")], job) for job in jobs]

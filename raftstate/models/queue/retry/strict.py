@@ -1,0 +1,90 @@
+"""`strict=True`: refuses a new step or child while the job has stored ones that this run has not asked for.
+
+A renamed step would otherwise do its work again. Code that has not changed must never be refused, so in doubt
+a call may begin. A later one then meets the same check.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+from raftstate.errors import FailedPreconditionError
+from raftstate.models.base.records import id_component
+from raftstate.models.queue.retry.history import NEVER, Call, History, Moment, listed
+from raftstate.models.queue.waits.run import JobRun
+from raftstate.models.queue.waits.tasks import LINGER_S
+
+
+class StrictOrder:
+    """The check for one run."""
+
+    def __init__(self, run: JobRun) -> None:
+        self._run = run
+        self.of_threads: set[str] = set()
+        """The steps that other threads than the function's have called. Their order means nothing."""
+        self._reading = asyncio.Lock()
+        self._history: History | None = None
+        self._unasked: list[Call] = []
+        self._checking: set[object] = set()
+        self._is_refusing = False
+
+    async def check(self, name: str) -> None:
+        """Raise FailedPreconditionError if a step or a child without a result must not begin."""
+        history, tasks = await self._read(), self._run.calls.tasks
+        if not self._unasked or id_component(name, "step") in history.calls or name in self.of_threads:
+            return
+        if not self._find_unasked(history):
+            return
+        if not self._is_refusing:
+            self._checking.add(task := asyncio.current_task())
+            try:
+                await asyncio.sleep(LINGER_S)
+                await tasks.until_still()  # other branches replay meanwhile
+                self._is_refusing |= bool(self._find_unasked(history)) and tasks.all_wait(self._checking)
+            finally:
+                self._checking.discard(task)
+        if self._is_refusing and self._unasked:
+            raise FailedPreconditionError(
+                f"{name!r:.80} of {self._run.what} is new, but this code has not asked for what is stored"
+                f" under {listed([call.name for call in self._unasked])}. If a call was renamed or moved,"
+                " give it its old name or place. If this is meant, retry the job from the old name, or run it"
+                " without strict=True",
+                field="strict",
+            )
+
+    async def _read(self) -> History:
+        async with self._reading:
+            if self._history is None:
+                history = await History.read(self._run.rows, self._run.record, 0, None)
+                # A replay skips inner steps. And after a retry from a step, the code may go another way.
+                self._unasked = [
+                    call
+                    for call in history.in_order()
+                    if (call.last("step") or call.last("child"))
+                    and call.outer is None
+                    and (history.retried is None or call.began > history.retried)
+                ]
+                self._history = history
+        return self._history
+
+    def _find_unasked(self, history: History) -> list[Call]:
+        """Return the stored calls that this run should have asked for by now."""
+        asked = self._run.calls.order.began
+        left = [call for call in self._unasked if call.name not in asked and call.map_name not in asked]
+        steps = (
+            [call for call in history.calls.values() if call.name in asked and call.is_step] if left else []
+        )
+        spans = [(step.began, end) for step in steps if (end := _end_of_doubt(step)) is not None]
+        self._unasked = [call for call in left if not any(start <= call.began < end for start, end in spans)]
+        return self._unasked
+
+
+def _end_of_doubt(step: Call) -> Moment | None:
+    """Return until when the calls after a step's beginning may be left out now; None: they may not.
+
+    If the step did not succeed in its first run, they may belong to the handler of its error or its timeout.
+    If an earlier release has stored it, they may have run within it.
+    """
+    if (result := step.last("step")) is None:
+        return NEVER
+    return result.moment if step.is_estimated or result.moment.run != step.began.run else None
