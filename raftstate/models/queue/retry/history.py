@@ -107,6 +107,8 @@ class History:
         self.retried: Moment | None = None
         self.emitted: list[tuple[Moment, bytes]] = []
         self._runs: dict[tuple[float, int], list[Written]] = defaultdict(list)
+        self._dropped: dict[str, list[tuple[Moment, Moment]]] = defaultdict(list)
+        """When the dropped calls of each name began, and when they were dropped."""
 
     @classmethod
     async def read(cls, rows: JobRows, job: JobRecord, unfinished: int, timeout: float | None) -> History:
@@ -148,6 +150,11 @@ class History:
             found.append(call := outer)
         return found
 
+    def began_after(self, call: Call, moment: Moment) -> bool:
+        """Return whether a call began after a moment. A sibling stays one, though a retry has repeated it."""
+        was_under_way = any(began <= moment < dropped for began, dropped in self._dropped.get(call.name, ()))
+        return call.began > moment and not was_under_way
+
     def end_of(self, call: Call) -> Moment:
         """Return when the function got the result or the error of a step or a wait; `NEVER`: it did not."""
         if (result := call.last("step")) is not None:
@@ -176,22 +183,25 @@ class History:
         return max([begun.moment, *earlier])
 
     def _add_all(self, unfinished: int) -> None:
-        dropped: dict[int, set[str]] = defaultdict(set)
+        dropped: dict[int, dict[str, Moment]] = defaultdict(dict)
         for run in self._runs.values():
             times_ms = [each.time_ms for each in run]
             for index, written in enumerate(run):
                 entry = written.entry
                 self._add_notes(written)
                 if entry.kind == "retry" and entry.number != unfinished:
-                    self._forget(dropped[entry.number or 0])
                     self.retried = written.moment
+                    self._forget(dropped[entry.number or 0], written.moment)
                 elif entry.dropped_by not in (0, unfinished):
-                    dropped[entry.dropped_by].add(entry.name)
+                    dropped[entry.dropped_by].setdefault(entry.name, _beginning(run, times_ms, index))
                 elif entry.kind not in ("retry", "message"):
                     self._add(written, _beginning(run, times_ms, index))
 
-    def _forget(self, names: set[str]) -> None:
+    def _forget(self, names: dict[str, Moment], retried: Moment) -> None:
         """Forget the notes about calls that a retry has dropped, and about steps that left no entry."""
+        for name, began in names.items():
+            noted = self.get(name)
+            self._dropped[name].append((began if noted is None else min(began, noted.began), retried))
         self.calls = {key: it for key, it in self.calls.items() if it.written and it.name not in names}
 
     def _call(self, name: str, began: Moment) -> Call:

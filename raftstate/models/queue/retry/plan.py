@@ -76,7 +76,7 @@ def drop_from(history: History, name: str, what: str) -> Drop:
 
     def is_dropped(call: Call) -> bool:
         line = [each for each in (call, *history.outer_steps(call)) if each not in around or each in whole]
-        return call in around or not whole.isdisjoint(line) or line[-1].began > after
+        return call in around or not whole.isdisjoint(line) or history.began_after(line[-1], after)
 
     return Drop(list(filter(is_dropped, calls)), after)
 

@@ -15,11 +15,13 @@ from raftstate.models.base.change import Change
 from raftstate.models.queue.retry.order import CallOrder
 from raftstate.models.queue.rows import JobRows
 from raftstate.models.queue.waits import claim
-from tests.models.queue import queues
+from raftstate.models.queue.waits.keys import below
+from raftstate.protocol.operations import Delete
+from tests.models.queue import queues, test_owners
 from tests.models.queue.test_waits import DAY, fail, settle, waits_of
 
 gate = pytest.mark.gate
-store = queues.store
+store, sealed = queues.store, test_owners.sealed
 
 
 @pytest.fixture
@@ -136,6 +138,57 @@ async def test_a_sibling_stays_whose_first_attempt_left_no_entry(queue: AsyncQue
     await job.retry()
     await settle(queue, run)
     assert (await job.retry_plan("quick")).kept == ("slow",)
+
+
+@gate
+async def test_a_sibling_that_has_run_again_is_still_a_sibling(queue: AsyncQueue) -> None:
+    effects = Effects()
+
+    async def run(job: AsyncJob) -> None:
+        await asyncio.gather(effects.step(job, "a"), effects.step(job, "b"))
+        await effects.step(job, "last")
+
+    job = await queue.add()
+    await settle(queue, run)
+    for name in "aab":
+        await job.retry(from_step=name)
+        await settle(queue, run)
+    assert effects.counts == {"a": 3, "b": 2, "last": 4}
+
+
+@gate
+async def test_steps_of_a_release_without_a_timeline(queue: AsyncQueue) -> None:
+    effects, names = Effects(), ["z", "m", "a" * 200]
+
+    async def run(job: AsyncJob) -> object:
+        return [await effects.step(job, name) for name in names]
+
+    job = await queue.add()
+    await settle(queue, run)
+    start, end = below(queue._rows.keys_of(job._record).of_run("timeline"))
+    await queue._rows.commit(Change((), (Delete(start, range_end=end),)))
+    for name, results in [("m", [1, 2, 2]), ("z", [2, 3, 3])]:
+        await job.retry(from_step=name)
+        await settle(queue, run)
+        assert await job.result(0) == results
+    assert ("step", "m", 1, True) in await events(job)
+
+
+@gate
+async def test_old_results_belong_to_the_owner(sealed: raftstate.AsyncClient) -> None:
+    async def run(job: AsyncJob) -> None:
+        await job.step("draft", str, "secret")
+        await job.receive("ok")
+
+    queue = sealed.queue("q")
+    job = await queue.add(owner="ann")
+    for id in "ab":
+        await job.send("ok", id=id)
+    await settle(queue, run)
+    await job.retry(from_step="draft")
+    await sealed.forget("ann")
+    left = [queue._rows.elements(row.key) for row in (await sealed.range(*queue._rows.span())).kvs]
+    assert [key for key in left if key[0] == "of"] == []
 
 
 @gate
