@@ -82,6 +82,11 @@ class Call:
         return self.last("wait") is None and self.last("child") is None
 
     @property
+    def is_join(self) -> bool:
+        """Whether it waits for children."""
+        return self.wait is not None and self.wait.kind == "children"
+
+    @property
     def is_estimated(self) -> bool:
         """Whether it is a step of an earlier release, which did not note its beginning or outer step."""
         return self.is_step and bool(self.written) and self.written[0].entry.began is None

@@ -29,7 +29,8 @@ class CallOrder:
         self._new_steps: dict[str, int] = {}
         """The steps that no entry has named yet. After a crash, only such a note shows them as siblings."""
         self._ends: dict[str, int] = {}
-        self._last: Entry | None = None
+        self._noted: dict[tuple[str, str], Entry] = {}
+        """The entries of waits and children that had notes. Their commits may be refused, and made again."""
 
     def begin(self, name: str, outer: str | None) -> None:
         """Note that a call begins. `outer`: the step that it runs in."""
@@ -40,6 +41,13 @@ class CallOrder:
     def note_new_step(self, name: str) -> None:
         """Note that a step has no stored result."""
         self._new_steps[name] = self.began[name]
+
+    def note_children(self, name: str, children: Iterable[str]) -> None:
+        """Note that children begin with a call. Those of a `map` have names of their own."""
+        for child in children:
+            self.began.setdefault(child, self.began[name])
+            if name in self._outer:
+                self._outer[child] = self._outer[name]
 
     def note_join(self, name: str, children: tuple[str, ...]) -> None:
         """Note which children a join waits for, unless they are too many."""
@@ -54,13 +62,13 @@ class CallOrder:
 
     def noted(self, entry: Entry) -> Entry:
         """Return an entry with the notes since the last one."""
-        name, last = entry.name, self._last
+        name = entry.name
         self._new_steps.pop(name, None)
         beside = {each: self._new_steps.pop(each) for each in _fitting(self._new_steps)}
         after, self._ends = self._ends, {}
-        if last is not None and last.name == name and last.kind == entry.kind != "attempt":
-            beside, after = last.beside | beside, last.after | after  # that entry's commit was refused
-        self._last = replace(
+        if (refused := self._noted.get((entry.kind, name))) is not None:
+            beside, after = refused.beside | beside, refused.after | after
+        entry = replace(
             entry,
             began=self.began.get(name),
             outer=self._outer.get(name),
@@ -68,7 +76,9 @@ class CallOrder:
             beside=beside,
             after=after,
         )
-        return self._last
+        if entry.kind in ("wait", "child") and (beside or after):
+            self._noted[entry.kind, name] = entry
+        return entry
 
 
 def _fitting(names: Iterable[str]) -> list[str]:

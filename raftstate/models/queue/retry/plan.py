@@ -84,13 +84,13 @@ def drop_from(history: History, name: str, what: str) -> Drop:
 def _joins_of(child: Call, history: History) -> list[Call]:
     """Return the joins that have waited for a child. One that did not note its children may have."""
     for name in filter(None, (child.name, child.map_name)):
-        if (join := history.get(name)) is not None and join.last("wait") is not None:
+        if (join := history.get(name)) is not None and join.is_join:
             return [join]
     found = []
     for call in history.calls.values():
         begun = call.last("wait")
         if begun is not None and begun.moment > child.began:
-            is_join = call.wait is not None and call.wait.kind == "children" and call.last("child") is None
+            is_join = call.is_join and call.last("child") is None
             if is_join if begun.entry.joined is None else child.name in begun.entry.joined:
                 found.append(call)
     return found
