@@ -177,6 +177,7 @@ class History:
         if wait is None or not wait.ended_ms:
             return NEVER
         since = [it for run in self._runs.values() for it in run if it.moment >= begun.moment]
+        since = [it for it in since if it.entry.kind not in ("retry", "message")]
         calls = [it.entry for it in since if it.entry.kind in ("step", "child") or it is begun]
         if all(it.began is not None for it in calls) and all(len(it.entry.after) < ENDS_MAX for it in since):
             return since[-1].moment  # any later entry would have the note
