@@ -30,6 +30,7 @@ from raftstate.models.queue.limits import QueueLimits
 from raftstate.models.queue.log import LogLine
 from raftstate.models.queue.queue import AsyncQueue
 from raftstate.models.queue.record import Attempt
+from raftstate.models.queue.retry.plan import RetryPlan
 from raftstate.models.queue.stats import QueueStats
 from raftstate.models.queue.stream.follow import StreamEvent
 from raftstate.models.queue.sync import Job, Queue, Worker
@@ -99,6 +100,7 @@ __all__ = [
     "Remembered",
     "Report",
     "Restored",
+    "RetryPlan",
     "Run",
     "Schedule",
     "StateStats",

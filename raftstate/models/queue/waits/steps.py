@@ -19,6 +19,7 @@ from raftstate.models.base.steps.kept import Kept
 from raftstate.models.base.steps.runner import StepRunner
 from raftstate.models.codec import codec
 from raftstate.models.queue.record import Rules
+from raftstate.models.queue.retry.strict import StrictOrder
 from raftstate.models.queue.rows import log
 from raftstate.models.queue.waits.keys import check_name
 from raftstate.models.queue.waits.record import StepPause, WaitRecord
@@ -41,6 +42,12 @@ class JobSteps(StepRunner):
         self.run = run
         self.rules = rules
         self.task = run.task
+        self._strict = StrictOrder(run) if rules.is_strict else None
+
+    async def check_order(self, name: str) -> None:
+        """Call this before a new step or child begins; see `StrictOrder`."""
+        if self._strict is not None and not self._running.is_in_step():
+            await self._strict.check(name)
 
     def _check_name(self, name: str) -> None:
         id_component(name, "step", "name")
@@ -52,6 +59,8 @@ class JobSteps(StepRunner):
     def _calling(self, name: str) -> Iterator[None]:
         with self.run.calling():
             self._note_work()
+            if self._strict is not None and self.task is None and threading.get_ident() != self.run.thread:
+                self._strict.of_threads.add(name)
             yield
 
     def _note_work(self) -> None:
@@ -59,6 +68,7 @@ class JobSteps(StepRunner):
 
     def _use_name(self, name: str) -> None:
         super()._use_name(name)
+        self.run.calls.order.begin(name, self._running.innermost())
         if len(self._begun) == _MANY_STEPS:
             told = self._what, f"{_MANY_STEPS:,}"
             log.warning("%s has %s steps, and replays them after each wait; loop with job.again()", *told)
@@ -75,9 +85,13 @@ class JobSteps(StepRunner):
             self._use_name(name)
             try:
                 yield
-            except BaseException:
+            except BaseException as error:
                 self.forget_step(name)
+                if what != "child" and isinstance(error, Exception):
+                    self.run.calls.order.end_wait(name)
                 raise
+            if what != "child":
+                self.run.calls.order.end_wait(name)
 
     def refuse_wait_in_step(self, name: str) -> None:
         """Raise FailedPreconditionError if the current code runs in a step."""
@@ -125,6 +139,10 @@ class JobSteps(StepRunner):
             return Kept(name, codec.decode(row.value), None)
         if (row := await run.stored(run.keys.named("step failed", name))) is not None:
             return Kept(name, *codec.decode_row(row.value, tuple[str, str], f"step {name!r:.80}"))
+        if (row := await run.stored(run.keys.named("step dropped", name))) is not None:
+            self._running.dropped_by[name] = codec.decode_row(row.value, int, f"step {name!r:.80}")
+        await self.check_order(name)
+        run.calls.order.note_new_step(name)
         await run.repeat_cut(name)
         await run.check_cancel(name)
         return None
