@@ -31,7 +31,7 @@ from raftstate.models.queue.queue import AsyncQueue
 from raftstate.models.queue.record import Attempt
 from raftstate.models.queue.stats import QueueStats
 from raftstate.models.queue.sync import Job, Queue, Worker
-from raftstate.models.queue.waits.record import JobLink, Wait
+from raftstate.models.queue.waits.record import JobLink, RunningStep, Wait
 from raftstate.models.queue.waits.timeline import JobEvent
 from raftstate.models.queue.worker import AsyncWorker
 from raftstate.models.web_session.web_session import AsyncWebSession, WebSession
@@ -97,6 +97,7 @@ __all__ = [
     "Report",
     "Restored",
     "Run",
+    "RunningStep",
     "StateStats",
     "Step",
     "Summary",

@@ -19,7 +19,14 @@ from raftstate.models.codec import codec
 from raftstate.models.queue.log import line_of
 from raftstate.models.queue.waits.caught import Caught
 from raftstate.models.queue.waits.raised import Causes
-from raftstate.models.queue.waits.record import ChildOutcome, JobLink, Parent, StepPause, WaitRecord
+from raftstate.models.queue.waits.record import (
+    ChildOutcome,
+    JobLink,
+    Parent,
+    RunningRecord,
+    StepPause,
+    WaitRecord,
+)
 from raftstate.models.queue.waits.timeline import Entry
 
 EMPTY = Data(b"")
@@ -34,6 +41,7 @@ _TYPES: dict[Element, Any] = {
     "step pause": StepPause,
     "step children": JobLink,
     "under": Parent,
+    "running": RunningRecord,
     "step failed": tuple[str, str],
     "message count": int,
     "timeline": Entry,

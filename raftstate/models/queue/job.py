@@ -25,6 +25,7 @@ from raftstate.models.base.follow import AsyncFollower
 from raftstate.models.base.scan import scan
 from raftstate.models.codec import codec
 from raftstate.models.queue.adding import encoded_data
+from raftstate.models.queue.diagnosis.hints import Hint, hints_for_job
 from raftstate.models.queue.failures import exception_of
 from raftstate.models.queue.follow import follow
 from raftstate.models.queue.log import LogLine, line_of
@@ -39,7 +40,7 @@ from raftstate.models.queue.waits.retrying import remedy_for
 from raftstate.models.queue.waits.timeline import JobEvent, timeline
 from raftstate.protocol.limits import check_flag
 from raftstate.protocol.operations import Delete
-from raftstate.protocol.waiting import confirming
+from raftstate.protocol.waiting import CONFIRM_S, confirming
 
 
 class AsyncJob(WorkerCalls):
@@ -204,8 +205,9 @@ class AsyncJob(WorkerCalls):
         Raises:
             Exception: what the function raised in the last try, if the job is dead.
             JobFailedError: it was cancelled, or it is dead and this process can't make that exception again.
-            WaitTimeoutError: it has not ended in time, and goes on. A job can also die of this error; then
-                `status` is "dead".
+            WaitTimeoutError: it has not ended in time, and goes on. Unless the timeout is 0, the message
+                names missing workers and unread messages. A job can also die of this error; then `status` is
+                "dead".
             DeadlineError: the store did not answer, so the job may have ended.
             OutOfRangeError: it was deleted, or has expired.
         """
@@ -219,7 +221,7 @@ class AsyncJob(WorkerCalls):
             if record.status == "scheduled":
                 raise FailedPreconditionError(f"{self._what} is a schedule; only the jobs that it adds end")
             if record.status not in ENDED and timeout_s == 0:
-                raise self._late()
+                raise self._late([])  # programs poll this way, so it reads no more
             ended = record if record.status in ENDED else await self._until_ended(page.revision, end)
             if ended is not None:
                 return self._outcome(ended)
@@ -242,17 +244,20 @@ class AsyncJob(WorkerCalls):
                 raise  # the store's
         if not limit.expired():
             return None
+        began_s = asyncio.get_running_loop().time()
         async with confirming(f"{self._what} has not ended in time"):
             record = await self._rows.get(self.id)
         self._record = record or self._record
         if record is not None and record.status not in ENDED:
-            raise self._late()
+            left_s = began_s + CONFIRM_S - asyncio.get_running_loop().time()
+            raise self._late(await hints_for_job(self._rows, record, left_s))
         return record
 
-    def _late(self) -> WaitTimeoutError:
-        hint = "; does a worker run?" if self.status == "waiting" and not self.tries else ""
+    def _late(self, hints: list[Hint]) -> WaitTimeoutError:
+        hint = "; does a worker run?" if self.status == "waiting" and not self.tries and not hints else ""
         if waits := self._record.waits:
             hint = f" for {waits[0].name!r:.80}"
+        hint += "".join(f". {each}" for each in hints[:3])
         return WaitTimeoutError(f"{self._what} has not ended in time: it is {self.status}{hint}")
 
     def _outcome(self, record: JobRecord) -> Any:

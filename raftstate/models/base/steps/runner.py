@@ -22,6 +22,8 @@ from raftstate.models.base.steps.running import FINISH_S, OpenStep, RunningSteps
 from raftstate.models.codec import codec
 
 P = ParamSpec("P")
+Arguments = tuple[tuple[object, ...], dict[str, object]]
+"""What a step's function is called with."""
 
 last_step: ContextVar[str] = ContextVar("raftstate_last_step", default="")
 """The last step that the current task has done, or else the last one of the task that started it. Steps of
@@ -127,7 +129,8 @@ class StepRunner:
         with KeepingError(self._calling(name)):
             found = await self._begin(name, function)
             if not isinstance(found, Kept):
-                with KeepingError(self._attempting(name)), KeepingError(telemetry.stepping(name, function)):
+                attempting = self._attempting(name, (args, kwargs))
+                with KeepingError(attempting), KeepingError(telemetry.stepping(name, function)):
                     result = await self._attempt(name, found, partial(function, *args, **kwargs))
                     found = await self.end_step(name, result)
             if asyncio.current_task() is not self.task:
@@ -170,7 +173,7 @@ class StepRunner:
             self.forget_step(inner)
 
     @contextmanager
-    def _attempting(self, name: str) -> Iterator[None]:
+    def _attempting(self, name: str, arguments: Arguments) -> Iterator[None]:
         """Return the block around the attempts of a step that has no result, on the caller's thread."""
         outer = open_steps.set((*open_steps.get(), OpenStep(self._running, name)))
         self._under_way.add(name)

@@ -30,7 +30,8 @@ def run_step(
     with KeepingError(steps._calling(name)):
         found = run(steps._begin(name, function))
         if not isinstance(found, Kept):
-            with KeepingError(steps._attempting(name)), KeepingError(telemetry.stepping(name, function)):
+            attempting = steps._attempting(name, (args, kwargs))
+            with KeepingError(attempting), KeepingError(telemetry.stepping(name, function)):
                 result = _attempt(steps, run, name, found, partial(function, *args, **kwargs))
                 if inspect.iscoroutine(result):
                     result.close()  # nobody awaits it

@@ -24,7 +24,7 @@ from raftstate.models.queue.rows import JobRows, log
 from raftstate.models.queue.waits.keys import JobKeys
 from raftstate.models.queue.waits.timeline import Entry
 from raftstate.protocol.compare import where
-from raftstate.protocol.operations import Put
+from raftstate.protocol.operations import Delete, Put
 
 
 class Suspended(BaseException):
@@ -120,11 +120,15 @@ class JobClaim:
         self.require_claim()
         return False
 
-    async def write(self, *puts: Put) -> None:
+    async def commit_once(self, change: Change) -> bool:
+        """Apply a change under the claim, and return whether that worked. An outage raises its error."""
+        return bool(await self._queue.commit(self._held(change)))
+
+    async def write(self, *puts: Put | Delete) -> None:
         """Store rows under the claim."""
         await self.commit(Change((), puts))
 
-    async def write_result(self, *puts: Put) -> None:
+    async def write_result(self, *puts: Put | Delete) -> None:
         """Store the result of a step, however long an outage lasts.
 
         That also works after the try has ended, until the next one begins. Otherwise that would repeat it.

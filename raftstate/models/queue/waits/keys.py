@@ -3,6 +3,7 @@
     ("message", topic, number)       a message that no `receive` has taken
     ("message count",)               the number of the last message
     ("message id", id)               a message with this id was sent
+    ("running", token, number)       a step that has been running for a while; see `slow_steps`
     ("tidy",)                        `cancel(tidy=True)` was called
     ("under",)                       the job that lists it since its parent was deleted; see `descendants`
 
@@ -84,6 +85,10 @@ class JobKeys:
     def message_id(self, id: str) -> bytes:
         """Return the key that tells that a message was sent."""
         return self._job + pack(("message id", id_component(id, "message")))
+
+    def running(self, *token_and_number: int) -> bytes:
+        """Return the key of a step that runs, or the prefix of a try or of all tries."""
+        return self._job + pack(("running", *token_and_number))
 
     def of_run(self, *elements: Element) -> bytes:
         """Return a key of this generation."""

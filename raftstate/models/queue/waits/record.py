@@ -19,6 +19,8 @@ WaitingFor = Literal[WaitKind, "question"]
 
 NEVER_MS = 1 << 60
 """When a wait without a timeout is due."""
+RUNNING_MAX = 25
+"""How many running steps of a job are shown. Their rows fit into a transaction of an etcd."""
 
 
 class Wait(msgspec.Struct, frozen=True):
@@ -26,6 +28,7 @@ class Wait(msgspec.Struct, frozen=True):
 
     `kind`: "sleep", "message" or "children". `name`: that of the call. `until`: the end of the sleep, or the
     timeout; None: it has none. `topic`, `question`: see `AsyncJob.receive`; None for the other kinds.
+    `schema`: the JSON Schema of the answers to a question; None: any answer fits.
     """
 
     kind: WaitKind
@@ -34,6 +37,21 @@ class Wait(msgspec.Struct, frozen=True):
     until: datetime | None
     topic: str | None
     question: Any
+    schema: dict[str, Any] | None = None
+
+
+class RunningStep(msgspec.Struct, frozen=True):
+    """A step whose function runs. `since`: when this attempt began."""
+
+    name: str
+    since: datetime
+
+
+class RunningRecord(msgspec.Struct, frozen=True):
+    """The row of a `RunningStep`."""
+
+    name: str
+    since_ms: int
 
 
 class JobLink(msgspec.Struct, frozen=True):
@@ -83,7 +101,13 @@ class WaitRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         """Return the wait as programs see it."""
         until = None if self.until_ms == NEVER_MS else time_of(self.until_ms)
         question = codec.decode(self.question) if self.question else None
-        return Wait(self.kind, self.name, time_of(self.since_ms), until, self.topic, question)
+        return Wait(self.kind, self.name, time_of(self.since_ms), until, self.topic, question, self._schema())
+
+    def _schema(self) -> dict[str, Any] | None:
+        try:
+            return msgspec.json.decode(self.schema, type=dict[str, Any]) if self.schema else None
+        except (msgspec.DecodeError, UnicodeDecodeError):
+            return None  # an edited export must not hide the question; the job checks its answers, too
 
 
 class StepPause(msgspec.Struct, frozen=True):

@@ -35,6 +35,7 @@ from raftstate.models.queue.waits.keys import NAME_LENGTH_MAX
 from raftstate.models.queue.waits.raised import Causes, Raised, RaisedErrors
 from raftstate.models.queue.waits.record import Ending, Parked, Requeued, Tidied
 from raftstate.models.queue.waits.replay import Replay
+from raftstate.models.queue.waits.slow_steps import SlowSteps
 from raftstate.models.queue.waits.tasks import LINGER_S, JobTasks, tasks_in_groups
 from raftstate.models.queue.waits.timeline import Entry
 from raftstate.protocol.operations import Delete, Put
@@ -64,6 +65,7 @@ class _Calls:
         job = run.record
         identity = "job", run.queue_name, job.id, job.created_ms, job.generation
         self.steps = RunningSteps(run.what, identity)
+        self.slow = SlowSteps(run)
         self.tasks = JobTasks(run.task)
         self.errors = RaisedErrors()
         self.open_waits: dict[str, Parked] = {}
@@ -405,6 +407,7 @@ class JobRun(JobClaim):
     async def close(self) -> None:
         """Cancel the function's other tasks, and wait until the results of its steps are stored."""
         self.calls.steps.is_closed = self.is_stopped = True
+        self.calls.slow.close()
         await self.calls.tasks.cancel()
         await self.calls.steps.flush()
 

@@ -16,8 +16,9 @@ from raftstate.models.base.failures import Failure
 from raftstate.models.base.records import id_component, now_ms
 from raftstate.models.base.steps.blocks import KeepingError
 from raftstate.models.base.steps.kept import Kept
-from raftstate.models.base.steps.runner import StepRunner
+from raftstate.models.base.steps.runner import Arguments, StepRunner
 from raftstate.models.codec import codec
+from raftstate.models.queue.diagnosis.arguments import described
 from raftstate.models.queue.record import Rules
 from raftstate.models.queue.rows import log
 from raftstate.models.queue.waits.keys import check_name
@@ -41,6 +42,8 @@ class JobSteps(StepRunner):
         self.run = run
         self.rules = rules
         self.task = run.task
+        self._arguments: dict[str, Arguments] = {}
+        """Those of the steps that are under way, if failed attempts show them."""
 
     def _check_name(self, name: str) -> None:
         id_component(name, "step", "name")
@@ -82,13 +85,15 @@ class JobSteps(StepRunner):
                 raise
 
     @contextmanager
-    def _attempting(self, name: str) -> Iterator[None]:
+    def _attempting(self, name: str, arguments: Arguments) -> Iterator[None]:
+        if self.rules.shows_arguments:
+            self._arguments[name] = arguments
         is_own = threading.get_ident() == self.run.thread
         if is_own:
             self.run.own_steps += 1
         begun_s = time.monotonic()
         try:
-            with KeepingError(super()._attempting(name)):
+            with KeepingError(super()._attempting(name, arguments)):
                 yield
         except asyncio.CancelledError:
             if not self._running.is_in_step():
@@ -102,6 +107,8 @@ class JobSteps(StepRunner):
                 self.run.note_error(name, error)
             raise
         finally:
+            self._arguments.pop(name, None)
+            self.run.calls.slow.drop(name)
             if is_own:
                 self.run.own_steps -= 1
 
@@ -124,6 +131,10 @@ class JobSteps(StepRunner):
         await run.check_cancel(name)
         return None
 
+    async def _begin_attempt(self, name: str) -> None:
+        await super()._begin_attempt(name)
+        self.run.calls.slow.begin(name)
+
     async def _before_attempt(self, name: str) -> None:
         run = self.run
         if run.calls.tasks.is_shared:
@@ -144,10 +155,15 @@ class JobSteps(StepRunner):
             message = codec.decode(encoded)
             put = Put(run.keys.named("step failed", name), codec.encode([message, error], "result"))
             entry = Entry("step", name, seconds, failure=Failure(f"{error}: {message}"[:1_000]))
-        await run.write_result(put, run.entry(entry))
+        with run.calls.slow.ending(name) as deletes:
+            await run.write_result(put, run.entry(entry), *deletes)
 
     async def _store_attempt(self, name: str, number: int, seconds: float, failure: Failure) -> None:
-        await self.run.write(self.run.entry(Entry("attempt", name, seconds, number, failure)))
+        run, arguments = self.run, self._arguments.get(name)
+        shown = None if arguments is None else described(*arguments)
+        entry = Entry("attempt", name, seconds, number, failure, arguments=shown)
+        with run.calls.slow.ending(name) as deletes:
+            await run.write(run.entry(entry), *deletes)
 
     # ---- the pauses between attempts
 

@@ -6,6 +6,7 @@ Its rows only name results and waits, which have rows of their own. The tries co
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from datetime import datetime, timedelta
 from typing import Any, Literal, cast
 
@@ -23,7 +24,16 @@ from raftstate.models.codec import codec
 from raftstate.models.queue.record import ENDED, JobRecord
 from raftstate.models.queue.rows import JobRows
 from raftstate.models.queue.waits.keys import below
-from raftstate.models.queue.waits.record import NEVER_MS, ChildOutcome, JobLink, Wait, WaitRecord
+from raftstate.models.queue.waits.record import (
+    NEVER_MS,
+    RUNNING_MAX,
+    ChildOutcome,
+    JobLink,
+    RunningRecord,
+    RunningStep,
+    Wait,
+    WaitRecord,
+)
 
 _Place = tuple[int, ...]
 
@@ -47,6 +57,9 @@ class JobEvent(msgspec.Struct, frozen=True):
         traceback: that of the error. Of the tries, only the last that has failed has one.
         wait: what a wait is for.
         child: where a child is.
+        arguments: what a failed attempt was called with, if its definition has `show_arguments=True`. The
+            text is made after the failure, and has 1,000 characters at most.
+        running: for the try that runs, up to 25 steps that have been running for about half a second or more.
     """
 
     id: str
@@ -61,6 +74,8 @@ class JobEvent(msgspec.Struct, frozen=True):
     traceback: str | None = None
     wait: Wait | None = None
     child: JobLink | None = None
+    arguments: str | None = None
+    running: tuple[RunningStep, ...] = ()
 
 
 class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -72,6 +87,7 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     number: int | None = None
     failure: Failure | None = None
     child: JobLink | None = None
+    arguments: str | None = None
 
 
 async def timeline(
@@ -90,7 +106,21 @@ async def timeline(
         limit = min(limit, sorted(found).index(places[-1]) + 1)
     elif job.status in ENDED:
         found |= await _unread(rows, job, last, limit, timeout)
-    return [found[place] for place in sorted(found)[:limit]]
+    events = [found[place] for place in sorted(found)[:limit]]
+    if events and (events[-1].kind, events[-1].status) == ("try", "running"):
+        # They are no events of their own, because a cursor behind them would skip their results.
+        events[-1] = replace(events[-1], running=await running_steps(rows, job, timeout))
+    return events
+
+
+async def running_steps(rows: JobRows, job: JobRecord, timeout: float | None) -> tuple[RunningStep, ...]:
+    """Return the slow steps of a job's present try; see `slow_steps`. A claim's token is its revision."""
+    span, found = below(rows.keys_of(job).running(job.revision)), []
+    with suppress(DataLossError):  # nothing depends on these rows
+        for row in (await rows.store.range(*span, limit=RUNNING_MAX, skip_count=True, timeout=timeout)).kvs:
+            step = codec.decode_row(row.value, RunningRecord, "a running step")
+            found.append(RunningStep(step.name, time_of(step.since_ms)))
+    return tuple(found)
 
 
 async def _unread(
@@ -117,9 +147,9 @@ async def last_events(rows: JobRows, job: JobRecord, count: int) -> tuple[list[J
     after = _id(cast(_Place, unpack(earlier[-1])[-3:])) if earlier else None
     tries = _tries(job)
     events = await timeline(rows, job, after, count + len(tries), None)
-    return [*(tries[place] for place in sorted(tries)), *(it for it in events if it.kind != "try")], len(
-        earlier
-    )
+    newer = {each.id: each for each in events if each.kind == "try"}
+    all_tries = [newer.get(_id(place), tries[place]) for place in sorted(tries)]
+    return [*all_tries, *(each for each in events if each.kind != "try")], len(earlier)
 
 
 def _id(place: _Place) -> str:
@@ -147,7 +177,7 @@ async def _event(rows: JobRows, job: JobRecord, place: _Place, row: Row, timeout
         event = replace(event, kind=entry.kind, name=entry.name, number=entry.number, child=entry.child)
         event = replace(event, started_at=at - timedelta(seconds=entry.seconds or 0))
         if entry.failure is not None:
-            return _failed(replace(event, status="failed"), entry.failure)
+            return _failed(replace(event, status="failed", arguments=entry.arguments), entry.failure)
         if entry.kind == "cancel":
             return event
         kind = {"step": "step", "wait": "step wait", "child": "step outcome"}[entry.kind]

@@ -1,0 +1,1 @@
+"""Explains to people why jobs don't move, and why they have failed. Nothing here writes."""

@@ -1,0 +1,237 @@
+"""Finds why jobs don't move: a queue without a worker, a paused queue, or messages that nobody reads.
+
+A search reads a sample of a large tree or queue, so it may miss something. It never raises: a missing right,
+an outage or the end of its time costs only the hints that it has not found yet.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Iterable
+from contextlib import suppress
+from typing import Literal, get_args
+
+import msgspec
+
+from raftstate.errors import RaftstateError
+from raftstate.models.base.records import now_ms
+from raftstate.models.base.tuples import Element
+from raftstate.models.queue.record import ENDED, JobRecord
+from raftstate.models.queue.rows import WAITING, JobRows
+from raftstate.models.queue.waits.keys import below
+from raftstate.models.queue.waits.parents import link_in
+from raftstate.models.queue.waits.record import JobLink
+
+Stall = Literal["no worker", "paused"]
+Kind = Literal[Stall, "unread", "never read"]
+_KINDS = get_args(Kind)
+
+_JOBS_MAX = 20
+"""How many jobs of a tree a search reads."""
+_LINKS_MAX, _CHILDREN_PER_QUEUE = 100, 2
+_MESSAGES_MAX, _TOPICS_MAX = 1_000, 5
+_PARENTS_MAX = 2
+"""How many trees the search of a queue looks into."""
+_STALLS: dict[Stall, tuple[str, str]] = {
+    "no worker": ("has no worker", "start a worker for it (raftstate queue work)"),
+    "paused": ("is paused", "resume it (raftstate queue resume)"),
+}
+
+
+class Hint(msgspec.Struct, frozen=True):
+    """Why work does not move.
+
+    `kind`: "unread" if a job that waits has unread messages, and "never read" if it has ended with them.
+    `queue`, `id`: where the cause is; without an id, it is the whole queue. `found`, `advice`: for people.
+    `topics`: the unread messages, counted by topic.
+    """
+
+    kind: Kind
+    queue: str
+    id: str | None
+    found: str
+    advice: str
+    topics: dict[str, int] = {}
+
+    def __str__(self) -> str:
+        return f"{self.found[0].upper()}{self.found[1:]}; {self.advice}"
+
+
+async def hints_for_job(rows: JobRows, job: JobRecord, limit_s: float) -> list[Hint]:
+    """Return what holds up a job or the jobs below it, and their unread messages. Takes `limit_s` at most."""
+    search = _Search()
+    return await search.within(limit_s, search.tree(rows, job, "it"))
+
+
+async def hints_for_queue(rows: JobRows, sample: int, limit_s: float) -> list[Hint]:
+    """Return what holds up the jobs of a queue. Takes `limit_s` at most.
+
+    `sample`: how many jobs to search for unread messages: of those that have waited longest for a message,
+    and of those that were done last.
+    """
+    search = _Search()
+    return await search.within(limit_s, search.queue(rows, sample))
+
+
+def distinct(hints: Iterable[Hint]) -> list[Hint]:
+    """Return the hints of several searches, with one for each cause. Stalls come first."""
+    found: dict[tuple[str, str, str | None], Hint] = {}
+    for each in sorted(hints, key=lambda each: (_KINDS.index(each.kind), each.queue, each.id or "")):
+        found.setdefault((each.kind, each.queue, None if each.kind in _STALLS else each.id), each)
+    return list(found.values())
+
+
+class _Search:
+    def __init__(self) -> None:
+        self._hints: list[Hint] = []
+        self._queues: set[tuple[Element, bool]] = set()
+        """Those that were checked for a stall. One hint for each is enough."""
+        self._jobs_left = _JOBS_MAX
+
+    async def within(self, limit_s: float, work: Awaitable[None]) -> list[Hint]:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(limit_s):
+                await _each([work])
+        return distinct(self._hints)
+
+    # ---- a queue
+
+    async def queue(self, rows: JobRows, sample: int) -> None:
+        await _each([self._due_jobs(rows)])  # first, because its hint covers the children in this queue
+        await _each(
+            [
+                self._inboxes(rows, rows.span("parked", "message"), sample),
+                self._inboxes(rows, rows.kept("done"), sample),
+                self._parents(rows),
+            ]
+        )
+
+    async def _due_jobs(self, rows: JobRows) -> None:
+        if (stall := await self._stall(rows)) is None:
+            return
+        spans = [rows.span(name, "now") for name in WAITING]
+        for name in WAITING:
+            spans += [(rows.key(name, when), rows.key(name, when, now_ms())) for when in ("later", "cron")]
+        if stall == "no worker":  # only another worker takes over the jobs of a dead one
+            spans += rows.spans_of("running")
+        pages = await asyncio.gather(*(rows.store.range(*span, limit=1, keys_only=True) for span in spans))
+        if count := sum(page.count for page in pages):
+            self._add_stall(stall, rows, None, "1 job is" if count == 1 else f"{count:,} jobs are")
+
+    async def _inboxes(self, rows: JobRows, span: tuple[bytes, bytes], sample: int) -> None:
+        async def inbox(key: bytes) -> None:
+            id = rows.elements(key)[-1]
+            start, end = rows.span("of", id, "message")
+            # Few jobs have messages, so their records are read last.
+            if not (await rows.store.range(start, end, limit=1, keys_only=True, skip_count=True)).kvs:
+                return
+            if (row := await rows.store.get(rows.key("record", id))) is not None:
+                job = rows.decode(row.value, row.mod_revision)
+                await self._unread(rows, job, _named(rows, job))
+
+        page = await rows.store.range(*span, limit=sample, keys_only=True, skip_count=True)
+        await _each(inbox(row.key) for row in page.kvs)
+
+    async def _parents(self, rows: JobRows) -> None:
+        page = await rows.store.range(*rows.span("parked", "children"), limit=_PARENTS_MAX, skip_count=True)
+        await _each(self._children(rows, job, _named(rows, job)) for job in await rows.of(page.kvs))
+
+    # ---- a job
+
+    async def tree(self, rows: JobRows, job: JobRecord, subject: str) -> None:
+        """`subject`: the job's name in the hints."""
+        await _each(check(rows, job, subject) for check in (self._due_job, self._unread, self._children))
+
+    async def _due_job(self, rows: JobRows, job: JobRecord, subject: str) -> None:
+        if job.status in ENDED or (job.status != "running" and job.due_ms > now_ms()):
+            return
+        stall = await self._stall(rows, may_be_paused=job.status != "running")
+        if stall is not None:
+            self._add_stall(stall, rows, job.id, f"{subject} is")
+
+    async def _children(self, rows: JobRows, job: JobRecord, subject: str) -> None:
+        async def child(link: JobLink) -> None:
+            its = rows.of_queue(link.queue)
+            if (found := await its.get(link.id)) is not None and found.is_under_way:
+                name = f"child {link.name!r:.80}"
+                await self.tree(its, found, f"its {name}" if subject == "it" else f"{name} of {subject}")
+
+        if self._jobs_left and any(each.kind == "children" for each in job.waits):
+            links = (await _open_children(rows, job))[: self._jobs_left]
+            self._jobs_left -= len(links)
+            await _each(map(child, links))
+
+    async def _unread(self, rows: JobRows, job: JobRecord, subject: str) -> None:
+        wanted = sorted({each.topic for each in job.waits if each.topic is not None})
+        if not wanted and job.status not in ENDED:
+            return  # a message may come before the job waits for it
+        span = below(rows.keys_of(job).messages)
+        page = await rows.store.range(*span, limit=_MESSAGES_MAX, keys_only=True, skip_count=True)
+        names = (rows.elements(row.key)[-2] for row in page.kvs)
+        topics = Counter(each if isinstance(each, str) else "(a long topic)" for each in names)
+        if not topics:
+            return
+        counts = [f"{count:,} on {topic!r:.80}" for topic, count in topics.most_common(_TOPICS_MAX)]
+        listed = ", ".join(counts + ["and more"] * (page.more or len(topics) > _TOPICS_MAX))
+        if wanted:
+            waited = " and ".join(f"{each!r:.80}" for each in wanted[:_TOPICS_MAX])
+            found = f"{subject} waits for {waited}, and has unread messages: {listed}"
+            advice = "if a topic is misspelled, send the message again (raftstate queue send)"
+        else:
+            found = f"{subject} has ended with unread messages: {listed}"
+            advice = "see what was sent (raftstate queue timeline), and check the sender's topics"
+        kind: Kind = "unread" if wanted else "never read"
+        self._hints.append(Hint(kind, str(rows.name), job.id, found, advice, dict(topics)))
+
+    # ---- stalls
+
+    async def _stall(self, rows: JobRows, *, may_be_paused: bool = True) -> Stall | None:
+        """Return why no job of a queue begins. None: they can, or this search has asked before."""
+        if (rows.name, may_be_paused) in self._queues:
+            return None
+        self._queues.add((rows.name, may_be_paused))
+        alive = rows.key("workers", 0), rows.span("workers")[1]  # numbers sort after names
+        if may_be_paused and (await rows.read_limits()).paused:
+            return "paused"
+        return None if (await rows.store.range(*alive, limit=1, keys_only=True)).kvs else "no worker"
+
+    def _add_stall(self, stall: Stall, rows: JobRows, id: str | None, subject: str) -> None:
+        state, advice = _STALLS[stall]
+        found = f"{subject} due in queue {rows.name!r:.80}, which {state}"
+        self._hints.append(Hint(stall, str(rows.name), id, found, advice))
+
+
+async def _open_children(rows: JobRows, job: JobRecord) -> list[JobLink]:
+    """Return some children that have not ended: those that the job is parked on, and a few of each queue."""
+    keys, store = rows.keys_of(job), rows.store
+    awaited = [store.get(keys.named("step child", each.child)) for each in job.waits if each.child]
+    first, page = await asyncio.gather(
+        asyncio.gather(*awaited),
+        store.range(*below(keys.of_run("step child")), limit=_LINKS_MAX, skip_count=True),
+    )
+    links, taken = [link_in(row) for row in first if row is not None], Counter[str]()
+    if page.kvs:
+        last = keys.of_run("step outcome", rows.elements(page.kvs[-1].key)[-1])
+        start = keys.of_run("step outcome")
+        outcomes = await store.range(start, last + b"\x00", limit=_LINKS_MAX, keys_only=True, skip_count=True)
+        ended = {row.key for row in outcomes.kvs}
+        for link in map(link_in, page.kvs):
+            if keys.named("step outcome", link.name) not in ended and taken[link.queue] < _CHILDREN_PER_QUEUE:
+                taken[link.queue] += 1
+                links.append(link)
+    return list(dict.fromkeys(links))
+
+
+def _named(rows: JobRows, job: JobRecord) -> str:
+    return f"job {job.id!r:.80} of queue {rows.name!r:.80}"
+
+
+async def _each(works: Iterable[Awaitable[None]]) -> None:
+    """Do parts of a search at once. One that the store refuses costs only its own hints."""
+
+    async def tolerated(work: Awaitable[None]) -> None:
+        with suppress(RaftstateError):
+            await work
+
+    await asyncio.gather(*map(tolerated, works))
