@@ -29,7 +29,7 @@ from raftstate.errors import (
     UnauthenticatedError,
 )
 from raftstate.ui import openapi, pages
-from raftstate.ui.arguments import checked, from_json, in_form, in_json, in_query
+from raftstate.ui.arguments import checked, in_form, in_json, in_query
 from raftstate.ui.events import EventStream, Sent, as_json, only_failure
 from raftstate.ui.failures import Failure, failure_of
 from raftstate.ui.formats import base_path, link
@@ -135,15 +135,15 @@ class Site:
     async def _ask(self, kind: type[Action], request: Request) -> Response:
         visitor, step = await self._guard.visitor(request), checked(in_query(request), kind)
         frame = self._frame(request, visitor, VIEWS[step.subject.view].tab)
-        return HTMLResponse(pages.question(step, await step.plan(visitor), _here(request), frame))
+        plan, inputs = await step.plan(visitor), await step.form(visitor)
+        return HTMLResponse(pages.question(step, plan, inputs, _here(request), frame))
 
     async def _do(self, kind: type[Action], request: Request) -> Response:
         visitor, typed = await self._guard.visitor(request), await in_form(request)
         self._guard.check_change(request, typed.pop("page_token", ""))
-        for each in kind.inputs:
-            if each.kind == "json" and each.field in typed:
-                typed[each.field] = from_json(typed[each.field], each.field)
-        step = checked(in_query(request) | typed, kind)
+        given = in_query(request)
+        asked = checked(given | {name: typed[name] for name in kind.__struct_fields__ if name in typed}, kind)
+        step = checked(given | await asked.arguments_in(visitor, typed), kind)
         await step.run(visitor)
         return RedirectResponse(link(step.then.view, **step.then.arguments), 303)
 

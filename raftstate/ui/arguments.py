@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from typing import Any, TypeVar
+from typing import Any, Literal, NamedTuple, TypeVar
 from urllib.parse import parse_qsl
 
 import msgspec
@@ -16,6 +16,21 @@ S = TypeVar("S", bound=msgspec.Struct)
 
 BODY_BYTES_MAX = 1 << 20
 _FIELD = re.compile(r"(?:\$\.|field `)(\w+)")
+
+
+class Input(NamedTuple):
+    """A field of a form.
+
+    `example`: a required JSON input begins with it, and other inputs show it while they are empty.
+    `choices`: the values of a choice, each with its words.
+    """
+
+    field: str
+    label: str
+    kind: Literal["line", "text", "json", "number", "choice"] = "line"
+    is_required: bool = True
+    example: str = ""
+    choices: tuple[tuple[str, str], ...] = ()
 
 
 def checked(given: Mapping[str, Any], kind: type[S]) -> S:

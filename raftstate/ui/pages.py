@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import msgspec
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
 from raftstate.integrations.langgraph.inspection import messages_of
-from raftstate.ui import formats
+from raftstate.ui import formats, schema_forms
+from raftstate.ui.arguments import Input
 from raftstate.ui.failures import Failure
 from raftstate.ui.logins import Visitor
 from raftstate.ui.routes import TAB_ARGUMENTS, VIEWS, WORK
@@ -32,6 +34,8 @@ _templates = Environment(
 )
 _templates.globals |= {"link": formats.link, "linker": formats.linker, "tab": tab}
 _templates.filters |= {each.__name__: each for each in (*formats.FILTERS, is_drawn, title_of, messages_of)}
+
+_templates.filters |= {each.__name__: each for each in (schema_forms.is_yes_or_no, schema_forms.is_open)}
 
 
 class Frame(NamedTuple):
@@ -82,9 +86,9 @@ def _of_view(name: str, shown: object, arguments: msgspec.Struct) -> dict[str, A
     }
 
 
-def question(step: Action, plan: Plan, action: str, frame: Frame) -> str:
+def question(step: Action, plan: Plan, inputs: Sequence[Input], action: str, frame: Frame) -> str:
     """Return the page that says what will happen, with the form that does it."""
-    return _render("question", frame, step=step, plan=plan, action=action)
+    return _render("question", frame, step=step, plan=plan, inputs=inputs, action=action)
 
 
 def login(onward: str, error: str, frame: Frame) -> str:

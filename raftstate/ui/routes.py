@@ -22,6 +22,7 @@ from raftstate.ui.spans import Span
 from raftstate.ui.status_poller import EVERY_S
 from raftstate.ui.views import (
     agents,
+    answers,
     conversations,
     files,
     follows,
@@ -88,8 +89,8 @@ STEPS: dict[str, type[Action]] = {
     "job/retry": jobs.RetryJob,
     "job/cancel": jobs.CancelJob,
     "job/run": jobs.RunJobNow,
-    "job/answer": jobs.AnswerJob,
-    "job/reply": jobs.ReplyToJob,
+    "job/answer": answers.AnswerJob,
+    "job/reply": answers.ReplyToJob,
     "queue/retry": queues.RetryDeadJobs,
     "queue/pause": queues.PauseQueue,
     "queue/resume": queues.ResumeQueue,

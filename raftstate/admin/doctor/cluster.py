@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from raftstate._connect import connect
-from raftstate.admin.doctor import access, postgres
+from raftstate.admin.doctor import access, jobs, postgres
 from raftstate.admin.doctor.finding import Finding, all_of, failed, note, ok, warning
 from raftstate.client import Client, KeyValue, NodeStatus
 from raftstate.client.connection.url import parse_url
@@ -50,6 +50,7 @@ def diagnose(
         if findings[0].check != "postgres":  # it has a store
             with connect(url, timeout=timeout_s, keys=False) as client:
                 yield _backup(client)
+            yield from jobs.diagnose(url, timeout_s, tls)
         return
     with connect(url, timeout=timeout_s, tls=tls, keys=False) as client:
         try:
@@ -64,6 +65,8 @@ def diagnose(
     yield from judge(looked)
     yield backup
     yield from all_of("access", access.diagnose(url, timeout_s, looked.nodes, tls))
+    if any(node.role == "leader" for node in looked.nodes):
+        yield from jobs.diagnose(url, timeout_s, tls)
 
 
 def _backup(client: Client) -> Finding:

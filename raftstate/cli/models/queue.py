@@ -16,6 +16,7 @@ import typer
 from rich.text import Text
 
 from raftstate._connect import connect_async
+from raftstate.admin import answers
 from raftstate.cli._shared.common import (
     group,
     new_table,
@@ -30,6 +31,7 @@ from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.cli.models.queue_metrics import metrics
 from raftstate.errors import InvalidArgumentError, OutOfRangeError
 from raftstate.models import Job, Queue, QueueLimits, Wait
+from raftstate.models.queue.diagnosis.hints import hints_for_job
 from raftstate.models.queue.queue import GRACE_S, TTL_S
 
 app = group("queue", "Look at jobs, answer, retry or cancel them, set limits, and run workers.")
@@ -112,7 +114,9 @@ def _show_job(options: ClusterOptions, job: Job) -> None:
     result = job.result(timeout=options.timeout) if job.status == "done" else None
     fields, lines = _fields(job) | plain({"result": result, "progress": job.last_progress()}), job.logs()
     attempts = job.attempts()
+    hints = job._run(hints_for_job(job._async._rows, job._async._record, options.timeout))
     if options.json:
+        fields |= {"hints": plain(hints)}
         print_json({**fields, "traceback": job.traceback, "log": plain(lines), "attempts": plain(attempts)})
         return
     for name, value in fields.items():
@@ -120,6 +124,8 @@ def _show_job(options: ClusterOptions, job: Job) -> None:
             print_text(f"{name:<11} {printable(value.encode()) if isinstance(value, str) else _json(value)}")
     for wait in job.waiting_for:
         print_text(f"{'waits for':<11} {printable(_wait(wait).encode())}")
+    for hint in hints:
+        print_text(f"{'hint':<11} {printable(str(hint).encode())}")
     for each in attempts:
         told = f"{each.outcome}  {each.worker}  {each.error or ''}".rstrip()
         print_text(f"{_time(each.started_at)}  try {each.number}  {printable(told.encode())}")
@@ -154,6 +160,10 @@ def timeline(options: ClusterOptions, name: QueueArgument, id: _IdArgument) -> N
                 table.add_row(
                     _time(each.started_at), what, _text(each.name), each.status, _text(more, _SHOWN_MAX)
                 )
+                if each.arguments is not None:
+                    table.add_row("", "", "", "called with", _text(each.arguments))
+                for step in each.running:
+                    table.add_row(_time(step.since), "step", _text(step.name), "running", "")
     if table.rows:
         print_table(table)
 
@@ -169,6 +179,8 @@ def send(
 ) -> None:
     """Send a job a message, such as the answer to its question.
 
+    An answer that does not fit the question's type is refused. That check needs the extra `schema`.
+
     Args:
         topic: What the job's `receive` names.
         data: The message as JSON, such as true or '"yes"'.
@@ -183,7 +195,13 @@ def send(
     with options.client() as client:
         job = _job(client.queue(name), id)
         topics = sorted({wait.topic for wait in job.waiting_for if wait.topic is not None})
+        asking = answers.typed_wait(job.waiting_for, topic)
+        answers.check_answer(asking, value)
         is_new = job.send(topic, value, id=message_id)
+    if is_new and asking is not None and not answers.can_check():
+        typer.echo(
+            "raftstate: the answer's type was not checked; that needs `pip install jsonschema`", err=True
+        )
     options.report({"new": is_new}, "sent the message" if is_new else "this message was sent before")
     if is_new and topics and topic not in topics:
         typer.echo(

@@ -121,7 +121,7 @@ def _run_attrs_validators(value: Any) -> None:
 
 
 def _check_by_schema(data: object, schema: bytes) -> None:
-    validator = _validator(schema)
+    validator = validator_of(schema)
     from jsonschema.exceptions import best_match
     from referencing.exceptions import Unresolvable
 
@@ -147,7 +147,8 @@ def _check_by_schema(data: object, schema: bytes) -> None:
 
 
 @lru_cache(maxsize=128)
-def _validator(schema: bytes) -> Any:
+def validator_of(schema: bytes) -> Any:
+    """Return jsonschema's validator for a schema. Raises as `schema_of`."""
     try:
         import jsonschema
         import referencing
@@ -196,7 +197,7 @@ def schema_of(kind: Any) -> bytes | None:
         schema = json.dumps(dict(kind), sort_keys=True).encode()
     except (TypeError, ValueError) as error:
         raise InvalidArgumentError(f"type is no valid JSON Schema: {error}", field="type") from None
-    _validator(schema)
+    validator_of(schema)
     return schema
 
 

@@ -2,25 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from hashlib import blake2b
 from secrets import token_hex
-from typing import Annotated, ClassVar, Literal, NamedTuple
+from typing import Annotated, Any, ClassVar
 
 import msgspec
 from msgspec import Meta
 
 from raftstate.errors import ConflictError, InvalidArgumentError
+from raftstate.ui.arguments import Input, from_json
 from raftstate.ui.logins import Visitor
 from raftstate.ui.spans import Span
 from raftstate.ui.views.notes import Note, Subject, noted
-
-
-class Input(NamedTuple):
-    """A field of a `Action` that a person types after reading the sentence."""
-
-    field: str
-    label: str
-    kind: Literal["line", "text", "json"] = "line"
 
 
 class Plan(msgspec.Struct, frozen=True):
@@ -73,6 +67,15 @@ class Action(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     def owned_keys(self, _visitor: Visitor, /) -> Span | None:
         """Return keys of the thing, whose first tells its owner; None: such things have no owners."""
         return None
+
+    async def form(self, _visitor: Visitor, /) -> Sequence[Input]:
+        """Return what a person types after reading the sentence."""
+        return self.inputs
+
+    async def arguments_in(self, _visitor: Visitor, typed: dict[str, str], /) -> dict[str, Any]:
+        """Return the arguments that a person has typed into the form. Raises InvalidArgumentError."""
+        as_json = {each.field for each in self.inputs if each.kind == "json"}
+        return {name: from_json(text, name) if name in as_json else text for name, text in typed.items()}
 
     async def plan(self, visitor: Visitor) -> Plan:
         """Return what will happen. Raises as `will`."""

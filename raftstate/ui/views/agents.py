@@ -17,10 +17,11 @@ from raftstate.models.agent.rows import AgentRows, Table, list_of, status_of
 from raftstate.models.base.filters import microseconds
 from raftstate.models.base.log.rows import OPEN
 from raftstate.models.base.store import Row
+from raftstate.ui.arguments import Input
 from raftstate.ui.logins import Visitor
 from raftstate.ui.spans import Span, span_of
 from raftstate.ui.views import lists
-from raftstate.ui.views.actions import Action, Input
+from raftstate.ui.views.actions import Action
 from raftstate.ui.views.lists import LIMIT, After, Limit, Name, Owner, Page, Since, Until
 from raftstate.ui.views.notes import Subject
 
@@ -158,7 +159,7 @@ class SendEvent(Action, frozen=True):
     data: Any = None
 
     label: ClassVar = "Send event"
-    inputs: ClassVar = (Input("data", "Data to send with it, as JSON (optional)", "json"),)
+    inputs: ClassVar = (Input("data", "Data to send with it, as JSON (optional)", "json", is_required=False),)
 
     @property
     def subject(self) -> Subject:

@@ -1,4 +1,4 @@
-"""The work that needs a person: questions that wait, dead jobs, and workflows that have gone wrong."""
+"""The work that needs a person: what has failed, jobs that don't move, and questions that wait."""
 
 from __future__ import annotations
 
@@ -8,6 +8,8 @@ from typing import Any
 import msgspec
 
 from raftstate.models import Wait
+from raftstate.models.queue.diagnosis.hints import Hint, distinct, hints_for_queue
+from raftstate.models.queue.rows import JobRows
 from raftstate.ui.logins import Visitor
 from raftstate.ui.views import queues, workflows
 from raftstate.ui.views.lists import UNREADABLE
@@ -15,6 +17,8 @@ from raftstate.ui.views.queues import JobLine, Queue
 from raftstate.ui.views.workflows import WorkflowLine
 
 _SHOWN_MAX = 5
+_SAMPLE, _HINTS_S = 20, 1.0
+"""The queues share this sample of jobs; see `hints_for_queue`."""
 FAILED_SINCE = "7d"
 """A failed workflow stays until somebody runs or deletes it, but should not stand on Home for ever."""
 
@@ -37,31 +41,46 @@ class DeadJobs(msgspec.Struct, frozen=True):
 
 class Attention(msgspec.Struct, frozen=True):
     """What needs a person, as far as the visitor may read it. `failed`: the workflows of the last week whose
-    last run has failed or was abandoned. Each list has up to five, and `more` names those that go on.
+    last run has failed or was abandoned. `hints`: why jobs don't move. Each list has up to five, and `more`
+    names those that go on.
     """
 
     questions: list[Question]
     dead: list[DeadJobs]
     failed: list[WorkflowLine]
     more: list[str]
+    hints: list[Hint]
 
     @property
     def is_empty(self) -> bool:
         """Whether nothing needs a person."""
-        return not (self.questions or self.dead or self.failed)
+        return not (
+            self.questions
+            or self.dead
+            or self.failed
+            or any(each.kind != "never read" for each in self.hints)
+        )
 
 
 async def attention(visitor: Visitor, known: list[Queue]) -> Attention:
     """Return what needs a person. `known`: the queues with their figures."""
     with_dead = sorted((each for each in known if each.stats.dead), key=lambda each: -each.stats.dead)
-    asking, failed, dead = await asyncio.gather(
+    asking, failed, dead, hints = await asyncio.gather(
         queues.jobs(visitor, waiting_for="question", limit=_SHOWN_MAX),
         workflows.gone_wrong(visitor, FAILED_SINCE, _SHOWN_MAX),
         asyncio.gather(*(_dead(visitor, each) for each in with_dead[:_SHOWN_MAX])),
+        _hints(visitor, known),
     )
     questions = await asyncio.gather(*(_question(visitor, each) for each in asking.items))
     goes_on = {"questions": asking.next, "dead": with_dead[_SHOWN_MAX:], "failed": failed.next}
-    return Attention([*filter(None, questions)], dead, failed.items, [*filter(goes_on.get, goes_on)])
+    more = [*filter(goes_on.get, goes_on), *["hints"] * (len(hints) > _SHOWN_MAX)]
+    return Attention([*filter(None, questions)], dead, failed.items, more, hints[:_SHOWN_MAX])
+
+
+async def _hints(visitor: Visitor, known: list[Queue]) -> list[Hint]:
+    sample = max(1, _SAMPLE // max(1, len(known)))
+    searches = (hints_for_queue(JobRows(visitor.store, each.name), sample, _HINTS_S) for each in known)
+    return distinct(hint for hints in await asyncio.gather(*searches) for hint in hints)
 
 
 async def _dead(visitor: Visitor, queue: Queue) -> DeadJobs:

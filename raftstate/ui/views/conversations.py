@@ -18,10 +18,11 @@ from raftstate.models.base.tuples import pack, prefix_range, unpack
 from raftstate.models.codec.codec import decode_row
 from raftstate.models.conversation.index import PENDING, RECENT, Label, component
 from raftstate.models.conversation.notes import NOTES, Summary, with_text
+from raftstate.ui.arguments import Input
 from raftstate.ui.logins import Visitor
 from raftstate.ui.spans import Span
 from raftstate.ui.views import lists
-from raftstate.ui.views.actions import Action, Input
+from raftstate.ui.views.actions import Action
 from raftstate.ui.views.lists import LIMIT, After, Limit, Name, Owner, Page, Prefix, Since, Until
 from raftstate.ui.views.notes import Subject
 

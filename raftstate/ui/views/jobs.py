@@ -10,30 +10,30 @@ from typing import Annotated, Any, ClassVar
 import msgspec
 from msgspec import Meta
 
+from raftstate.admin.answers import check_answer, typed_wait
 from raftstate.errors import ConflictError, OutOfRangeError
 from raftstate.models import AsyncJob, Attempt, JobLink, Wait
-from raftstate.models.queue.adding import encoded_data
+from raftstate.models.queue.diagnosis.hints import Hint, hints_for_job
 from raftstate.models.queue.record import ENDED, Status
 from raftstate.models.queue.rows import JobRows
-from raftstate.models.queue.waits import inbox
-from raftstate.models.queue.waits.record import WaitRecord
 from raftstate.ui.logins import Visitor
 from raftstate.ui.spans import Span, span_of
 from raftstate.ui.views import picture
-from raftstate.ui.views.actions import Action, Input
+from raftstate.ui.views.actions import Action
 from raftstate.ui.views.lists import Name
 from raftstate.ui.views.notes import Subject, notes_about, span_about
 from raftstate.ui.views.picture import ROWS, Picture, Rows
 from raftstate.ui.views.timeline import Entry, timeline
 
 _LINES_MAX = 200
+_HINTS_S = 2.0
 
 
 class Job(msgspec.Struct, frozen=True):
     """A job. `error` is that of its last failed try; `attempts` has its last 20 tries.
 
     `lines_left_out`: how many older lines of the log are not in the timeline. `zone`: that of `cron`.
-    `picture`: null if it has not begun.
+    `picture`: null if it has not begun. `hints`: why it does not move, and its unread messages.
     """
 
     queue: str
@@ -57,6 +57,7 @@ class Job(msgspec.Struct, frozen=True):
     waiting_for: list[Wait]
     attempts: list[Attempt]
     picture: Picture | None
+    hints: list[Hint]
 
 
 class Added(msgspec.Struct, frozen=True):
@@ -78,11 +79,12 @@ async def job(visitor: Visitor, *, queue: Name, id: Name, rows: Rows = ROWS) -> 
     """Show a job with its data, its result or error, and its tries, steps, waits and children."""
     found = await open_job(visitor, queue, id)
     record = found._record
-    lines, progress, notes, drawn = await asyncio.gather(
+    lines, progress, notes, drawn, hints = await asyncio.gather(
         found.logs(),
         found.last_progress(),
         notes_about(visitor, _subject(queue, id)),
         picture.of_job(visitor, queue, record, rows),
+        hints_for_job(found._rows, record, _HINTS_S),
     )
     logged = [
         Entry(line.at, "log", line.message, f"try {line.attempt}, {line.level}", is_bad=line.level == "error")
@@ -103,6 +105,7 @@ async def job(visitor: Visitor, *, queue: Name, id: Name, rows: Rows = ROWS) -> 
         waiting_for=list(found.waiting_for),
         attempts=list(record.history),
         picture=drawn,
+        hints=hints,
     )
 
 
@@ -172,29 +175,38 @@ async def send(
     data: Any = None,
     message_id: Annotated[str, Meta(description="With an id, it is safe to send a message again.")] = "",
 ) -> Delivered:
-    """Send a message to a job. It may come before the job waits for it."""
-    return Delivered(await (await open_job(visitor, queue, id)).send(topic, data, id=message_id or None))
+    """Send a message to a job. It may come before the job waits for it.
+
+    If the job waits for it with a `schema`, data that don't fit are refused.
+    """
+    found = await open_job(visitor, queue, id)
+    check_answer(typed_wait(found.waiting_for, topic), data)
+    return Delivered(await found.send(topic, data, id=message_id or None))
 
 
 # ---- for operators
 
 
-class _OnJob(Action, frozen=True):
+class OnJob(Action, frozen=True):
+    """An action on one job."""
+
     queue: Name
     id: Name
 
     @property
     def subject(self) -> Subject:
+        """See `Action`."""
         return _subject(self.queue, self.id)
 
     def owned_keys(self, visitor: Visitor) -> Span:
+        """See `Action`."""
         return job_keys(visitor, self)[0]
 
     def _refusal(self, job: AsyncJob) -> ConflictError:
         return ConflictError(f"job {self.id!r} is {job.status} by now; nothing was done")
 
 
-class RetryJob(_OnJob, frozen=True):
+class RetryJob(OnJob, frozen=True):
     """Let a job that has ended run again."""
 
     label: ClassVar = "Retry"
@@ -218,7 +230,7 @@ class RetryJob(_OnJob, frozen=True):
             raise self._refusal(job)
 
 
-class CancelJob(_OnJob, frozen=True):
+class CancelJob(OnJob, frozen=True):
     """End a job that waits or runs, or a schedule."""
 
     label: ClassVar = "Cancel job"
@@ -243,7 +255,7 @@ class CancelJob(_OnJob, frozen=True):
             raise self._refusal(job)
 
 
-class RunJobNow(_OnJob, frozen=True):
+class RunJobNow(OnJob, frozen=True):
     """End a job's delay, its sleep or the timeout of its wait; or let a schedule add a job now."""
 
     label: ClassVar = "Run now"
@@ -278,81 +290,3 @@ class RunJobNow(_OnJob, frozen=True):
 
     def _not_delayed(self) -> ConflictError:
         return ConflictError(f"job {self.id!r} does not wait for a time; nothing was done")
-
-
-class _OnWait(_OnJob, frozen=True):
-    """Unlike `send`, this never leaves a message in the inbox, where it could answer a later question."""
-
-    wait: Annotated[Name, Meta(description="The wait's `name`, as `waiting_for` has it.")]
-    since: Annotated[
-        Annotated[datetime, Meta(tz=True)] | None,
-        Meta(description="The wait's `since` as you have seen it. If it is a new wait, nothing is done."),
-    ] = None
-
-    def _open_wait(self, job: AsyncJob) -> WaitRecord:
-        for each in job._record.waits:
-            if (each.kind, each.name) == ("message", self.wait) and self.since in (None, each.shown().since):
-                return each
-        raise ConflictError(f"job {self.id!r} no longer waits for {self.wait!r}; nothing was done")
-
-    async def _will_get(self, visitor: Visitor, what: str) -> str:
-        asked = self._open_wait(await open_job(visitor, self.queue, self.id)).shown().question
-        question = f"“{asked:.300}”" if isinstance(asked, str) else f"its wait “{self.wait}”"
-        return f"Job “{self.id}” will get {what} as the answer to {question}, and will go on."
-
-    async def _answer(self, visitor: Visitor, data: object) -> None:
-        rows, encoded = JobRows(visitor.store, self.queue), encoded_data(data)
-        while True:
-            job = await open_job(visitor, self.queue, self.id)
-            if await inbox.answer(rows, job._record, self._open_wait(job), encoded):
-                return
-
-
-class AnswerJob(_OnWait, frozen=True, kw_only=True):
-    """Answer a job's question with yes or no. Its `receive` returns true or false."""
-
-    yes: bool
-
-    @property
-    def label(self) -> str:
-        """See `Action`."""
-        return f"Answer {self._word}"
-
-    @property
-    def what(self) -> str:
-        """See `Action`."""
-        return f"answered “{self.wait}” with {self._word}"
-
-    @property
-    def _word(self) -> str:
-        return "yes" if self.yes else "no"
-
-    async def will(self, visitor: Visitor) -> str:
-        """See `Action`."""
-        return await self._will_get(visitor, self._word)
-
-    async def do(self, visitor: Visitor) -> None:
-        """See `Action`."""
-        await self._answer(visitor, self.yes)
-
-
-class ReplyToJob(_OnWait, frozen=True):
-    """Give a job that waits for a message any data."""
-
-    data: Any = None
-
-    label: ClassVar = "Send data"
-    inputs: ClassVar = (Input("data", "The data, as JSON", "json"),)
-
-    @property
-    def what(self) -> str:
-        """See `Action`."""
-        return f"answered “{self.wait}” with data"
-
-    async def will(self, visitor: Visitor) -> str:
-        """See `Action`."""
-        return await self._will_get(visitor, "your data")
-
-    async def do(self, visitor: Visitor) -> None:
-        """See `Action`."""
-        await self._answer(visitor, self.data)

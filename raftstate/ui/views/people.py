@@ -11,6 +11,7 @@ from msgspec import Meta
 
 from raftstate.errors import InvalidArgumentError
 from raftstate.models import AgentStatus, FileInfo
+from raftstate.ui.arguments import Input
 from raftstate.ui.logins import Visitor
 from raftstate.ui.spans import Span
 from raftstate.ui.views import (
@@ -24,7 +25,7 @@ from raftstate.ui.views import (
     threads,
     workflows,
 )
-from raftstate.ui.views.actions import Action, Input
+from raftstate.ui.views.actions import Action
 from raftstate.ui.views.lists import Limit, Name, Page
 from raftstate.ui.views.notes import Subject
 

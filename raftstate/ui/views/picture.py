@@ -39,6 +39,7 @@ class Bar(msgspec.Struct, frozen=True):
     """A stretch of time in a track: a try, an attempt of a step, a wait, or the life of a child.
 
     `ended_at`: null while it lasts. `number`: that of a try or a failed attempt. `worker`: that of a try.
+    `arguments`: what a failed attempt was called with, if its job shows that.
     """
 
     status: str
@@ -48,6 +49,7 @@ class Bar(msgspec.Struct, frozen=True):
     worker: str | None = None
     error: str | None = None
     traceback: str | None = None
+    arguments: str | None = None
 
     @property
     def is_bad(self) -> bool:
@@ -92,6 +94,11 @@ class Picture(msgspec.Struct, frozen=True):
         """The argument `rows` that shows the calls that are left out."""
         return min(ROWS_MAX, self.left_out + ROWS + sum(len(track.bars) for track in self.tracks))
 
+    @property
+    def running(self) -> list[Track]:
+        """The steps that run now."""
+        return [each for each in self.tracks if (each.kind, each.bars[-1].status) == ("step", "running")]
+
     def percent(self, at: datetime | None) -> str:
         """Return a moment's place on the axis; None: its end."""
         share = 1 if at is None else (at - self.started_at).total_seconds() / self.seconds
@@ -113,6 +120,9 @@ async def of_job(visitor: Visitor, queue: str, job: JobRecord, rows: int) -> Pic
         for each in events
         if each.kind != "try"
     ]
+    calls += [
+        Track("step", it.name, [Bar("running", it.since, None)]) for each in events for it in each.running
+    ]
     tries = [replace(_bar(each), worker=each.name) for each in events if each.kind == "try"]
     error = job.failure.text if job.failure is not None and job.status in ("dead", "waiting") else None
     return _picture(Track("tries", "", tries), calls, left_out, None if job.waits else error)
@@ -121,7 +131,16 @@ async def of_job(visitor: Visitor, queue: str, job: JobRecord, rows: int) -> Pic
 def _bar(event: JobEvent) -> Bar:
     # Only what still lasts reaches to the end of the axis.
     ended_at = event.ended_at or (None if event.status in ("running", "waiting") else event.started_at)
-    return Bar(event.status, event.started_at, ended_at, event.number, None, event.error, event.traceback)
+    return Bar(
+        event.status,
+        event.started_at,
+        ended_at,
+        event.number,
+        None,
+        event.error,
+        event.traceback,
+        event.arguments,
+    )
 
 
 async def _of_child(visitor: Visitor, event: JobEvent) -> Bar:

@@ -14,6 +14,7 @@ from raftstate.models import QueueLimits, QueueStats, Wait
 from raftstate.models.base.filters import time_of
 from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import unpack
+from raftstate.models.queue.diagnosis.hints import Hint, hints_for_queue
 from raftstate.models.queue.record import JobRecord, Status, lists_of, owner_hashes
 from raftstate.models.queue.rows import JobRows
 from raftstate.models.queue.waits.record import NEVER_MS, WaitingFor
@@ -29,6 +30,7 @@ STATUSES: tuple[Status, ...] = ("dead", "running", "waiting", "scheduled", "done
 """In the order of lists: those that need somebody come first."""
 _QUEUES_MAX = 500
 """A list of jobs looks into so many queues."""
+_SAMPLE, _HINTS_S = 10, 2.0
 
 
 class Queue(msgspec.Struct, frozen=True):
@@ -62,9 +64,13 @@ class JobLine(msgspec.Struct, frozen=True):
 
 
 class Jobs(Page[JobLine], frozen=True):
-    """A page of jobs. `queue`: null if they are of all queues."""
+    """A page of jobs. `queue`: null if they are of all queues.
+
+    `hints`: why jobs of the queue don't move; only its first page has them.
+    """
 
     queue: Queue | None
+    hints: list[Hint]
 
 
 async def queues(visitor: Visitor, *, after: After = "", limit: Limit = LIMIT) -> Page[Queue]:
@@ -121,8 +127,13 @@ async def jobs(
     async def figures() -> Queue | None:
         return await _queue(visitor, queue) if queue else None
 
-    found, its = await asyncio.gather(listed(), figures())
-    return Jobs(**msgspec.structs.asdict(found), queue=its)
+    async def hints() -> list[Hint]:
+        if not queue or after:
+            return []
+        return await hints_for_queue(visitor.client.queue(queue)._rows, _SAMPLE, _HINTS_S)
+
+    found, its, why = await asyncio.gather(listed(), figures(), hints())
+    return Jobs(**msgspec.structs.asdict(found), queue=its, hints=why)
 
 
 async def _spans(

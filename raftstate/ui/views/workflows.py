@@ -25,10 +25,11 @@ from raftstate.models.workflow.lists import Status, Wanted, WorkflowSummary, new
 from raftstate.models.workflow.rows import CheckpointRows
 from raftstate.models.workflow.runs import Outcome, claim_key
 from raftstate.models.workflow.steps import get_step, kept_in, step_key, steps_with_rows
+from raftstate.ui.arguments import Input
 from raftstate.ui.logins import Visitor
 from raftstate.ui.spans import Span
 from raftstate.ui.views import indexed, lists, picture
-from raftstate.ui.views.actions import Action, Input
+from raftstate.ui.views.actions import Action
 from raftstate.ui.views.lists import LIMIT, After, Limit, Name, Owner, Page, Prefix, Since, Until
 from raftstate.ui.views.notes import Subject, notes_about, span_about
 from raftstate.ui.views.picture import ROWS, Picture, Rows

@@ -209,7 +209,7 @@ async def test_a_schema_is_never_passed_over(monkeypatch):
     with pytest.raises(FailedPreconditionError, match=r"refers to 'other\.json', which is not in it"):
         await AsyncAgent(store, "b", states=STATES, type={"$ref": "other.json"}).send("invoice", 1)
     await AsyncAgent(store, "a", states=STATES, type=Case).send("invoice", {"number": 1})
-    data._validator.cache_clear()
+    data.validator_of.cache_clear()
     monkeypatch.setitem(sys.modules, "jsonschema", None)
     with pytest.raises(FailedPreconditionError, match="needs the package jsonschema"):
         await AsyncAgent(store, "a").send("paid", {"number": "x"})

@@ -1,0 +1,52 @@
+"""Checks a person's answer to a job's question by the question's JSON Schema, before it is sent."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterable
+from importlib.util import find_spec
+from typing import Any
+
+import msgspec
+
+from raftstate.errors import InvalidArgumentError
+from raftstate.models import Wait
+from raftstate.models.agent.data import validator_of
+
+
+def typed_wait(waits: Iterable[Wait], topic: str) -> Wait | None:
+    """Return the wait that a message of this topic would end, if its answers have a type."""
+    wait = next((each for each in waits if each.topic == topic), None)
+    return wait if wait is not None and wait.schema is not None else None
+
+
+def can_check() -> bool:
+    """Return whether the package jsonschema is installed."""
+    return find_spec("jsonschema") is not None
+
+
+def check_answer(wait: Wait | None, answer: object) -> None:
+    """Raise InvalidArgumentError, which names the field, unless an answer fits a wait.
+
+    Every answer passes without jsonschema, or with a schema that can't be used. The job checks it, too.
+    """
+    if wait is None or wait.schema is None or not can_check():
+        return
+    if (error := _misfit(wait.schema, answer)) is not None:
+        where = error.json_path.removeprefix("$").removeprefix(".")
+        what = f"the answer's field {where!r:.200}" if where else "the answer"
+        raise InvalidArgumentError(
+            f"{what} does not fit the question: {error.message:.300}. Nothing was sent", field="data"
+        )
+
+
+def _misfit(schema: dict[str, Any], answer: object) -> Any:
+    from jsonschema.exceptions import best_match
+    from referencing.exceptions import Unresolvable
+
+    try:
+        validator = validator_of(json.dumps(schema).encode())
+        return best_match(validator.iter_errors(msgspec.to_builtins(answer, str_keys=True)))
+    except (InvalidArgumentError, Unresolvable, re.error, RecursionError):
+        return None

@@ -1,0 +1,124 @@
+"""Answers to a job's question: the actions, and the form that fits the question's type."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import datetime
+from typing import Annotated, Any, ClassVar
+
+from msgspec import Meta
+
+from raftstate.admin.answers import check_answer
+from raftstate.errors import ConflictError
+from raftstate.models import AsyncJob, Wait
+from raftstate.models.queue.adding import encoded_data
+from raftstate.models.queue.rows import JobRows
+from raftstate.models.queue.waits import inbox
+from raftstate.models.queue.waits.record import WaitRecord
+from raftstate.ui import schema_forms
+from raftstate.ui.arguments import Input
+from raftstate.ui.logins import Visitor
+from raftstate.ui.views.jobs import OnJob, open_job
+from raftstate.ui.views.lists import Name
+from raftstate.ui.views.notes import Note
+
+
+class _OnWait(OnJob, frozen=True):
+    """Unlike `send`, this never leaves a message in the inbox, where it could answer a later question."""
+
+    wait: Annotated[Name, Meta(description="The wait's `name`, as `waiting_for` has it.")]
+    since: Annotated[
+        Annotated[datetime, Meta(tz=True)] | None,
+        Meta(description="The wait's `since` as you have seen it. If it is a new wait, nothing is done."),
+    ] = None
+
+    def _open_wait(self, job: AsyncJob) -> WaitRecord:
+        for each in job._record.waits:
+            if (each.kind, each.name) == ("message", self.wait) and self.since in (None, each.shown().since):
+                return each
+        raise ConflictError(f"job {self.id!r} no longer waits for {self.wait!r}; nothing was done")
+
+    async def _wait(self, visitor: Visitor) -> Wait:
+        return self._open_wait(await open_job(visitor, self.queue, self.id)).shown()
+
+    def _will_get(self, wait: Wait, what: str) -> str:
+        asked = wait.question
+        question = f"“{asked:.300}”" if isinstance(asked, str) else f"its wait “{self.wait}”"
+        return f"Job “{self.id}” will get {what} as the answer to {question}, and will go on."
+
+    async def _answer(self, visitor: Visitor, data: object) -> None:
+        rows, encoded = JobRows(visitor.store, self.queue), encoded_data(data)
+        while True:
+            job = await open_job(visitor, self.queue, self.id)
+            if await inbox.answer(rows, job._record, self._open_wait(job), encoded):
+                return
+
+
+class AnswerJob(_OnWait, frozen=True, kw_only=True):
+    """Answer a job's question with yes or no. Its `receive` returns true or false."""
+
+    yes: bool
+
+    @property
+    def label(self) -> str:
+        """See `Action`."""
+        return f"Answer {self._word}"
+
+    @property
+    def what(self) -> str:
+        """See `Action`."""
+        return f"answered “{self.wait}” with {self._word}"
+
+    @property
+    def _word(self) -> str:
+        return "yes" if self.yes else "no"
+
+    async def will(self, visitor: Visitor) -> str:
+        """See `Action`."""
+        wait = await self._wait(visitor)
+        check_answer(wait, self.yes)
+        return self._will_get(wait, self._word)
+
+    async def do(self, visitor: Visitor) -> None:
+        """See `Action`."""
+        await self._answer(visitor, self.yes)
+
+
+class ReplyToJob(_OnWait, frozen=True):
+    """Give a job that waits for a message any data. They must fit the wait's `schema`, if it has one."""
+
+    data: Any = None
+
+    label: ClassVar = "Send data"
+    inputs: ClassVar = (Input("data", "The data, as JSON", "json", is_required=False),)
+
+    @property
+    def what(self) -> str:
+        """See `Action`."""
+        return f"answered “{self.wait}” with data"
+
+    async def will(self, visitor: Visitor) -> str:
+        """See `Action`."""
+        return self._will_get(await self._wait(visitor), "your data")
+
+    async def form(self, visitor: Visitor, /) -> Sequence[Input]:
+        """See `Action`."""
+        schema = (await self._wait(visitor)).schema
+        return self.inputs if schema is None else schema_forms.inputs_for(schema)
+
+    async def arguments_in(self, visitor: Visitor, typed: dict[str, str], /) -> dict[str, Any]:
+        """See `Action`."""
+        schema = (await self._wait(visitor)).schema
+        if schema is None or "data" in typed:
+            return await super().arguments_in(visitor, typed)
+        others = {name: text for name, text in typed.items() if not name.startswith(schema_forms.PREFIX)}
+        return others | {"data": schema_forms.value_in(typed, schema)}
+
+    async def run(self, visitor: Visitor) -> Note:
+        """See `Action`. A typing error leaves no note."""
+        check_answer(await self._wait(visitor), self.data)
+        return await super().run(visitor)
+
+    async def do(self, visitor: Visitor) -> None:
+        """See `Action`."""
+        await self._answer(visitor, self.data)
