@@ -22,6 +22,7 @@ from raftstate.models.queue.waits.raised import Causes
 from raftstate.models.queue.waits.record import (
     ChildOutcome,
     JobLink,
+    LastRetry,
     Parent,
     RunningRecord,
     StepPause,
@@ -40,6 +41,8 @@ _TYPES: dict[Element, Any] = {
     "step causes": Causes,
     "step pause": StepPause,
     "step children": JobLink,
+    "step retry": LastRetry,
+    "step dropped": int,
     "under": Parent,
     "running": RunningRecord,
     "step failed": tuple[str, str],
