@@ -135,8 +135,14 @@ class Site:
     async def _ask(self, kind: type[Action], request: Request) -> Response:
         visitor, step = await self._guard.visitor(request), checked(in_query(request), kind)
         frame = self._frame(request, visitor, VIEWS[step.subject.view].tab)
-        plan, inputs = await step.plan(visitor), await step.form(visitor)
-        return HTMLResponse(pages.question(step, plan, inputs, _here(request), frame))
+        plan, inputs, variants = (
+            await step.plan(visitor),
+            await step.form(visitor),
+            await step.variants(visitor),
+        )
+        path, given = request.url.path.removeprefix("/"), in_query(request)
+        links = {words: link(path, **given | dict(more)) for words, more in variants.items()}
+        return HTMLResponse(pages.question(step, plan, inputs, links, _here(request), frame))
 
     async def _do(self, kind: type[Action], request: Request) -> Response:
         visitor, typed = await self._guard.visitor(request), await in_form(request)

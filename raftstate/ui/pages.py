@@ -86,9 +86,11 @@ def _of_view(name: str, shown: object, arguments: msgspec.Struct) -> dict[str, A
     }
 
 
-def question(step: Action, plan: Plan, inputs: Sequence[Input], action: str, frame: Frame) -> str:
+def question(
+    step: Action, plan: Plan, inputs: Sequence[Input], variants: dict[str, str], action: str, frame: Frame
+) -> str:
     """Return the page that says what will happen, with the form that does it."""
-    return _render("question", frame, step=step, plan=plan, inputs=inputs, action=action)
+    return _render("question", frame, step=step, plan=plan, inputs=inputs, variants=variants, action=action)
 
 
 def login(onward: str, error: str, frame: Frame) -> str:

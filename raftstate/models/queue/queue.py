@@ -282,6 +282,16 @@ class AsyncQueue:
         _check_status(status, ENDED)
         listed = self.jobs(status=status, owner=owner, timeout=timeout)
         jobs = await bulk.chosen([job async for job in listed], error, failed_step, from_step, timeout)
+        return await self._retry_jobs(jobs, status, owner, from_step, timeout)
+
+    async def _retry_jobs(
+        self,
+        jobs: list[AsyncJob],
+        status: Status,
+        owner: str | None,
+        from_step: str | None,
+        timeout: float | None,
+    ) -> int:
         ids = {job.id for job in jobs}
 
         async def retry(job: AsyncJob) -> bool:

@@ -125,7 +125,7 @@ async function ask(link) {
   const [response, page] = await fetched(link.href);
   if (response.redirected) return location.assign(response.url); // to the login
   $("dialog").replaceChildren($(".question", page));
-  $("dialog").showModal();
+  if (!$("dialog").open) $("dialog").showModal();
 }
 
 // If it is refused, the dialog stays with what was typed.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from hashlib import blake2b
 from secrets import token_hex
 from typing import Annotated, Any, ClassVar
@@ -67,6 +67,10 @@ class Action(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     def owned_keys(self, _visitor: Visitor, /) -> Span | None:
         """Return keys of the thing, whose first tells its owner; None: such things have no owners."""
         return None
+
+    async def variants(self, _visitor: Visitor, /) -> Mapping[str, Mapping[str, str]]:
+        """Return what a person may choose instead: the words of each link, and the arguments that it adds."""
+        return {}
 
     async def form(self, _visitor: Visitor, /) -> Sequence[Input]:
         """Return what a person types after reading the sentence."""

@@ -206,30 +206,6 @@ class OnJob(Action, frozen=True):
         return ConflictError(f"job {self.id!r} is {job.status} by now; nothing was done")
 
 
-class RetryJob(OnJob, frozen=True):
-    """Let a job that has ended run again."""
-
-    label: ClassVar = "Retry"
-    what: ClassVar = "retried the job"
-
-    async def will(self, visitor: Visitor) -> str:
-        """See `Action`."""
-        job = await open_job(visitor, self.queue, self.id)
-        if job.status not in ENDED:
-            raise self._refusal(job)
-        again = " It is done already, so its work will be done twice." if job.status == "done" else ""
-        return (
-            f"Job “{self.id}” will go back into the queue “{self.queue}”, with all its tries. Steps that it"
-            f" has finished will not run again.{again}"
-        )
-
-    async def do(self, visitor: Visitor) -> None:
-        """See `Action`."""
-        job = await open_job(visitor, self.queue, self.id)
-        if not await job.retry():
-            raise self._refusal(job)
-
-
 class CancelJob(OnJob, frozen=True):
     """End a job that waits or runs, or a schedule."""
 

@@ -18,9 +18,9 @@ from raftstate.errors import DataLossError
 from raftstate.models import FailedAttempt, JobEvent, JobLink, Run, Wait
 from raftstate.models.base.filters import time_of
 from raftstate.models.base.store import Row
+from raftstate.models.queue.diagnosis.overview import Items, overview
 from raftstate.models.queue.record import JobRecord
 from raftstate.models.queue.rows import JobRows
-from raftstate.models.queue.waits.timeline import last_events
 from raftstate.models.workflow.rows import CheckpointRows
 from raftstate.models.workflow.steps import Step, kept_in, whole_step
 from raftstate.ui.logins import Visitor
@@ -61,16 +61,19 @@ class Track(msgspec.Struct, frozen=True):
     """A row of the picture. Its last bar says how it stands.
 
     `result`: that of a step or a child, or the message that a wait has taken. `is_large`: the result is left
-    out; /api/workflow/step has it.
+    out; /api/workflow/step has it. `is_dropped`: a retry from a step has dropped it. `items`: the children of
+    a large `map`, which share this track.
     """
 
-    kind: Literal["tries", "runs", "step", "wait", "child", "cancel", "message", "retry"]
+    kind: Literal["tries", "runs", "step", "wait", "child", "map", "cancel", "message", "retry"]
     name: str
     bars: list[Bar]
     result: Any = None
     is_large: bool = False
     wait: Wait | None = None
     child: JobLink | None = None
+    is_dropped: bool = False
+    items: Items | None = None
 
 
 class Picture(msgspec.Struct, frozen=True):
@@ -107,25 +110,40 @@ class Picture(msgspec.Struct, frozen=True):
 
 async def of_job(visitor: Visitor, queue: str, job: JobRecord, rows: int) -> Picture | None:
     """Return the picture of a job; None: it has not begun."""
-    events, left_out = await last_events(JobRows(visitor.store, queue), job, rows)
+    events, maps, left_out = await overview(JobRows(visitor.store, queue), job, rows)
     children = await asyncio.gather(*(_of_child(visitor, each) for each in events if each.kind == "child"))
     bars = iter(children)
-    calls = [
+    calls = _without_joins(
         Track(
-            "step" if each.kind == "attempt" else each.kind,
+            "map" if each.id in maps else "step" if each.kind == "attempt" else each.kind,
             each.name,
             [next(bars) if each.kind == "child" else _bar(each)],
-            *(each.result, False, each.wait, each.child),
+            *(each.result, False, each.wait, each.child, each.is_dropped, maps.get(each.id)),
         )
         for each in events
         if each.kind != "try"
-    ]
+    )
     calls += [
         Track("step", it.name, [Bar("running", it.since, None)]) for each in events for it in each.running
     ]
     tries = [replace(_bar(each), worker=each.name) for each in events if each.kind == "try"]
     error = job.failure.text if job.failure is not None and job.status in ("dead", "waiting") else None
     return _picture(Track("tries", "", tries), calls, left_out, None if job.waits else error)
+
+
+def _without_joins(tracks: Iterable[Track]) -> list[Track]:
+    """`call` and `map` join their children under the same name. One track says it all, unless time ran out."""
+    kept: list[Track] = []
+    places: dict[tuple[str, bool], int] = {}
+    for track in tracks:
+        key, [bar] = (track.name, track.is_dropped), track.bars
+        if track.kind in ("child", "map"):
+            places[key] = len(kept)
+        if track.kind != "wait" or key not in places or bar.status == "timed out":
+            kept.append(track)
+        elif (whole := kept[places[key]]).kind == "map" and bar.status == "done":
+            kept[places[key]] = replace(whole, bars=[replace(whole.bars[0], ended_at=bar.ended_at)])
+    return kept
 
 
 def _bar(event: JobEvent) -> Bar:
@@ -205,10 +223,12 @@ async def _of_step(rows: CheckpointRows, step: Step, row: Row) -> Track:
 
 def _picture(tries: Track, calls: Iterable[Track], left_out: int, error: str | None) -> Picture | None:
     """Return a picture in which the attempts of a step share a track. `error`: why the run has failed."""
-    named: dict[tuple[str, str], Track] = {}
+    named: dict[tuple[str, str, int | None], Track] = {}
+    retries = 0
     for call in calls:
-        earlier = named.get((call.kind, call.name))
-        named[call.kind, call.name] = call if earlier is None else _continued(earlier, call)
+        retries += call.kind == "retry"
+        key = call.kind, call.name, retries if call.is_dropped or call.kind == "retry" else None
+        named[key] = _continued(named[key], call) if key in named else call
     tracks = [*([tries] if tries.bars else []), *named.values()]
     bars = [bar for track in tracks for bar in track.bars]
     if not bars:
@@ -216,7 +236,8 @@ def _picture(tries: Track, calls: Iterable[Track], left_out: int, error: str | N
     now = datetime.now(UTC)
     ended_at = max(bar.ended_at or max(now, bar.started_at) for bar in bars)
     # The last track with the run's error is the most exact one. The first track stands for the whole run.
-    same = [at for at, it in enumerate(tracks) if it.bars[-1].is_bad and it.bars[-1].error == error]
+    bad = [at for at, it in enumerate(tracks) if it.bars[-1].is_bad and not it.is_dropped]
+    same = [at for at in bad if tracks[at].bars[-1].error == error]
     culprit = None if error is None else same[-1] if same else 0
     return Picture(min(bar.started_at for bar in bars), ended_at, tracks, left_out, culprit)
 

@@ -14,6 +14,7 @@ from raftstate.models import QueueLimits, QueueStats, Wait
 from raftstate.models.base.filters import time_of
 from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import unpack
+from raftstate.models.queue.diagnosis.dead import DeadGroup, dead_groups
 from raftstate.models.queue.diagnosis.hints import Hint, hints_for_queue
 from raftstate.models.queue.record import JobRecord, Status, lists_of, owner_hashes
 from raftstate.models.queue.rows import JobRows
@@ -66,11 +67,13 @@ class JobLine(msgspec.Struct, frozen=True):
 class Jobs(Page[JobLine], frozen=True):
     """A page of jobs. `queue`: null if they are of all queues.
 
-    `hints`: why jobs of the queue don't move; only its first page has them.
+    `hints`: why jobs of the queue don't move. `dead`: its newest 100 dead jobs, grouped by their errors. Only
+    the first page of a queue has these, and `dead` only without a filter that could leave dead jobs out.
     """
 
     queue: Queue | None
     hints: list[Hint]
+    dead: list[DeadGroup]
 
 
 async def queues(visitor: Visitor, *, after: After = "", limit: Limit = LIMIT) -> Page[Queue]:
@@ -132,8 +135,13 @@ async def jobs(
             return []
         return await hints_for_queue(visitor.client.queue(queue)._rows, _SAMPLE, _HINTS_S)
 
-    found, its, why = await asyncio.gather(listed(), figures(), hints())
-    return Jobs(**msgspec.structs.asdict(found), queue=its, hints=why)
+    async def groups() -> list[DeadGroup]:
+        if not queue or status not in (None, "dead") or any((after, group, owner, waiting_for, since, until)):
+            return []
+        return await dead_groups(visitor.client.queue(queue)._rows)
+
+    found, its, why, dead = await asyncio.gather(listed(), figures(), hints(), groups())
+    return Jobs(**msgspec.structs.asdict(found), queue=its, hints=why, dead=dead)
 
 
 async def _spans(
@@ -181,15 +189,18 @@ def _line(queue: str, job: JobRecord) -> JobLine:
     )
 
 
-class _OnQueue(Action, frozen=True):
+class OnQueue(Action, frozen=True):
+    """An action on a whole queue."""
+
     queue: Name
 
     @property
     def subject(self) -> Subject:
+        """See `Action`."""
         return Subject("jobs", {"queue": self.queue})
 
 
-class RetryDeadJobs(_OnQueue, frozen=True):
+class RetryDeadJobs(OnQueue, frozen=True):
     """Let all dead jobs of a queue run again."""
 
     label: ClassVar = "Retry all"
@@ -210,7 +221,7 @@ class RetryDeadJobs(_OnQueue, frozen=True):
         await visitor.client.queue(self.queue).retry_all()
 
 
-class PauseQueue(_OnQueue, frozen=True):
+class PauseQueue(OnQueue, frozen=True):
     """Let no job of a queue begin."""
 
     label: ClassVar = "Pause"
@@ -230,7 +241,7 @@ class PauseQueue(_OnQueue, frozen=True):
         await visitor.client.queue(self.queue).pause()
 
 
-class ResumeQueue(_OnQueue, frozen=True):
+class ResumeQueue(OnQueue, frozen=True):
     """Let the jobs of a paused queue begin again."""
 
     label: ClassVar = "Resume"

@@ -119,21 +119,37 @@ async def timeline(
     start, end = keys.of_run("timeline", *last) + b"\x00", below(keys.of_run("timeline"))[1]
     page = await rows.store.range(start, end, limit=limit, skip_count=True, timeout=timeout)
     places = [cast(_Place, unpack(row.key)[-3:]) for row in page.kvs]
-    reads = (_event(rows, job, place, row, timeout) for place, row in zip(places, page.kvs, strict=True))
+    reads = (event_in(rows, job, row, timeout) for row in page.kvs)
     found = dict(zip(places, await asyncio.gather(*reads), strict=True))
     found |= {place: event for place, event in _tries(job).items() if place > last}
     if page.more:  # the store may cut a page short, and later tries must not overtake the rest
         limit = min(limit, sorted(found).index(places[-1]) + 1)
     elif job.status in ENDED:
         found |= await _unread(rows, job, last, limit, timeout)
-    events = [found[place] for place in sorted(found)[:limit]]
+    return await _with_running(rows, job, [found[place] for place in sorted(found)[:limit]], timeout)
+
+
+async def tries_of(rows: JobRows, job: JobRecord) -> list[JobEvent]:
+    """Return the events of a job's tries."""
+    tries = _tries(job)
+    return await _with_running(rows, job, [tries[place] for place in sorted(tries)], None)
+
+
+async def unread_of(rows: JobRows, job: JobRecord, limit: int) -> list[JobEvent]:
+    """Return the events of the first messages that a job has ended without reading."""
+    return list((await _unread(rows, job, (), limit, None)).values()) if job.status in ENDED else []
+
+
+async def _with_running(
+    rows: JobRows, job: JobRecord, events: list[JobEvent], timeout: float | None
+) -> list[JobEvent]:
     if events and (events[-1].kind, events[-1].status) == ("try", "running"):
         # They are no events of their own, because a cursor behind them would skip their results.
-        events[-1] = replace(events[-1], running=await running_steps(rows, job, timeout))
+        events[-1] = replace(events[-1], running=await _running_steps(rows, job, timeout))
     return events
 
 
-async def running_steps(rows: JobRows, job: JobRecord, timeout: float | None) -> tuple[RunningStep, ...]:
+async def _running_steps(rows: JobRows, job: JobRecord, timeout: float | None) -> tuple[RunningStep, ...]:
     """Return the slow steps of a job's present try; see `slow_steps`. A claim's token is its revision."""
     span, found = below(rows.keys_of(job).running(job.revision)), []
     with suppress(DataLossError):  # nothing depends on these rows
@@ -160,18 +176,6 @@ async def _unread(
     return dict(found.items())
 
 
-async def last_events(rows: JobRows, job: JobRecord, count: int) -> tuple[list[JobEvent], int]:
-    """Return a job's last `count` events with all its tries, and how many earlier events there are."""
-    span = below(rows.keys_of(job).of_run("timeline"))
-    earlier = [row.key async for row in scan(rows.store, *span, keys_only=True)][:-count]
-    after = _id(cast(_Place, unpack(earlier[-1])[-3:])) if earlier else None
-    tries = _tries(job)
-    events = await timeline(rows, job, after, count + len(tries), None)
-    newer = {each.id: each for each in events if each.kind == "try"}
-    all_tries = [newer.get(_id(place), tries[place]) for place in sorted(tries)]
-    return [*all_tries, *(each for each in events if each.kind != "try")], len(earlier)
-
-
 def _id(place: _Place) -> str:
     return "-".join(map(str, place))
 
@@ -189,7 +193,9 @@ def _tries(job: JobRecord) -> dict[_Place, JobEvent]:
     return found
 
 
-async def _event(rows: JobRows, job: JobRecord, place: _Place, row: Row, timeout: float | None) -> JobEvent:
+async def event_in(rows: JobRows, job: JobRecord, row: Row, timeout: float | None) -> JobEvent:
+    """Return the event for a row of the timeline."""
+    place = cast(_Place, unpack(row.key)[-3:])
     at = time_of(place[0])
     event = JobEvent(_id(place), "step", "", "done", at, at)
     try:

@@ -1,0 +1,122 @@
+"""The end of a job's timeline, for a page. The many children of a `map` count as one event."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections import defaultdict
+from contextlib import suppress
+from typing import NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from raftstate.errors import DataLossError
+from raftstate.models.base.scan import scan
+from raftstate.models.base.store import Row
+from raftstate.models.codec.codec import decode_row
+from raftstate.models.queue.record import JobRecord
+from raftstate.models.queue.rows import JobRows
+from raftstate.models.queue.waits.keys import below
+from raftstate.models.queue.waits.record import ChildOutcome
+from raftstate.models.queue.waits.timeline import Entry, JobEvent, event_in, tries_of, unread_of
+
+_ITEM = re.compile(r"(.+)\[\d+\]", re.DOTALL)
+_UNFOLDED_MAX, _EXAMPLES = 10, 3
+_OUTCOMES_AT_ONCE, _OUTCOME_BYTES_MAX = 200, 8 << 20
+
+
+class Items(msgspec.Struct, frozen=True):
+    """The children of a `map`, which have names like "name[0]".
+
+    `open`: how many have not ended. `failed`: how many were found to have ended without a result; they are
+    looked for only after the job has failed.
+    """
+
+    queue: str
+    count: int
+    open: int
+    failed: int
+
+
+class Overview(NamedTuple):
+    """`maps`: by the ids of the events that stand for them. `left_out`: how many earlier events there are."""
+
+    events: list[JobEvent]
+    maps: dict[str, Items]
+    left_out: int
+
+
+def map_of(name: str) -> str | None:
+    """Return the name of the `map` that would give a child this name; None: there is none."""
+    item = _ITEM.fullmatch(name)
+    return None if item is None else item[1]
+
+
+async def overview(rows: JobRows, job: JobRecord, count: int) -> Overview:
+    """Return a job's last `count` events, with all its tries and unread messages.
+
+    A large `map` is one event, followed by a few of its children that have failed or not ended.
+    """
+    entries = [row async for row in scan(rows.store, *below(rows.keys_of(job).of_run("timeline")))]
+    maps = _maps_in(entries)
+    hidden = {row.key for items in maps for row, _ in items[1:]}
+    listed = [row for row in entries if row.key not in hidden]
+    events = await asyncio.gather(*(event_in(rows, job, row, None) for row in listed[-count:]))
+    by_first = {items[0][0].key: items for items in maps}
+    outcomes = await _outcomes(rows, job) if maps else {}
+    found = Overview(await tries_of(rows, job), {}, len(listed) - len(events))
+    for row, event in zip(listed[-count:], events, strict=True):
+        if row.key in by_first:
+            await _add_map(found, rows, job, event, by_first[row.key], outcomes)
+        else:
+            found.events.append(event)
+    found.events.extend(await unread_of(rows, job, count))
+    return found
+
+
+def _maps_in(entries: list[Row]) -> list[list[tuple[Row, Entry]]]:
+    """Return the entries of each large `map`."""
+    found: dict[tuple[str, int], list[tuple[Row, Entry]]] = defaultdict(list)
+    for row in entries:
+        with suppress(DataLossError):  # its event says so
+            entry = decode_row(row.value, Entry, "an entry of a job's timeline")
+            if entry.child is not None and (name := map_of(entry.name)) is not None:
+                found[name, entry.dropped_by].append((row, entry))
+    return [items for items in found.values() if len(items) > _UNFOLDED_MAX]
+
+
+async def _outcomes(rows: JobRows, job: JobRecord) -> dict[bytes, bool]:
+    """Return the keys of the children's outcomes, and whether each is known to be a failure."""
+    start, end = below(rows.keys_of(job).of_run("step outcome"))
+    found = {row.key: False async for row in scan(rows.store, start, end, keys_only=True)}
+    room = 0 if job.failure is None else _OUTCOME_BYTES_MAX  # the rows hold the children's results
+    with suppress(DataLossError):
+        while room > 0:
+            page = await rows.store.range(start, end, limit=_OUTCOMES_AT_ONCE, skip_count=True)
+            for row in page.kvs:
+                found[row.key] = decode_row(row.value, ChildOutcome, "the end of a child").status != "done"
+                start, room = row.key + b"\x00", room - len(row.value)
+            room *= page.more
+    return found
+
+
+async def _add_map(
+    found: Overview,
+    rows: JobRows,
+    job: JobRecord,
+    first: JobEvent,
+    items: list[tuple[Row, Entry]],
+    outcomes: dict[bytes, bool],
+) -> None:
+    assert first.child is not None
+    keys = rows.keys_of(job)
+    ends = [(row, outcomes.get(keys.named("step outcome", entry.name))) for row, entry in items]
+    ends = [] if first.is_dropped else ends
+    failed, left = [row for row, end in ends if end], [row for row, end in ends if end is None]
+    status = "failed" if failed else "running" if left else "done"
+    whole = replace(first, id=f"{first.id}-map", name=map_of(first.name) or "", status=status)
+    found.events.append(replace(whole, result=None, error=None, traceback=None, child=None))
+    found.maps[whole.id] = Items(first.child.queue, len(items), len(left), len(failed))
+    examples = [*failed[:_EXAMPLES], *left[:_EXAMPLES]]
+    found.events.extend(await asyncio.gather(*(event_in(rows, job, row, None) for row in examples)))
