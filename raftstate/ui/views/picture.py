@@ -132,7 +132,7 @@ async def of_job(visitor: Visitor, queue: str, job: JobRecord, rows: int) -> Pic
 
 
 def _without_joins(tracks: Iterable[Track]) -> list[Track]:
-    """`call` and `map` join their children under the same name. One track says it all, unless time ran out."""
+    """`call` and `map` join their children under the same name. One track is enough, but for a timeout."""
     kept: list[Track] = []
     places: dict[tuple[str, bool], int] = {}
     for track in tracks:

@@ -81,7 +81,7 @@ def _signature(job: JobRecord, step: str | None) -> Signature:
     if job.failure is None:
         return Signature("", "", step)
     failure = job.failure
-    text = _without_ids(failure.text.removeprefix(failure.name).replace(repr(job.id), "'#'"))
+    text = _without_ids(failure.text.removeprefix(failure.name).replace(f"job {job.id!r}", "job"))
     return Signature(f"{failure.module}.{failure.name}", text, step and _without_ids(step))
 
 
