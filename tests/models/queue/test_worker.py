@@ -117,7 +117,7 @@ async def test_a_try_that_takes_too_long_has_failed(store: raftstate.AsyncClient
 async def test_waiting_for_a_result_asks_whether_a_worker_runs(store: raftstate.AsyncClient) -> None:
     job = await store.queue("q").add()
     with pytest.raises(raftstate.DeadlineError, match=r"it is waiting; does a worker run\?"):
-        await job.result(timeout=0.01)
+        await job.result(timeout=0)
     with pytest.raises(raftstate.FailedPreconditionError, match="only the worker"):
         await job.log("hello")
 
