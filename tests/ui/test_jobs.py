@@ -14,7 +14,7 @@ from raftstate.models.codec.schemas import schema_of_class
 from raftstate.supervisor import LocalCluster
 from raftstate.testing import JobDriver
 from raftstate.ui import schema_forms
-from tests.support.threads import until
+from tests.support.postgres_server import until
 from tests.ui.browser import MISSING, chromium
 from tests.ui.research import Approval, Request, research, search
 
@@ -38,12 +38,15 @@ def queue(store):
 
 
 def settle(store, *definitions):
-    JobDriver(store).run(*definitions or (research, search))
+    JobDriver().run(store, *definitions or (research, search))
 
 
 def tracks_of(server, id):
     tracks = server.get("job", queue="research", id=id)["picture"]["tracks"]
-    return [(it["kind"], it["name"], it["bars"][-1]["status"], *["dropped"] * it["is_dropped"]) for it in tracks[1:]]
+    return [
+        (it["kind"], it["name"], it["bars"][-1]["status"], *["dropped"] * it["is_dropped"])
+        for it in tracks[1:]
+    ]
 
 
 def test_all_places_name_a_child_s_queue_that_has_no_worker(cluster, store, server, queue, run):
@@ -56,7 +59,7 @@ def test_all_places_name_a_child_s_queue_that_has_no_worker(cluster, store, serv
     assert [it["found"] for it in server.get("jobs", queue="research")["hints"]] == [
         f"child 'first' of job 'j' of queue 'research' is {stall}"
     ]
-    until(lambda: "1 job is due in queue &#39;search&#39;" in server.ask("/").text)
+    until(lambda: "1 job is due in queue &#39;search&#39;" in server.ask("/").text, "the hint")
     assert stall in run("queue", "show", "research", "j", "--url", cluster.url).out.decode()
 
     def findings():
@@ -73,7 +76,7 @@ def test_a_job_shows_the_step_that_runs(store, server, queue):
     store.queue("slow").add(id="j")
     with store.queue("slow").worker(lambda job: job.step("think", go.wait), ttl=600):
         try:
-            until(lambda: "runs “think”" in server.ask("/job", queue="slow", id="j").text)
+            until(lambda: "runs “think”" in server.ask("/job", queue="slow", id="j").text, "the step")
         finally:
             go.set()
 
@@ -123,7 +126,11 @@ def test_dead_jobs_are_grouped_by_error_and_a_group_is_retried(store, server, qu
     queue.add(Request(items=21), id="d")
     settle(store)
     groups = server.get("jobs", queue="research")["dead"]
-    assert sorted((it["count"], it["failed_step"]) for it in groups) == [(1, "hits"), (1, "parse"), (2, "parse")]
+    assert sorted((it["count"], it["failed_step"]) for it in groups) == [
+        (1, "hits"),
+        (1, "parse"),
+        (2, "parse"),
+    ]
     group = {"queue": "research", "like": groups[0]["id"]}
     assert "from “plan”</a>" in server.ask("/do/queue/retry/like", **group).text
     assert [server.post("queue/retry/like", **group, from_step="plan").status for _ in range(2)] == [200, 409]
