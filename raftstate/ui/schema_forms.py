@@ -17,6 +17,7 @@ Schema = dict[str, Any]
 PREFIX = "data."
 """The names of the inputs begin with this."""
 _DEPTH_MAX, _FIELDS_MAX = 4, 30
+_NULLS = {"type": "null"}, {"enum": [None]}
 _EXAMPLES = {"string": "", "integer": 0, "number": 0, "boolean": False}
 _FORMAT_EXAMPLES = {
     "date-time": "2030-01-31T12:00:00Z",
@@ -84,10 +85,14 @@ def _fields(root: Schema) -> list[_Field]:
     schema, takes_null = _resolved(root, root)
     if not _has_fields(schema):
         return [_Field("", schema, True, takes_null)]
-    fields = []
+    fields, required, aliases = [], list(_list(schema, "required")), []
+    for rule in _list(schema, "allOf"):  # a model's required field takes any of its aliases, or its name
+        names = [name for each in _list(rule, "anyOf") for name in _list(each, "required")]
+        required, aliases = required + names[-1:], aliases + names[:-1]
     for name, each in schema["properties"].items():
-        inner, takes_null = _resolved(each, root)
-        fields.append(_Field(name, inner, name in _list(schema, "required"), takes_null))
+        if name not in aliases:
+            inner, takes_null = _resolved(each, root)
+            fields.append(_Field(name, inner, name in required, takes_null))
     return fields
 
 
@@ -135,7 +140,7 @@ def _resolved(given: object, root: Schema) -> tuple[Schema, bool]:
     """Return a schema without its reference and its null, and whether it takes null."""
     schema, takes_null = given if isinstance(given, dict) else {}, False
     for _ in range(_DEPTH_MAX):
-        members = [each for each in _list(schema, "anyOf") if each != {"type": "null"}]
+        members = [each for each in _list(schema, "anyOf") if each not in _NULLS]
         takes_null |= len(members) < len(_list(schema, "anyOf"))
         if "$ref" in schema and isinstance(defs := root.get("$defs"), dict):
             inner = defs.get(str(schema["$ref"]).removeprefix("#/$defs/"))
@@ -160,6 +165,6 @@ def _choices(schema: Schema) -> list[Any]:
     return _list(schema, "enum") or ([True, False] if _types(schema) == ["boolean"] else [])
 
 
-def _list(schema: Schema, key: str) -> list[Any]:
-    found = schema.get(key)
+def _list(schema: object, key: str) -> list[Any]:
+    found = schema.get(key) if isinstance(schema, dict) else None
     return found if isinstance(found, list) else []

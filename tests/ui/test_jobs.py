@@ -7,10 +7,10 @@ import re
 from threading import Event
 
 import pytest
+from pydantic import BaseModel, Field
 
 import raftstate
 from raftstate.admin import answers
-from raftstate.models.codec.schemas import schema_of_class
 from raftstate.supervisor import LocalCluster
 from raftstate.testing import JobDriver
 from raftstate.ui import schema_forms
@@ -35,6 +35,10 @@ def queue(store):
     for name in store.queues():
         for job in list(store.queue(name).jobs()):
             job.delete()
+
+
+class Aliased(BaseModel):
+    dry_run: bool = Field(alias="dryRun")
 
 
 def settle(store, *definitions):
@@ -187,11 +191,12 @@ def test_a_person_answers_in_a_form_and_corrects_a_field(store, server, queue, t
         (float, ["number"], {"data.": ".5"}, 0.5),
         (int | None, ["number"], {}, None),
         (list[Request], ["json"], {"data.": "[{}]"}, [{}]),
+        (Aliased, ["choice"], {"data.dry_run": "true"}, {"dry_run": True}),
         (Request, ["line", "number", "choice"], {"data.asks": "false"}, {"asks": False}),
     ],
 )
 def test_a_form_fits_its_type(kind, inputs, typed, value):
-    schema = schema_of_class(kind)
+    schema = raftstate.Topic("answer", kind)._shape.json_schema()
     assert [each.kind for each in schema_forms.inputs_for(schema)] == inputs
     assert schema_forms.value_in(typed, schema) == value
 
