@@ -36,6 +36,7 @@ class Job(SyncWrapper[AsyncJob[In, Out]]):
 
     id: str
     new: bool
+    cursor: str | None
     queue: str
     token: int
     is_stopped: bool
@@ -234,6 +235,8 @@ class Queue(SyncWrapper[AsyncQueue[In, Out]]):
         newest_first: bool = False,
         waiting_for: WaitingFor | None = None,
         topic: str | None = None,
+        limit: int | None = None,
+        after: str | None = None,
         timeout: float | None = None,
     ) -> Iterator[Job[In, Out]]:
         """Return the jobs, as an iterator; see `AsyncQueue.jobs`."""
@@ -245,6 +248,8 @@ class Queue(SyncWrapper[AsyncQueue[In, Out]]):
             newest_first=newest_first,
             waiting_for=waiting_for,
             topic=topic,
+            limit=limit,
+            after=after,
             timeout=timeout,
         )
         jobs = SyncIterator(found, self._run)

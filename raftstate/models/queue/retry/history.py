@@ -27,6 +27,7 @@ from raftstate.models.queue.waits.keys import below
 from raftstate.models.queue.waits.record import WaitRecord
 from raftstate.models.queue.waits.timeline import Entry
 
+NAMES_SHOWN = 5
 _PAUSE = re.compile(r"(.*): before attempt \d+( of call \d+)?", re.DOTALL)
 _ITEM = re.compile(r"(.*)\[\d+\]", re.DOTALL)
 
@@ -81,6 +82,11 @@ class Call:
         return self.last("wait") is None and self.last("child") is None
 
     @property
+    def is_join(self) -> bool:
+        """Whether it waits for children."""
+        return self.wait is not None and self.wait.kind == "children"
+
+    @property
     def is_estimated(self) -> bool:
         """Whether it is a step of an earlier release, which did not note its beginning or outer step."""
         return self.is_step and bool(self.written) and self.written[0].entry.began is None
@@ -106,6 +112,8 @@ class History:
         self.retried: Moment | None = None
         self.emitted: list[tuple[Moment, bytes]] = []
         self._runs: dict[tuple[float, int], list[Written]] = defaultdict(list)
+        self._dropped: dict[str, list[tuple[Moment, Moment]]] = defaultdict(list)
+        """When the dropped calls of each name began, and when they were dropped."""
 
     @classmethod
     async def read(cls, rows: JobRows, job: JobRecord, unfinished: int, timeout: float | None) -> History:
@@ -147,6 +155,11 @@ class History:
             found.append(call := outer)
         return found
 
+    def began_after(self, call: Call, moment: Moment) -> bool:
+        """Return whether a call began after a moment. A sibling stays one, though a retry has repeated it."""
+        was_under_way = any(began <= moment < dropped for began, dropped in self._dropped.get(call.name, ()))
+        return call.began > moment and not was_under_way
+
     def end_of(self, call: Call) -> Moment:
         """Return when the function got the result or the error of a step or a wait; `NEVER`: it did not."""
         if (result := call.last("step")) is not None:
@@ -175,22 +188,25 @@ class History:
         return max([begun.moment, *earlier])
 
     def _add_all(self, unfinished: int) -> None:
-        dropped: dict[int, set[str]] = defaultdict(set)
+        dropped: dict[int, dict[str, Moment]] = defaultdict(dict)
         for run in self._runs.values():
             times_ms = [each.time_ms for each in run]
             for index, written in enumerate(run):
                 entry = written.entry
                 self._add_notes(written)
                 if entry.kind == "retry" and entry.number != unfinished:
-                    self._forget(dropped[entry.number or 0])
                     self.retried = written.moment
+                    self._forget(dropped[entry.number or 0], written.moment)
                 elif entry.dropped_by not in (0, unfinished):
-                    dropped[entry.dropped_by].add(entry.name)
+                    dropped[entry.dropped_by].setdefault(entry.name, _beginning(run, times_ms, index))
                 elif entry.kind not in ("retry", "message"):
                     self._add(written, _beginning(run, times_ms, index))
 
-    def _forget(self, names: set[str]) -> None:
+    def _forget(self, names: dict[str, Moment], retried: Moment) -> None:
         """Forget the notes about calls that a retry has dropped, and about steps that left no entry."""
+        for name, began in names.items():
+            noted = self.get(name)
+            self._dropped[name].append((began if noted is None else min(began, noted.began), retried))
         self.calls = {key: it for key, it in self.calls.items() if it.written and it.name not in names}
 
     def _call(self, name: str, began: Moment) -> Call:
@@ -229,6 +245,12 @@ class History:
             name = part if isinstance(part, str) else "(a long name)"
             written = Written(Moment(run, 1), 0, key, Entry("step", name))
             self.calls[part] = Call(name, part, Moment(run, 0), [written])
+
+
+def listed(names: list[str]) -> str:
+    """Return the first names of calls, for a message."""
+    more = f" and {len(names) - NAMES_SHOWN:,} more" if len(names) > NAMES_SHOWN else ""
+    return ", ".join(f"{name!r:.80}" for name in names[:NAMES_SHOWN]) + more
 
 
 def _place(row: Row) -> tuple[int, int, int]:

@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from raftstate.errors import FailedPreconditionError, OutOfRangeError, PermissionDeniedError
 from raftstate.models.base.change import Change
+from raftstate.models.base.merging import Commit
+from raftstate.models.codec import codec
 from raftstate.models.queue.record import ENDED, JobRecord, queued_us
 from raftstate.models.queue.retry import dropping
 from raftstate.models.queue.retry.history import NEVER, History
 from raftstate.models.queue.retry.plan import Drop, RetryPlan, drop_from, plan_for
 from raftstate.models.queue.rows import JobRows, log
+from raftstate.models.queue.stream.rows import stream_of
 from raftstate.models.queue.waits.record import JobLink, LastRetry
 from raftstate.models.queue.waits.retrying import remedy_for
 from raftstate.protocol.operations import Delete
@@ -67,7 +71,7 @@ class Retry(NamedTuple):
             elif has_dropped:
                 return None  # another caller has finished the drop, and the job has ended once more
             elif from_step is None:
-                again = await self._requeue(job, Change())
+                again = await self._requeue(job, None)
             else:
                 drop_from(await History.read(self.rows, job, 0, self.timeout), from_step, self._what)
                 has_dropped = await dropping.begin(self.rows, job, last.number + 1, from_step, self.timeout)
@@ -89,10 +93,20 @@ class Retry(NamedTuple):
         if begins_next and from_step is not None:
             await dropping.begin(rows, job, last.number + 1, from_step, timeout)
             return None
-        return await self._requeue(job, dropping.noting(rows, job, LastRetry(last.number, last.from_step)))
+        return await self._requeue(job, partial(self._commit_end_of_drop, job, last))
 
-    async def _requeue(self, job: JobRecord, beside: Change) -> JobRecord | None:
-        """Let the job wait again, and return it as it is then. None: it has moved."""
+    async def _commit_end_of_drop(self, job: JobRecord, last: LastRetry, change: Change) -> int:
+        """Apply the change that requeues the job. Readers of its stream learn that old events are void."""
+        change += dropping.noting(self.rows, job, LastRetry(last.number, last.from_step))
+        stream = await stream_of(self.rows, job, self.timeout)
+        if length := await stream.length(self.rows, self.timeout):
+            change += stream.append(
+                length, stream.event("retried", codec.encode({"from_step": last.from_step}))
+            )
+        return await self.rows.commit(change, self.timeout)
+
+    async def _requeue(self, job: JobRecord, commit: Commit | None) -> JobRecord | None:
+        """Let the job wait again, and return it as it is then. None: it has moved. `commit`: see `move`."""
         again = replace(job, status="waiting", queued_us=queued_us(), tries=0, result=b"", failure=None)
         again = replace(again, due_ms=0, was_due_ms=0, started_ms=0, ended_ms=0, until_ms=0)
         again = replace(again, attempts=job.history, excused=0)
@@ -102,7 +116,7 @@ class Retry(NamedTuple):
         remedy = await remedy_for(self.rows, job, self.timeout)
         # The children go first, or a worker could let this job die of them again.
         obstacles = [*remedy.obstacles, *[await self._retry_child(link) for link in remedy.children]]
-        if not await self.rows.move(job, again, Change((), marks) + remedy.change + beside, self.timeout):
+        if not await self.rows.move(job, again, Change((), marks) + remedy.change, self.timeout, commit):
             return None
         for obstacle in filter(None, obstacles):
             log.warning(

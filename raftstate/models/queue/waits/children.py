@@ -63,6 +63,9 @@ async def start(steps: JobSteps, name: str, children: list[Child], *, is_joined:
     with steps.named_call(name, "child"):
         await run.replay(name, tuple(each.name for each in children) if is_joined else ())
         missing = deque([each for each in children if await is_missing(each)])
+        if missing:
+            await steps.check_order(name)
+            run.calls.order.note_children(name, [each.name for each in missing])
         while missing:
             batch = _take_batch(missing)
             if added := await _add(run, name, batch):
