@@ -34,7 +34,7 @@ from raftstate.models.queue.retry.plan import RetryPlan
 from raftstate.models.queue.stats import QueueStats
 from raftstate.models.queue.stream.follow import StreamEvent
 from raftstate.models.queue.sync import Job, Queue, Worker
-from raftstate.models.queue.waits.record import JobLink, Wait
+from raftstate.models.queue.waits.record import JobLink, RunningStep, Wait
 from raftstate.models.queue.waits.timeline import JobEvent
 from raftstate.models.queue.worker import AsyncWorker
 from raftstate.models.web_session.web_session import AsyncWebSession, WebSession
@@ -102,6 +102,7 @@ __all__ = [
     "Restored",
     "RetryPlan",
     "Run",
+    "RunningStep",
     "Schedule",
     "StateStats",
     "Step",

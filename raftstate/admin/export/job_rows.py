@@ -26,6 +26,7 @@ from raftstate.models.queue.waits.record import (
     JobLink,
     LastRetry,
     Parent,
+    RunningRecord,
     StepPause,
     WaitRecord,
 )
@@ -45,6 +46,7 @@ _TYPES: dict[Element, Any] = {
     "step retry": LastRetry,
     "step dropped": int,
     "under": Parent,
+    "running": RunningRecord,
     "step failed": tuple[str, str],
     "message count": int,
     "timeline": Entry,

@@ -6,6 +6,7 @@ Its rows only name results and waits, which have rows of their own. The tries co
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from datetime import datetime, timedelta
 from typing import Any, Literal, cast
 
@@ -23,7 +24,16 @@ from raftstate.models.codec import codec
 from raftstate.models.queue.record import ENDED, JobRecord
 from raftstate.models.queue.rows import JobRows
 from raftstate.models.queue.waits.keys import below
-from raftstate.models.queue.waits.record import NEVER_MS, ChildOutcome, JobLink, Wait, WaitRecord
+from raftstate.models.queue.waits.record import (
+    NEVER_MS,
+    RUNNING_MAX,
+    ChildOutcome,
+    JobLink,
+    RunningRecord,
+    RunningStep,
+    Wait,
+    WaitRecord,
+)
 
 _Place = tuple[int, ...]
 
@@ -51,6 +61,9 @@ class JobEvent(msgspec.Struct, frozen=True):
         traceback: that of the error. Of the tries, only the last that has failed has one.
         wait: what a wait is for.
         child: where a child is.
+        arguments: what a failed attempt was called with, if its definition has `show_arguments=True`. The
+            text is made after the failure, and has 1,000 characters at most.
+        running: for the try that runs, up to 25 steps that have been running for about half a second or more.
         is_dropped: a retry from a step has dropped it, so its result no longer counts.
     """
 
@@ -66,6 +79,8 @@ class JobEvent(msgspec.Struct, frozen=True):
     traceback: str | None = None
     wait: Wait | None = None
     child: JobLink | None = None
+    arguments: str | None = None
+    running: tuple[RunningStep, ...] = ()
     is_dropped: bool = False
 
 
@@ -78,6 +93,7 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     number: int | None = None
     failure: Failure | None = None
     child: JobLink | None = None
+    arguments: str | None = None
     began: int | None = None
     """The run's counter when the call began. `retry.order` writes this field and the next four."""
     outer: str | None = None
@@ -103,14 +119,44 @@ async def timeline(
     start, end = keys.of_run("timeline", *last) + b"\x00", below(keys.of_run("timeline"))[1]
     page = await rows.store.range(start, end, limit=limit, skip_count=True, timeout=timeout)
     places = [cast(_Place, unpack(row.key)[-3:]) for row in page.kvs]
-    reads = (_event(rows, job, place, row, timeout) for place, row in zip(places, page.kvs, strict=True))
+    reads = (event_in(rows, job, row, timeout) for row in page.kvs)
     found = dict(zip(places, await asyncio.gather(*reads), strict=True))
     found |= {place: event for place, event in _tries(job).items() if place > last}
     if page.more:  # the store may cut a page short, and later tries must not overtake the rest
         limit = min(limit, sorted(found).index(places[-1]) + 1)
     elif job.status in ENDED:
         found |= await _unread(rows, job, last, limit, timeout)
-    return [found[place] for place in sorted(found)[:limit]]
+    return await _with_running(rows, job, [found[place] for place in sorted(found)[:limit]], timeout)
+
+
+async def tries_of(rows: JobRows, job: JobRecord) -> list[JobEvent]:
+    """Return the events of a job's tries."""
+    tries = _tries(job)
+    return await _with_running(rows, job, [tries[place] for place in sorted(tries)], None)
+
+
+async def unread_of(rows: JobRows, job: JobRecord, limit: int) -> list[JobEvent]:
+    """Return the events of the first messages that a job has ended without reading."""
+    return list((await _unread(rows, job, (), limit, None)).values()) if job.status in ENDED else []
+
+
+async def _with_running(
+    rows: JobRows, job: JobRecord, events: list[JobEvent], timeout: float | None
+) -> list[JobEvent]:
+    if events and (events[-1].kind, events[-1].status) == ("try", "running"):
+        # They are no events of their own, because a cursor behind them would skip their results.
+        events[-1] = replace(events[-1], running=await _running_steps(rows, job, timeout))
+    return events
+
+
+async def _running_steps(rows: JobRows, job: JobRecord, timeout: float | None) -> tuple[RunningStep, ...]:
+    """Return the slow steps of a job's present try; see `slow_steps`. A claim's token is its revision."""
+    span, found = below(rows.keys_of(job).running(job.revision)), []
+    with suppress(DataLossError):  # nothing depends on these rows
+        for row in (await rows.store.range(*span, limit=RUNNING_MAX, skip_count=True, timeout=timeout)).kvs:
+            step = codec.decode_row(row.value, RunningRecord, "a running step")
+            found.append(RunningStep(step.name, time_of(step.since_ms)))
+    return tuple(found)
 
 
 async def _unread(
@@ -130,18 +176,6 @@ async def _unread(
     return dict(found.items())
 
 
-async def last_events(rows: JobRows, job: JobRecord, count: int) -> tuple[list[JobEvent], int]:
-    """Return a job's last `count` events with all its tries, and how many earlier events there are."""
-    span = below(rows.keys_of(job).of_run("timeline"))
-    earlier = [row.key async for row in scan(rows.store, *span, keys_only=True)][:-count]
-    after = _id(cast(_Place, unpack(earlier[-1])[-3:])) if earlier else None
-    tries = _tries(job)
-    events = await timeline(rows, job, after, count + len(tries), None)
-    return [*(tries[place] for place in sorted(tries)), *(it for it in events if it.kind != "try")], len(
-        earlier
-    )
-
-
 def _id(place: _Place) -> str:
     return "-".join(map(str, place))
 
@@ -159,7 +193,9 @@ def _tries(job: JobRecord) -> dict[_Place, JobEvent]:
     return found
 
 
-async def _event(rows: JobRows, job: JobRecord, place: _Place, row: Row, timeout: float | None) -> JobEvent:
+async def event_in(rows: JobRows, job: JobRecord, row: Row, timeout: float | None) -> JobEvent:
+    """Return the event for a row of the timeline."""
+    place = cast(_Place, unpack(row.key)[-3:])
     at = time_of(place[0])
     event = JobEvent(_id(place), "step", "", "done", at, at)
     try:
@@ -168,7 +204,7 @@ async def _event(rows: JobRows, job: JobRecord, place: _Place, row: Row, timeout
         event = replace(event, started_at=at - timedelta(seconds=entry.seconds or 0))
         event = replace(event, is_dropped=bool(entry.dropped_by))
         if entry.failure is not None:
-            return _failed(replace(event, status="failed"), entry.failure)
+            return _failed(replace(event, status="failed", arguments=entry.arguments), entry.failure)
         if entry.dropped_by:
             return _dropped(event, job, entry.dropped_row)
         if entry.kind not in ROW_OF:
