@@ -30,10 +30,11 @@ from raftstate.models.queue.limits import QueueLimits
 from raftstate.models.queue.log import LogLine
 from raftstate.models.queue.queue import AsyncQueue
 from raftstate.models.queue.record import Attempt
+from raftstate.models.queue.retry.plan import RetryPlan
 from raftstate.models.queue.stats import QueueStats
 from raftstate.models.queue.stream.follow import StreamEvent
 from raftstate.models.queue.sync import Job, Queue, Worker
-from raftstate.models.queue.waits.record import JobLink, Wait
+from raftstate.models.queue.waits.record import JobLink, RunningStep, Wait
 from raftstate.models.queue.waits.timeline import JobEvent
 from raftstate.models.queue.worker import AsyncWorker
 from raftstate.models.web_session.web_session import AsyncWebSession, WebSession
@@ -99,7 +100,9 @@ __all__ = [
     "Remembered",
     "Report",
     "Restored",
+    "RetryPlan",
     "Run",
+    "RunningStep",
     "Schedule",
     "StateStats",
     "Step",

@@ -22,6 +22,7 @@ from raftstate.ui.spans import Span
 from raftstate.ui.status_poller import EVERY_S
 from raftstate.ui.views import (
     agents,
+    answers,
     conversations,
     files,
     follows,
@@ -32,6 +33,7 @@ from raftstate.ui.views import (
     notes,
     people,
     queues,
+    retries,
     sessions,
     threads,
     workflows,
@@ -85,12 +87,13 @@ VIEWS = {
 STEPS: dict[str, type[Action]] = {
     "workflow/restore": workflows.RestoreWorkflow,
     "workflow/fork": workflows.ForkWorkflow,
-    "job/retry": jobs.RetryJob,
+    "job/retry": retries.RetryJob,
     "job/cancel": jobs.CancelJob,
     "job/run": jobs.RunJobNow,
-    "job/answer": jobs.AnswerJob,
-    "job/reply": jobs.ReplyToJob,
+    "job/answer": answers.AnswerJob,
+    "job/reply": answers.ReplyToJob,
     "queue/retry": queues.RetryDeadJobs,
+    "queue/retry/like": retries.RetryDeadGroup,
     "queue/pause": queues.PauseQueue,
     "queue/resume": queues.ResumeQueue,
     "agent/send": agents.SendEvent,

@@ -21,7 +21,15 @@ from raftstate.models.queue.stream.rows import EventRow
 from raftstate.models.queue.stream.writer import Marker
 from raftstate.models.queue.waits.caught import Caught
 from raftstate.models.queue.waits.raised import Causes
-from raftstate.models.queue.waits.record import ChildOutcome, JobLink, Parent, StepPause, WaitRecord
+from raftstate.models.queue.waits.record import (
+    ChildOutcome,
+    JobLink,
+    LastRetry,
+    Parent,
+    RunningRecord,
+    StepPause,
+    WaitRecord,
+)
 from raftstate.models.queue.waits.timeline import Entry
 
 EMPTY = Data(b"")
@@ -35,7 +43,10 @@ _TYPES: dict[Element, Any] = {
     "step causes": Causes,
     "step pause": StepPause,
     "step children": JobLink,
+    "step retry": LastRetry,
+    "step dropped": int,
     "under": Parent,
+    "running": RunningRecord,
     "step failed": tuple[str, str],
     "message count": int,
     "timeline": Entry,

@@ -36,6 +36,7 @@ class Job(SyncWrapper[AsyncJob[In, Out]]):
 
     id: str
     new: bool
+    cursor: str | None
     queue: str
     token: int
     is_stopped: bool
@@ -68,6 +69,8 @@ class Job(SyncWrapper[AsyncJob[In, Out]]):
     refresh = blocking(AsyncJob.refresh)
     cancel = blocking(AsyncJob.cancel)
     retry = blocking(AsyncJob.retry)
+    retry_plan = blocking(AsyncJob.retry_plan)
+    failed_step = blocking(AsyncJob.failed_step)
     wake = blocking(AsyncJob.wake)
     attempts = blocking(AsyncJob.attempts)
     timeline = blocking(AsyncJob.timeline)
@@ -232,6 +235,8 @@ class Queue(SyncWrapper[AsyncQueue[In, Out]]):
         newest_first: bool = False,
         waiting_for: WaitingFor | None = None,
         topic: str | None = None,
+        limit: int | None = None,
+        after: str | None = None,
         timeout: float | None = None,
     ) -> Iterator[Job[In, Out]]:
         """Return the jobs, as an iterator; see `AsyncQueue.jobs`."""
@@ -243,6 +248,8 @@ class Queue(SyncWrapper[AsyncQueue[In, Out]]):
             newest_first=newest_first,
             waiting_for=waiting_for,
             topic=topic,
+            limit=limit,
+            after=after,
             timeout=timeout,
         )
         jobs = SyncIterator(found, self._run)

@@ -2,7 +2,8 @@
 
     ("message", topic, number)       a message that no `receive` has taken
     ("message count",)               the number of the last message
-    ("message id", id)               a message with this id was sent
+    ("message id", id)               a message with this id was sent, and which
+    ("running", token, number)       a step that has been running for a while; see `slow_steps`
     ("tidy",)                        `cancel(tidy=True)` was called
     ("under",)                       the job that lists it since its parent was deleted; see `descendants`
 
@@ -23,6 +24,8 @@ stands before them. Those that begin with "step" are read as one interval.
     ("step outcomes",)               is written whenever a child ends
     ("step emitted", time, token, n) an event that a replay must not add again; see `stream.writer`
     ("step cancelled",)              the name of the call that has raised `JobCancelledError`
+    ("step retry",)                  the last retry from a step; see `retry.dropping`
+    ("step dropped", name)           the number of the last retry that has dropped this step
     ("timeline", time, token, n)     what has happened; see `timeline`
 """
 
@@ -78,6 +81,11 @@ class JobKeys:
         """The prefix of all messages."""
         return self._job + pack(("message",))
 
+    @property
+    def message_ids(self) -> bytes:
+        """The prefix of the ids of all messages."""
+        return self._job + pack(("message id",))
+
     def message(self, topic: str, *number: int) -> bytes:
         """Return the key of a message, or the prefix of a topic."""
         return self._job + pack(("message", id_component(topic, "message", "topic"), *number))
@@ -85,6 +93,10 @@ class JobKeys:
     def message_id(self, id: str) -> bytes:
         """Return the key that tells that a message was sent."""
         return self._job + pack(("message id", id_component(id, "message")))
+
+    def running(self, *token_and_number: int) -> bytes:
+        """Return the key of a step that runs, or the prefix of a try or of all tries."""
+        return self._job + pack(("running", *token_and_number))
 
     def of_run(self, *elements: Element) -> bytes:
         """Return a key of this generation."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from datetime import datetime
+from hashlib import blake2b
 from typing import Any, Literal, NamedTuple
 
 import msgspec
@@ -19,6 +20,8 @@ WaitingFor = Literal[WaitKind, "question"]
 
 NEVER_MS = 1 << 60
 """When a wait without a timeout is due."""
+RUNNING_MAX = 25
+"""How many running steps of a job are shown. Their rows fit into a transaction of an etcd."""
 
 
 class Wait(msgspec.Struct, frozen=True):
@@ -26,6 +29,7 @@ class Wait(msgspec.Struct, frozen=True):
 
     `kind`: "sleep", "message" or "children". `name`: that of the call. `until`: the end of the sleep, or the
     timeout; None: it has none. `topic`, `question`: see `AsyncJob.receive`; None for the other kinds.
+    `schema`: the JSON Schema of the answers to a question; None: any answer fits.
     """
 
     kind: WaitKind
@@ -34,6 +38,21 @@ class Wait(msgspec.Struct, frozen=True):
     until: datetime | None
     topic: str | None
     question: Any
+    schema: dict[str, Any] | None = None
+
+
+class RunningStep(msgspec.Struct, frozen=True):
+    """A step whose function runs. `since`: when this attempt began."""
+
+    name: str
+    since: datetime
+
+
+class RunningRecord(msgspec.Struct, frozen=True):
+    """The row of a `RunningStep`."""
+
+    name: str
+    since_ms: int
 
 
 class JobLink(msgspec.Struct, frozen=True):
@@ -83,7 +102,13 @@ class WaitRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         """Return the wait as programs see it."""
         until = None if self.until_ms == NEVER_MS else time_of(self.until_ms)
         question = codec.decode(self.question) if self.question else None
-        return Wait(self.kind, self.name, time_of(self.since_ms), until, self.topic, question)
+        return Wait(self.kind, self.name, time_of(self.since_ms), until, self.topic, question, self._schema())
+
+    def _schema(self) -> dict[str, Any] | None:
+        try:
+            return msgspec.json.decode(self.schema, type=dict[str, Any]) if self.schema else None
+        except (msgspec.DecodeError, UnicodeDecodeError):
+            return None  # an edited export must not hide the question; the job checks its answers, too
 
 
 class StepPause(msgspec.Struct, frozen=True):
@@ -99,6 +124,31 @@ class ChildOutcome(msgspec.Struct, frozen=True, omit_defaults=True):
     status: str
     result: bytes = b""
     failure: Failure | None = None
+
+
+class Sent(msgspec.Struct, frozen=True):
+    """The message that was sent with an id. A retry from a step tells by this which ids it frees."""
+
+    topic: str
+    digest: bytes
+
+    @classmethod
+    def of(cls, topic: str, data: bytes) -> Sent:
+        """Return what is noted of a message."""
+        return cls(topic, blake2b(data, digest_size=8).digest())
+
+
+class LastRetry(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The last retry of a job from a step. Until its calls are dropped, it has the job's times."""
+
+    number: int
+    from_step: str
+    started_ms: int = 0
+    ended_ms: int | None = None
+
+    def is_open_for(self, ended_ms: int) -> bool:
+        """Return whether a job that has ended at this time still has calls to drop."""
+        return self.ended_ms == ended_ms
 
 
 class Parked(NamedTuple):

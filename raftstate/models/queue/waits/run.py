@@ -28,6 +28,7 @@ from raftstate.models.base.store import Row
 from raftstate.models.codec import codec
 from raftstate.models.queue.failures import raised as raised_by
 from raftstate.models.queue.record import JobRecord
+from raftstate.models.queue.retry.order import CallOrder
 from raftstate.models.queue.rows import JobRows, log
 from raftstate.models.queue.waits.caught import Caught
 from raftstate.models.queue.waits.claim import JobClaim, Suspended
@@ -35,6 +36,7 @@ from raftstate.models.queue.waits.keys import NAME_LENGTH_MAX
 from raftstate.models.queue.waits.raised import Causes, Raised, RaisedErrors
 from raftstate.models.queue.waits.record import Ending, Parked, Requeued, Tidied
 from raftstate.models.queue.waits.replay import Replay
+from raftstate.models.queue.waits.slow_steps import SlowSteps
 from raftstate.models.queue.waits.tasks import LINGER_S, JobTasks, tasks_in_groups
 from raftstate.models.queue.waits.timeline import Entry
 from raftstate.protocol.operations import Delete, Put
@@ -64,8 +66,10 @@ class _Calls:
         job = run.record
         identity = "job", run.queue_name, job.id, job.created_ms, job.generation
         self.steps = RunningSteps(run.what, identity)
+        self.slow = SlowSteps(run)
         self.tasks = JobTasks(run.task)
         self.errors = RaisedErrors()
+        self.order = CallOrder(run.numbers)
         self.open_waits: dict[str, Parked] = {}
         """The waits that can't end yet, by their names."""
         self.pauses: set[str] = set()
@@ -131,6 +135,10 @@ class JobRun(JobClaim):
     @cached_property
     def _loading(self) -> LoopLock:
         return LoopLock()
+
+    def entry(self, entry: Entry) -> Put:
+        """Return the row that adds something to the timeline, with notes on the order of the calls."""
+        return super().entry(self.calls.order.noted(entry))
 
     # ---- what earlier runs have stored
 
@@ -405,6 +413,7 @@ class JobRun(JobClaim):
     async def close(self) -> None:
         """Cancel the function's other tasks, and wait until the results of its steps are stored."""
         self.calls.steps.is_closed = self.is_stopped = True
+        self.calls.slow.close()
         await self.calls.tasks.cancel()
         await self.calls.steps.flush()
 

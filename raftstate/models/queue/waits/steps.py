@@ -16,9 +16,11 @@ from raftstate.models.base.failures import Failure
 from raftstate.models.base.records import id_component, now_ms
 from raftstate.models.base.steps.blocks import KeepingError
 from raftstate.models.base.steps.kept import Kept
-from raftstate.models.base.steps.runner import StepRunner
+from raftstate.models.base.steps.runner import Arguments, StepRunner
 from raftstate.models.codec import codec
+from raftstate.models.queue.diagnosis.arguments import described
 from raftstate.models.queue.record import Rules
+from raftstate.models.queue.retry.strict import StrictOrder
 from raftstate.models.queue.rows import log
 from raftstate.models.queue.waits.keys import check_name
 from raftstate.models.queue.waits.record import StepPause, WaitRecord
@@ -41,6 +43,14 @@ class JobSteps(StepRunner):
         self.run = run
         self.rules = rules
         self.task = run.task
+        self._arguments: dict[str, Arguments] = {}
+        """Those of the steps that are under way, if failed attempts show them."""
+        self._strict = StrictOrder(run) if rules.is_strict else None
+
+    async def check_order(self, name: str) -> None:
+        """Call this before a new step or child begins; see `StrictOrder`."""
+        if self._strict is not None and not self._running.is_in_step():
+            await self._strict.check(name)
 
     def _check_name(self, name: str) -> None:
         id_component(name, "step", "name")
@@ -52,6 +62,8 @@ class JobSteps(StepRunner):
     def _calling(self, name: str) -> Iterator[None]:
         with self.run.calling():
             self._note_work()
+            if self._strict is not None and self.task is None and threading.get_ident() != self.run.thread:
+                self._strict.of_threads.add(name)
             yield
 
     def _note_work(self) -> None:
@@ -59,6 +71,7 @@ class JobSteps(StepRunner):
 
     def _use_name(self, name: str) -> None:
         super()._use_name(name)
+        self.run.calls.order.begin(name, self._running.innermost())
         if len(self._begun) == _MANY_STEPS:
             told = self._what, f"{_MANY_STEPS:,}"
             log.warning("%s has %s steps, and replays them after each wait; loop with job.again()", *told)
@@ -75,9 +88,13 @@ class JobSteps(StepRunner):
             self._use_name(name)
             try:
                 yield
-            except BaseException:
+            except BaseException as error:
                 self.forget_step(name)
+                if what != "child" and isinstance(error, Exception):
+                    self.run.calls.order.end_wait(name)
                 raise
+            if what != "child":
+                self.run.calls.order.end_wait(name)
 
     def refuse_wait_in_step(self, name: str) -> None:
         """Raise FailedPreconditionError if the current code runs in a step."""
@@ -87,13 +104,15 @@ class JobSteps(StepRunner):
             )
 
     @contextmanager
-    def _attempting(self, name: str) -> Iterator[None]:
+    def _attempting(self, name: str, arguments: Arguments) -> Iterator[None]:
+        if self.rules.shows_arguments:
+            self._arguments[name] = arguments
         is_own = threading.get_ident() == self.run.thread
         if is_own:
             self.run.own_steps += 1
         begun_s = time.monotonic()
         try:
-            with KeepingError(super()._attempting(name)):
+            with KeepingError(super()._attempting(name, arguments)):
                 yield
         except asyncio.CancelledError:
             if not self._running.is_in_step():
@@ -107,6 +126,8 @@ class JobSteps(StepRunner):
                 self.run.note_error(name, error)
             raise
         finally:
+            self._arguments.pop(name, None)
+            self.run.calls.slow.drop(name)
             if is_own:
                 self.run.own_steps -= 1
 
@@ -125,9 +146,17 @@ class JobSteps(StepRunner):
             return Kept(name, codec.decode(row.value), None)
         if (row := await run.stored(run.keys.named("step failed", name))) is not None:
             return Kept(name, *codec.decode_row(row.value, tuple[str, str], f"step {name!r:.80}"))
+        if (row := await run.stored(run.keys.named("step dropped", name))) is not None:
+            self._running.dropped_by[name] = codec.decode_row(row.value, int, f"step {name!r:.80}")
+        await self.check_order(name)
+        run.calls.order.note_new_step(name)
         await run.repeat_cut(name)
         await run.check_cancel(name)
         return None
+
+    async def _begin_attempt(self, name: str) -> None:
+        await super()._begin_attempt(name)
+        self.run.calls.slow.begin(name)
 
     async def _before_attempt(self, name: str) -> None:
         run = self.run
@@ -149,10 +178,15 @@ class JobSteps(StepRunner):
             message = codec.decode(encoded)
             put = Put(run.keys.named("step failed", name), codec.encode([message, error], "result"))
             entry = Entry("step", name, seconds, failure=Failure(f"{error}: {message}"[:1_000]))
-        await run.write_result(put, run.entry(entry))
+        with run.calls.slow.ending(name) as deletes:
+            await run.write_result(put, run.entry(entry), *deletes)
 
     async def _store_attempt(self, name: str, number: int, seconds: float, failure: Failure) -> None:
-        await self.run.write(self.run.entry(Entry("attempt", name, seconds, number, failure)))
+        run, arguments = self.run, self._arguments.get(name)
+        shown = None if arguments is None else described(*arguments)
+        entry = Entry("attempt", name, seconds, number, failure, arguments=shown)
+        with run.calls.slow.ending(name) as deletes:
+            await run.write(run.entry(entry), *deletes)
 
     # ---- the pauses between attempts
 
