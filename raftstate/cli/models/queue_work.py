@@ -22,11 +22,12 @@ _TASKS = 8
 
 def work(
     options: ClusterOptions,
+    context: typer.Context,
     function: Annotated[str, typer.Argument(metavar="MODULE[:FUNCTION]", show_default=False)],
     queue: Annotated[str | None, typer.Option(show_default="the function's name")] = None,
     concurrency: Annotated[
-        int | None, typer.Option(min=1, show_default=f"1, or {_TASKS} for async definitions")
-    ] = None,
+        int, typer.Option(min=1, show_default=f"1, or {_TASKS} for async definitions")
+    ] = 1,
     processes: Annotated[int | None, typer.Option(min=1, show_default="none")] = None,
     renew_after: Annotated[int | None, typer.Option(min=1, show_default="never")] = None,
     retries: Annotated[int | None, typer.Option(min=0, show_default="4")] = None,
@@ -58,7 +59,7 @@ def work(
         grace: Seconds that jobs may still run after Ctrl-C or SIGTERM.
         until_empty: End when no job waits or runs. Waits without a timeout don't count.
     """
-    if processes and (concurrency or 1) > 1:
+    if processes and concurrency > 1:
         raise typer.BadParameter("give --concurrency or --processes, not both")
     definitions = _definitions_in(function)
     given = {"retries": retries, "wait": wait, "timeout": job_timeout, "keep": keep, "keep_dead": keep_dead}
@@ -71,7 +72,8 @@ def work(
             raise typer.BadParameter(
                 "a definition has its own queue and settings; give them to @raftstate.job"
             )
-        _serve(options, definitions, concurrency, how)
+        source = context.get_parameter_source("concurrency")
+        _serve(options, definitions, None if source and source.name == "DEFAULT" else concurrency, how)
         return
     do, name = _job_function(function), queue or function.rpartition(":")[2]
     whence = "" if queue else " (the function's name; --queue names another)"
@@ -79,13 +81,13 @@ def work(
 
     async def as_tasks() -> None:
         async with connect_async(options.url, timeout=options.timeout) as store:
-            await store.queue(name, **rules).work(do, tasks=concurrency or 1, **how)
+            await store.queue(name, **rules).work(do, tasks=concurrency, **how)
 
     if inspect.iscoroutinefunction(do) and not processes:
         asyncio.run(as_tasks())
         return
     with options.client() as client:
-        client.queue(name, **rules).work(do, threads=concurrency or 1, **how)
+        client.queue(name, **rules).work(do, threads=concurrency, **how)
 
 
 def _definitions_in(path: str) -> list[Definition]:
