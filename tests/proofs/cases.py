@@ -144,6 +144,11 @@ TITLES: dict[int, str] = {
     116: "a job's timer does not wait behind its sibling's step",
     117: "a message that was accepted is read, or its loss is told",
     118: "retry() clears the error that a job has died of, unless a step has followed it",
+    # Typed jobs
+    119: "a replay or a retry adds no event to a job's stream again",
+    120: "an event whose commit has lost its answer is in the stream once",
+    121: "once a handler has begun a step, no later try gets past the error that it has handled",
+    122: "the queues of one worker take turns",
 }
 """A new case gets the next free number, and stands below its topic. No number is used twice."""
 

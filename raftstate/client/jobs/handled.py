@@ -7,6 +7,10 @@ a sibling that merely goes on has handled nothing, and a retry must still be abl
 from __future__ import annotations
 
 import asyncio
+import inspect
+from collections.abc import Iterator
+from contextlib import suppress
+from traceback import walk_stack, walk_tb
 from types import TracebackType
 from typing import Any
 
@@ -21,10 +25,10 @@ class _Witnesses:
 
     def __init__(self, error: Exception, caller: Task | None) -> None:
         self._error = error
-        self._caller = caller
         self._task = task = asyncio.current_task()
         self._older = asyncio.all_tasks()
         assert task is not None
+        self._above = {caller, *_waiting_for(task)}
         # One callback is the job's own. Another means that `gather`, a group or an `await` gets the error.
         self._is_awaited = len(getattr(task, "_callbacks", None) or ()) > 1
         self._last_frame: TracebackType | None = None
@@ -37,13 +41,40 @@ class _Witnesses:
         assert self._task is not None
         if task is self._task:
             return True
-        if task in self._older and task is not self._caller and task is not main:
-            return False
+        if task in self._older and task not in self._above and task is not main:
+            return _was_raised_here(self._error)  # a sibling, unless it has awaited the task later
         if not self._task.done():
             return task not in self._older
         is_raised = not self._task.cancelled() and self._task.exception() is self._error
         was_raised_again = self._last_frame is not None and self._error.__traceback__ is not self._last_frame
         return not is_raised or self._is_awaited or was_raised_again
+
+
+def _waiting_for(task: Task) -> set[asyncio.Future[Any]]:
+    """Return all that waits for a task, also through `gather`, groups and other tasks."""
+    found: set[asyncio.Future[Any]] = set()
+    rest: list[asyncio.Future[Any]] = [task]
+    while rest:
+        waiting = {each for each in _told_by(rest.pop()) if asyncio.isfuture(each)} - found
+        found |= waiting
+        rest += waiting
+    return found
+
+
+def _told_by(future: asyncio.Future[Any]) -> Iterator[object]:
+    """Yield what the callbacks of a future refer to. Before Python 3.14, asyncio has no call for this."""
+    for callback, _ in getattr(future, "_callbacks", None) or ():
+        owner = getattr(callback, "__self__", None)
+        yield getattr(owner, "_parent_task", None) if isinstance(owner, asyncio.TaskGroup) else owner
+        for cell in getattr(callback, "__closure__", None) or ():  # `gather`, `wait` and `shield`
+            with suppress(ValueError):  # an empty cell
+                yield cell.cell_contents
+
+
+def _was_raised_here(error: Exception) -> bool:
+    """Return whether an error has reached a function that the current task is still in."""
+    reached = {frame for frame, _ in walk_tb(error.__traceback__)}
+    return any(frame in reached for frame, _ in walk_stack(inspect.currentframe()))
 
 
 class HandledErrors:

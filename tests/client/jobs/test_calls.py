@@ -112,20 +112,29 @@ async def awaited_later(job, flaky):
     await task
 
 
-@pytest.mark.parametrize("ship", [directly, in_gather, in_a_group, awaited_later])
-@pytest.mark.parametrize("refunds_in_a_task", [False, True])
-async def test_a_refund_is_never_followed_by_the_shipment(store, ship, refunds_in_a_task):
+async def two_tasks_down(job, flaky):
+    await asyncio.gather(in_a_group(job, flaky), job.step("other", str))
+
+
+@pytest.mark.case(121)
+@pytest.mark.parametrize("ship", [directly, in_gather, in_a_group, awaited_later, two_tasks_down])
+@pytest.mark.parametrize("in_a_task", ["nothing", "the refund", "all"])
+async def test_a_refund_is_never_followed_by_the_shipment(store, ship, in_a_task):
     flaky = Flaky("ship", "crash")
 
-    @raftstate.job
-    async def order(job: AsyncJobContext) -> str:
+    async def ship_or_refund(job):
         with suppress(Exception):
             await ship(job, flaky)
             return "shipped"
         refund = job.step("refund", flaky, "refund")
-        await (asyncio.gather(refund) if refunds_in_a_task else refund)
+        await (asyncio.gather(refund) if in_a_task == "the refund" else refund)
         flaky("crash")
         return "refunded"
+
+    @raftstate.job
+    async def order(job: AsyncJobContext) -> str:
+        work = ship_or_refund(job)
+        return await (asyncio.create_task(work) if in_a_task == "all" else work)
 
     job = await store.queue(order).add()
     await run(store, order)
