@@ -96,6 +96,8 @@ class StreamWriter:
                     return
                 row = await run.rows.store.get(stream.key_of(length + 1))
                 end.length = await stream.length(run.rows)
+                if row is not None:  # an export may have read the length before the last events
+                    end.length = max(end.length, length + 1)
             if row is not None and row.value == event:  # only the answer was lost
                 return
             if row is None:  # the job above may be gone
