@@ -66,6 +66,7 @@ async def test_a_browser_goes_on_from_any_event(store):
 
 
 @pytest.mark.gate
+@pytest.mark.case(119)
 async def test_events_come_once_whatever_their_order_their_data_and_the_retries(store):
     names, failures = ["a", "b"], [ValueError()]
 
@@ -134,6 +135,7 @@ async def test_tokens_share_commits(store):
 
 
 @pytest.mark.gate
+@pytest.mark.case(120)
 async def test_writers_in_several_processes_lose_no_event_and_repeat_none(store, tmp_path, monkeypatch):
     commit, lost = JobRows.commit, []
 

@@ -20,6 +20,7 @@ pytestmark = pytest.mark.gate
 store = running.store
 
 
+@pytest.mark.case(122)
 def test_queues_take_turns_on_one_thread(tmp_path):
     done = []
     definitions = [raftstate.job(name=name)(lambda job: done.append(job.queue)) for name in "abc"]

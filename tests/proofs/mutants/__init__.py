@@ -17,6 +17,7 @@ from tests.proofs.mutants import (
     models,
     short_ways,
     steps,
+    typed_jobs,
 )
 from tests.proofs.mutants.mutant import Mutant
 
@@ -33,6 +34,7 @@ MUTANTS: tuple[Mutant, ...] = tuple(
             *models.MUTANTS,
             *short_ways.MUTANTS,
             *steps.MUTANTS,
+            *typed_jobs.MUTANTS,
         ),
         key=lambda mutant: mutant.case,
     )
