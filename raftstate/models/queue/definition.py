@@ -70,7 +70,7 @@ class Definition(Generic[In, Out]):
         self._settings = settings._replace(rules=settings.rules._replace(types=self))
         self._schedule = schedule
         self._parameter = _data_parameter(function)
-        self._is_async = inspect.iscoroutinefunction(function)
+        self._is_async = _is_async(function)
         self.__module__, self.__doc__ = function.__module__, function.__doc__
 
     def __repr__(self) -> str:
@@ -110,6 +110,13 @@ class Definition(Generic[In, Out]):
                 f"job {self.name!r} is a definition, so a worker calls it. Add a job with"
                 " store.queue(definition).add(data), or within a job with job.call(name, definition, data)"
             )
+
+
+def _is_async(function: Callable[..., Any]) -> bool:
+    """Return whether a call returns a coroutine. A plain decorator, or an object, may stand in between."""
+    return any(
+        map(inspect.iscoroutinefunction, (function, inspect.unwrap(function), type(function).__call__))
+    )
 
 
 def _data_parameter(function: Callable[..., Any]) -> str | None:

@@ -1,6 +1,7 @@
 """Data, results and messages of typed jobs come back as their classes, and mistakes say what they are."""
 
 import asyncio
+import functools
 from dataclasses import dataclass
 from decimal import Decimal
 
@@ -251,3 +252,14 @@ async def test_mistakes_in_definitions_and_workers_say_what_to_do(store):
     for text, mistake in mistakes.items():
         with pytest.raises(InvalidArgumentError, match=text):
             mistake()
+
+
+@pytest.mark.gate
+async def test_a_plain_decorator_may_stand_between_a_definition_and_its_coroutine_function(store):
+    async def box(job: AsyncJobContext, item: str) -> Box:
+        return await job.step("box", box_for, item)
+
+    definition = raftstate.job(functools.wraps(box)(lambda *arguments: box(*arguments)))
+    job = await store.queue(definition).add("book")
+    await run(store, definition)
+    assert await job.result(0) == box_for("book")
