@@ -145,6 +145,12 @@ def _union(parts: list[Typed]) -> Typed:
     )
 
 
+def _loose(part: Typed) -> Typed:
+    """Let a union in a model have only one scalar. Pydantic reads a number as a date, and text as bytes."""
+    scalars = frozenset({"bool", "number", "text", "bytes", "uuid", "datetime"})
+    return part._replace(stored=part.stored | scalars) if part.stored & scalars else part
+
+
 def _are_stored_alike(one: Typed, other: Typed) -> bool:
     def hides(first: Typed, second: Typed) -> bool:
         return "object" in first.stored and any(each.startswith("class") for each in second.stored)
@@ -246,8 +252,10 @@ def annotated_types(draw: st.DrawFn, depth: int = 3, in_model: bool = False) -> 
     several = st.lists(inner, min_size=1, max_size=3)
     if make is not None:
         return _class(draw(several), make)
-    if choice in ("tuple", "union"):
-        return (_tuple if choice == "tuple" else _union)(draw(several))
+    if choice == "tuple":
+        return _tuple(draw(several))
+    if choice == "union":
+        return _union([*map(_loose, draw(several))] if in_model else draw(several))
     part = draw(inner)
     if choice == "sequence":
         sets = [set, frozenset] if not in_model or part in _LEAVES else []  # Pydantic dumps no set of classes

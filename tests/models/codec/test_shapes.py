@@ -258,6 +258,7 @@ def test_an_answer_of_the_anthropic_sdk_and_its_blocks_come_back():
         (frozenset[Hit], frozenset({PaidHit("a")}), "it is a PaidHit"),
         (dict[Any, int], {ID: 1}, "it is a UUID, and would come back as a str"),
         (list[Any], [Point(1)], r"result\[0\]: it is a Point, and would come back as a list"),
+        (Page[bytes | date], Page(entries=[date(2026, 1, 1)]), "is a date, and would come back as a bytes"),
         (bytes, "abcd", "it is a str, and would come back as a bytes"),
         (Hit, None, "would not come back as Hit: Expected `object`, got `null`"),
         (Doubled, Doubled(number=1), r"result\.number: it is 2, and would come back as 4"),
