@@ -6,16 +6,17 @@ import inspect
 import json
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from datetime import datetime, timedelta
+from datetime import datetime
 from functools import cached_property, partial
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any
 
 from raftstate.client.jobs.awaiting import Unawaited
 from raftstate.client.jobs.handled import HandledErrors
-from raftstate.errors import FailedPreconditionError, InvalidArgumentError, JobCancelledError
+from raftstate.errors import FailedPreconditionError, InvalidArgumentError, JobCancelledError, RaftstateError
 from raftstate.models.base.arguments import check_whole, plain_name
 from raftstate.models.base.steps.blocks import KeepingError
+from raftstate.models.base.steps.kept import is_final
 from raftstate.models.base.tuples import pack
 from raftstate.models.codec import codec
 from raftstate.models.codec.shapes import Shape, result_shape
@@ -62,36 +63,37 @@ class TypedRun:
         self.failure = Escaping(error)
         return self.failure
 
-    def calling(self) -> KeepingError:
-        """Return the block around each call of the context."""
-        return KeepingError(self._calling())
+    def calling(self, method: str | None = None) -> KeepingError:
+        """Return the block around a method of the context. None: around code that calls the job itself."""
+        return KeepingError(self._calling(method))
 
     @contextmanager
-    def _calling(self) -> Iterator[None]:
-        self.unawaited.check()
-        if self.failure is not None:
-            raise self.failure
+    def _calling(self, method: str | None) -> Iterator[None]:
+        # A step that has begun must finish, or a sibling's mistake would make it run twice.
+        if not (self._run.has_calls and self._run.calls.steps.is_in_step()):
+            self.unawaited.check()
+            if self.failure is not None:
+                raise self.failure
         try:
             yield
         except JobCancelledError as error:
             raise JobCancelled(error) from None
-        except FailedPreconditionError as error:
-            if error.field != "strict":
+        except (InvalidArgumentError, FailedPreconditionError) as error:
+            if not self._is_mistake(error, method):
                 raise
             raise self.fail(error) from None
+
+    def _is_mistake(self, error: RaftstateError, method: str | None) -> bool:
+        """Return whether the job has refused a call or its result, and no step or child has failed."""
+        if method is None:
+            return error.field == "strict"
+        return not self._run.calls.errors.has(error) or (method in ("step", "stream") and is_final(error))
 
     async def store_handled(self, errors: list[Raised]) -> None:
         """Store errors before the step that handles them; see `handled`."""
         if not self._run.calls.steps.is_in_step():
             with self._run.calling():
                 await self._run.store_caught(errors)
-
-    def checked(self, work: Callable[..., Any], *args: object) -> Any:
-        """Return `work(*args)`, which checks or converts a type. If it refuses, the try fails."""
-        try:
-            return work(*args)
-        except InvalidArgumentError as error:
-            raise self.fail(error) from None
 
 
 class StepFunction:
@@ -190,7 +192,7 @@ class BaseContext:
         self, name: str, function: Callable[..., Any], args: tuple[object, ...]
     ) -> StepFunction:
         self._require_function(name, function)
-        shape = self._shared.checked(result_shape, function, args, f"the result of step {name!r:.80}")
+        shape = result_shape(function, args, f"the result of step {name!r:.80}")
         return StepFunction(function, shape, function)
 
     def _require_function(self, name: str, function: object) -> None:
@@ -206,7 +208,7 @@ class BaseContext:
         raise self._shared.fail(InvalidArgumentError(told, field="function"))
 
     def _step_result(self, name: str, function: StepFunction, plain: object) -> Any:
-        return self._shared.checked(function._shape.convert, plain, f"the result of step {name!r:.80}")
+        return function._shape.convert(plain, f"the result of step {name!r:.80}")
 
     # ---- children
 
@@ -253,25 +255,14 @@ class BaseContext:
         self, name: str, child: Definition, children: list[Child], timeout: Time | None
     ) -> list[Any]:
         ended = await self._job._call(name, children, timeout)
-        decode = partial(self._shared.checked, child._result_shape.decode)
         return [
-            decode(raw, f"the result of child {it.name!r:.80}")
+            child._result_shape.decode(raw, f"the result of child {it.name!r:.80}")
             for it, raw in zip(children, ended, strict=True)
         ]
 
-    async def _start(
-        self, name: str, child: Definition | str, data: object, delay: float | timedelta, **options: Any
-    ) -> AsyncJob:
-        self._shared.checked(
-            lambda: self._job._new_child(name, self._job._rules_of(child), data, delay, **options)
-        )
-        return await self._job.start(name, child, data, delay=delay, **options)
-
     async def _join(self, name: str, children: Iterable[AsyncJob], first: bool, timeout: Time | None) -> Any:
         ended = await self._job._join(name, children, first, timeout)
-        results = [
-            self._shared.checked(shape.decode, raw, f"a result of {name!r:.80}") for shape, raw in ended
-        ]
+        results = [shape.decode(raw, f"a result of {name!r:.80}") for shape, raw in ended]
         return results[0] if first else results
 
     # ---- messages and events
@@ -283,7 +274,7 @@ class BaseContext:
             told = f'receive takes a topic, such as raftstate.Topic("approval", bool); got {topic!r:.80}'
             raise self._shared.fail(InvalidArgumentError(told, field="topic"))
         name, shared = topic.name if name is None else name, self._shared
-        shape: Shape = shared.checked(getattr, topic, "_shape")
+        shape = topic._shape
         if question is None:
             raw = await self._job._receive(name, topic.name, timeout, None)
         else:
@@ -294,17 +285,17 @@ class BaseContext:
                 "answered", _event_data({"name": asked["name"], "timed_out": raw is None})
             )
         if raw is not None:
-            return shared.checked(shape.decode, raw, f"the message on topic {topic.name!r:.80}")
+            return shape.decode(raw, f"the message on topic {topic.name!r:.80}")
         if default is NO_DEFAULT:
             raise self._job._timed_out(name, topic.name)
         return default
 
     async def _emit(self, kind: str, data: object) -> None:
-        self._shared.checked(_check_kind, kind)
-        await self._shared.writer.emit(plain_name(kind), self._shared.checked(_event_data, data))
+        _check_kind(kind)
+        await self._shared.writer.emit(plain_name(kind), _event_data(data))
 
     async def _progress(self, value: object) -> None:
-        job, data = self._job, self._shared.checked(_event_data, value)
+        job, data = self._job, _event_data(value)
         last = Put(job._rows.key_in(job.id, "progress"), data)
         if not await self._shared.writer.emit("progress", data, last):
             await job._run.report(last)

@@ -42,7 +42,7 @@ def _call(method: F) -> F:
         self: AsyncJobContext, caller: asyncio.Task[Any] | None, work: Callable[[], Awaitable[T]]
     ) -> T:
         shared = self._shared
-        with shared.calling():
+        with shared.calling(kind):
             if kind in WORK and (handled := shared.handled.of_current_task()):
                 await shared.store_handled(handled)
             try:
@@ -208,7 +208,7 @@ class AsyncJobContext(BaseContext):
             WaitTimeoutError: it has not ended in time, and goes on.
         """
         self._require_definition(child)
-        children = self._shared.checked(self._child, name, child, data, priority, group, key)
+        children = self._child(name, child, data, priority, group, key)
         return cast(Out, (await self._call(name, child, children, timeout))[0])
 
     @_call
@@ -239,7 +239,7 @@ class AsyncJobContext(BaseContext):
             WaitTimeoutError: they have not ended in time, and go on.
         """
         self._require_definition(child)
-        children = self._shared.checked(self._children, name, child, data, at_once, priority, key)
+        children = self._children(name, child, data, at_once, priority, key)
         return await self._call(name, child, children, timeout)
 
     @_call
@@ -262,7 +262,7 @@ class AsyncJobContext(BaseContext):
             data: the argument of its function.
             delay, priority, group, key: see `AsyncQueue.add`. The group must not be that of this job.
         """
-        return await self._start(name, child, data, delay, priority=priority, group=group, key=key)
+        return await self._job.start(name, child, data, delay=delay, priority=priority, group=group, key=key)
 
     @overload
     async def join(

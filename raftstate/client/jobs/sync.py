@@ -40,7 +40,7 @@ def _call(method: F) -> F:
         shared, run = self._shared, self._job._run
         if kind in NAMED:
             require_name(kind, args[0] if args else kwargs.get("name"))
-        with shared.calling():
+        with shared.calling(kind):
             # A pool's thread that goes on with its next item has not handled the error of the last; see
             # `handled`.
             if kind in WORK and run.thread == threading.get_ident() and (handled := run.caught):
@@ -140,7 +140,7 @@ class JobContext(BaseContext):
     ) -> Out:
         """See `AsyncJobContext.call`."""
         self._require_definition(child)
-        children = self._shared.checked(self._child, name, child, data, priority, group, key)
+        children = self._child(name, child, data, priority, group, key)
         return cast(Out, self._run(self._call(name, child, children, timeout))[0])
 
     @_call
@@ -157,7 +157,7 @@ class JobContext(BaseContext):
     ) -> list[Out]:
         """See `AsyncJobContext.map`."""
         self._require_definition(child)
-        children = self._shared.checked(self._children, name, child, data, at_once, priority, key)
+        children = self._children(name, child, data, at_once, priority, key)
         return self._run(self._call(name, child, children, timeout))
 
     @_call
@@ -173,7 +173,7 @@ class JobContext(BaseContext):
         key: str | None = None,
     ) -> Job[In, Out]:
         """See `AsyncJobContext.start`."""
-        starting = self._start(name, child, data, delay, priority=priority, group=group, key=key)
+        starting = self._job.start(name, child, data, delay=delay, priority=priority, group=group, key=key)
         return Job(self._run(starting), self._run)
 
     @overload

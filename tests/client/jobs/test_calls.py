@@ -3,13 +3,14 @@
 import asyncio
 from collections import Counter
 from contextlib import suppress
+from datetime import datetime
 
 import pytest
 
 import raftstate
 from raftstate import AsyncJobContext, JobContext
 from tests.client.jobs import running
-from tests.client.jobs.running import DAY, run
+from tests.client.jobs.running import DAY, failure_of, run
 
 pytestmark = pytest.mark.gate
 store = running.store
@@ -223,3 +224,101 @@ async def test_again_takes_typed_data(store):
     job = await store.queue(count).add(frozenset())
     await run(store, count)
     assert await job.result(0) == frozenset({0, 1, 2})
+
+
+async def result_that_does_not_fit(job, flaky):
+    await job.step("charge", lambda: Flaky(flaky("charge")))
+
+
+async def name_used_twice(job, flaky):
+    for _ in range(2):
+        await job.step("charge", flaky, "charge")
+
+
+async def time_without_a_zone(job, flaky):
+    await job.step("charge", flaky, "charge")
+    await job.sleep("until", datetime(2030, 1, 1))
+
+
+async def too_many_waits(job, flaky):
+    await job.step("charge", flaky, "charge")
+    await asyncio.gather(*(job.sleep(f"nap {number}", DAY) for number in range(31)))
+
+
+@pytest.mark.parametrize(
+    ("pay", "text"),
+    [
+        (result_that_does_not_fit, "has done its work"),
+        (name_used_twice, "a name of its own"),
+        (time_without_a_zone, "needs a time zone"),
+        (too_many_waits, "waits at once"),
+    ],
+)
+async def test_no_handler_takes_a_refused_call_for_a_failure(store, pay, text):
+    flaky = Flaky()
+
+    async def order(job):
+        with suppress(Exception):
+            return await pay(job, flaky)
+        return await job.step("invoice", flaky, "invoice")
+
+    assert text in await failure_of(store, order)
+    assert flaky.calls == {"charge": 1}
+
+
+async def test_a_plain_function_dies_at_once_of_a_result_that_does_not_fit(store):
+    flaky = Flaky()
+
+    @raftstate.job
+    def order(job: JobContext) -> None:
+        with suppress(Exception):
+            job.step("charge", lambda: Flaky(flaky("charge")))
+        job.step("invoice", flaky, "invoice")
+
+    job = await store.queue(order).add()
+    await run(store, order)
+    await job.refresh()
+    assert (job.status, job.tries, flaky.calls) == ("dead", 1, {"charge": 1})
+    assert await job.failed_step() == "charge"
+
+
+async def test_a_handler_gets_the_refusals_that_steps_and_children_have_failed_with(store):
+    def refuse() -> None:
+        raise raftstate.InvalidArgumentError("no such card")
+
+    child = raftstate.job(name="child")(lambda job: job.step("charge", lambda: Flaky()))
+
+    @raftstate.job
+    def order(job: JobContext) -> str:
+        with pytest.raises(raftstate.InvalidArgumentError, match="no such card"):
+            job.step("charge", refuse)
+        with pytest.raises(raftstate.InvalidArgumentError, match="has done its work"):
+            job.call("child", child)
+        job.sleep("a while", DAY)
+        return "handled"
+
+    job = await store.queue(order).add()
+    await run(store, order, child)
+    assert await job.result(0) == "handled"
+
+
+async def test_a_step_finishes_although_its_sibling_has_made_a_mistake(store):
+    flaky, has_charged = Flaky(), asyncio.Event()
+
+    @raftstate.job
+    async def order(job: AsyncJobContext) -> None:
+        async def charge() -> None:
+            flaky("charge")
+            has_charged.set()
+            await asyncio.sleep(0.05)
+            await job.log("charged")
+
+        async def sibling() -> None:
+            await has_charged.wait()
+            await job.emit("end" if job.tries == 1 else "mended")
+
+        await asyncio.gather(job.step("charge", charge), sibling())
+
+    job = await store.queue(order).add()
+    await run(store, order)
+    assert (await job.result(0), flaky.calls) == (None, {"charge": 1})

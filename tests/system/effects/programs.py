@@ -125,6 +125,8 @@ def draw_program(seed: str, without: Collection[str] = ()) -> Program:
     is_typed = draw.choice([kind for kind in ("plain", "typed") if kind not in without]) == "typed"
     if not is_typed:
         left_out |= {"typed", "stream", "emit", "map", "undo"}
+    else:
+        left_out.add("unstorable")  # that ends a typed job's try past all handlers, which the model lacks
     if {"flaky", "key"} & left_out:
         left_out.add("undo")
     body = _Drawing(draw, left_out).block(depth=draw.choice([1, 2, 2, 3]), size=4)

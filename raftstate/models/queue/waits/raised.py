@@ -114,6 +114,10 @@ class RaisedErrors:
             _reached.set((*(each for each in _reached.get() if not each.is_followed), raised))
         return raised
 
+    def has(self, error: Exception) -> bool:
+        """Return whether a step, a wait or a child has ended with this error."""
+        return any(each.error is error for each in reversed(self._all))
+
     def note_work(self, alive: Collection[object]) -> None:
         """Take note that a step or a child begins. That follows all errors but those in sibling tasks."""
         for each in list(self._unfollowed):
