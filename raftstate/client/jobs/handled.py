@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Iterator
+from collections.abc import Container, Iterable, Iterator
 from contextlib import suppress
 from traceback import walk_stack, walk_tb
 from types import TracebackType
@@ -16,6 +16,7 @@ from typing import Any
 
 from raftstate.models.queue.waits.raised import Raised
 from raftstate.models.queue.waits.run import JobRun
+from raftstate.models.queue.waits.tasks import frames_of
 
 Task = asyncio.Task[Any]
 
@@ -41,8 +42,11 @@ class _Witnesses:
         assert self._task is not None
         if task is self._task:
             return True
-        if task in self._older and task not in self._above and task is not main:
-            return _was_raised_here(self._error)  # a sibling, unless it has awaited the task later
+        # A new task works for the older ones that wait for it.
+        line = set() if task is None or task in self._older else _waiting_for(task, self._older)
+        older = self._older & {task, *line}
+        if older and older.isdisjoint({self._task, main, *self._above}):
+            return _was_raised_in(self._error, line)  # a sibling, unless it has awaited the task later
         if not self._task.done():
             return task not in self._older
         is_raised = not self._task.cancelled() and self._task.exception() is self._error
@@ -50,14 +54,14 @@ class _Witnesses:
         return not is_raised or self._is_awaited or was_raised_again
 
 
-def _waiting_for(task: Task) -> set[asyncio.Future[Any]]:
-    """Return all that waits for a task, also through `gather`, groups and other tasks."""
+def _waiting_for(task: Task, last: Container[object] = ()) -> set[asyncio.Future[Any]]:
+    """Return all that waits for a task, also through `gather`, groups and tasks that are not in `last`."""
     found: set[asyncio.Future[Any]] = set()
     rest: list[asyncio.Future[Any]] = [task]
     while rest:
         waiting = {each for each in _told_by(rest.pop()) if asyncio.isfuture(each)} - found
         found |= waiting
-        rest += waiting
+        rest += (each for each in waiting if each not in last)
     return found
 
 
@@ -66,15 +70,17 @@ def _told_by(future: asyncio.Future[Any]) -> Iterator[object]:
     for callback, _ in getattr(future, "_callbacks", None) or ():
         owner = getattr(callback, "__self__", None)
         yield getattr(owner, "_parent_task", None) if isinstance(owner, asyncio.TaskGroup) else owner
+        yield from getattr(callback, "args", ())  # `wait_for`, before Python 3.12
         for cell in getattr(callback, "__closure__", None) or ():  # `gather`, `wait` and `shield`
             with suppress(ValueError):  # an empty cell
                 yield cell.cell_contents
 
 
-def _was_raised_here(error: Exception) -> bool:
-    """Return whether an error has reached a function that the current task is still in."""
-    reached = {frame for frame, _ in walk_tb(error.__traceback__)}
-    return any(frame in reached for frame, _ in walk_stack(inspect.currentframe()))
+def _was_raised_in(error: Exception, others: Iterable[asyncio.Future[Any]]) -> bool:
+    """Return whether an error has reached a function that the current task or one of `others` is still in."""
+    frames = {frame for frame, _ in walk_stack(inspect.currentframe())}
+    frames.update(*(frames_of(each) for each in others if isinstance(each, asyncio.Task)))
+    return any(frame in frames for frame, _ in walk_tb(error.__traceback__))
 
 
 class HandledErrors:

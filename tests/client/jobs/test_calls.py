@@ -322,3 +322,33 @@ async def test_a_step_finishes_although_its_sibling_has_made_a_mistake(store):
     job = await store.queue(order).add()
     await run(store, order)
     assert (await job.result(0), flaky.calls) == (None, {"charge": 1})
+
+
+async def in_time(job, flaky):
+    await asyncio.wait_for(directly(job, flaky), 600)
+
+
+@pytest.mark.parametrize("ship", [in_gather, in_a_group, in_time, two_tasks_down])
+@pytest.mark.parametrize("has_looked", [False, True])
+async def test_the_tasks_of_a_sibling_have_handled_what_it_has(store, ship, has_looked):
+    flaky = Flaky("charge")
+
+    @raftstate.job(retries=1)
+    async def order(job: AsyncJobContext) -> None:
+        async def sibling() -> None:
+            while not charge.done():  # noqa: ASYNC110 - it must not wait for the task itself
+                await asyncio.sleep(0.01)
+            with suppress(ConnectionError):
+                if has_looked:
+                    await charge
+            await ship(job, flaky)
+
+        charge = asyncio.create_task(job.step("charge", flaky, "charge"))
+        for each in await asyncio.gather(charge, sibling(), return_exceptions=True):
+            if isinstance(each, BaseException):
+                raise each
+
+    job = await store.queue(order).add()
+    await run(store, order)
+    await job.refresh()
+    assert (job.status, flaky.calls["charge"]) == (("dead", 1) if has_looked else ("done", 2))

@@ -151,7 +151,7 @@ def tasks_in_groups() -> set[asyncio.Future[Any]]:
     rest: list[asyncio.Future[Any]] = [
         task
         for task in asyncio.all_tasks()
-        if any(frame.f_globals.get("__name__") == "asyncio.taskgroups" for frame in _frames(task))
+        if any(frame.f_globals.get("__name__") == "asyncio.taskgroups" for frame in frames_of(task))
     ]
     while rest:
         parts = set(_parts_of(rest.pop()) or ()) - found
@@ -167,7 +167,7 @@ def _parts_of(awaited: asyncio.Future[Any]) -> Iterable[asyncio.Future[Any]] | N
     """
     if not isinstance(awaited, asyncio.Task):
         return getattr(awaited, "_children", None)
-    for frame in _frames(awaited):
+    for frame in frames_of(awaited):
         module = frame.f_globals.get("__name__")
         if module == "asyncio.taskgroups":
             return getattr(frame.f_locals.get("self"), "_tasks", None)
@@ -181,12 +181,13 @@ def _parts_of(awaited: asyncio.Future[Any]) -> Iterable[asyncio.Future[Any]] | N
 
 def _awaits_lock(task: Task) -> bool:
     """Return whether a task waits for a lock, an event or a queue. anyio does so for sockets, too."""
-    modules = [frame.f_globals.get("__name__", "") for frame in _frames(task)]
+    modules = [frame.f_globals.get("__name__", "") for frame in frames_of(task)]
     is_anyio = any(each.startswith("anyio.") for each in modules)
     return not is_anyio and bool({"asyncio.locks", "asyncio.queues"} & set(modules[-1:]))
 
 
-def _frames(task: Task) -> Iterator[FrameType]:
+def frames_of(task: Task) -> Iterator[FrameType]:
+    """Yield the frames of a task that waits, the outermost first."""
     coroutine: object = task.get_coro()
     while (frame := getattr(coroutine, "cr_frame", None)) is not None:
         yield frame
