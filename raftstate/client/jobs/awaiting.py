@@ -31,6 +31,10 @@ class Unawaited:
         self.dropped: str | None = None
         """A call that nobody can await any more."""
 
+    def excuse(self) -> None:
+        """Take note that a call has raised. The function may then skip those that it has made in advance."""
+        self.open.clear()
+
     def check(self, *, has_returned: bool = False) -> None:
         """Raise if the function has gone on without a call."""
         call = self.dropped or (next(iter(self.open.values()), None) if has_returned else None)
@@ -59,7 +63,7 @@ class Call(Coroutine[Any, Any, Any]):
 
     def _begun(self) -> Coroutine[Any, Any, Any]:
         if self._coroutine is None:
-            del self._unawaited.open[id(self)]
+            self._unawaited.open.pop(id(self), None)
             self._coroutine = self._begin()
         return self._coroutine
 

@@ -352,3 +352,29 @@ async def test_the_tasks_of_a_sibling_have_handled_what_it_has(store, ship, has_
     await run(store, order)
     await job.refresh()
     assert (job.status, flaky.calls["charge"]) == (("dead", 1) if has_looked else ("done", 2))
+
+
+@pytest.mark.parametrize("form", ["in turn", "behind a semaphore"])
+async def test_calls_that_an_error_has_left_out_lack_no_await(store, form):
+    flaky, one = Flaky("a"), asyncio.Semaphore()
+
+    async def limited(call):
+        async with one:
+            await call
+
+    @raftstate.job(retries=0)
+    async def order(job: AsyncJobContext) -> str:
+        try:
+            if form == "in turn":
+                for call in [job.step(name, flaky, name) for name in "abc"]:
+                    await call
+            async with asyncio.TaskGroup() as group:
+                for name in "abcd":
+                    group.create_task(limited(job.step(name, flaky, name)))
+        except* ConnectionError:
+            await job.step("undo", flaky, "undo")
+        return "undone"
+
+    job = await store.queue(order).add()
+    await run(store, order)
+    assert (await job.result(0), flaky.calls["undo"]) == ("undone", 1)
