@@ -2,8 +2,10 @@
 
 import asyncio
 import json
+import threading
 import time
 from collections.abc import AsyncIterator
+from contextlib import suppress
 
 import pytest
 
@@ -206,3 +208,33 @@ async def test_a_plain_forget_reaches_events(store):
     job = await finished_order(store, owner="ann")
     await store.forget("ann", plain=True)
     assert not (await store.range(*job._rows.span("of"))).kvs
+
+
+@pytest.mark.gate
+async def test_a_stream_that_has_timed_out_adds_nothing_to_the_next_attempt(store):
+    has_begun, has_begun_again, has_ended = threading.Event(), threading.Event(), threading.Event()
+
+    def slow():
+        try:
+            has_begun.set()
+            has_begun_again.wait()
+            yield "old"
+        finally:
+            has_ended.set()
+
+    def quick():
+        has_begun_again.set()
+        has_ended.wait()
+        time.sleep(0.2)
+        yield "new"
+
+    @raftstate.job
+    def ask(job: raftstate.JobContext) -> str:
+        with suppress(TimeoutError):
+            job.with_options(timeout=0.05).stream("answer", slow)
+        has_begun.wait()
+        return job.stream("answer", quick)
+
+    job = await store.queue(ask).add()
+    await run(store, ask)
+    assert [data for kind, _, data in await told(job) if kind == "token"] == [await job.result(0)] == ["new"]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
-from raftstate.errors import InvalidArgumentError
+from raftstate.errors import ConflictError, InvalidArgumentError
 from raftstate.models.base.streams import Streamed
 from raftstate.models.codec import codec
 from raftstate.models.queue.stream.writer import StreamWriter
@@ -20,6 +20,7 @@ class Tokens:
     """The text of one attempt of a step. Call `begin`, and then `finish` or `abandon`."""
 
     _flushing: asyncio.Task[None]
+    _attempt: int
 
     def __init__(self, writer: StreamWriter, step: str) -> None:
         self._writer = writer
@@ -33,6 +34,8 @@ class Tokens:
 
     async def begin(self) -> None:
         """Tell readers to drop the text of earlier attempts."""
+        self._writer.attempts[self._step] += 1
+        self._attempt = self._writer.attempts[self._step]
         await self._writer.write("reset", codec.encode(None), self._step)
         self._flushing = asyncio.create_task(self._keep_flushing(), name="raftstate-step")
 
@@ -50,6 +53,7 @@ class Tokens:
         self._has_ended.set()
         self._has_more.set()
         await self._flushing
+        self._require_latest()
         if self._streamed.is_cut_off:
             raise InvalidArgumentError(
                 f"the stream of step {self._step!r:.80} has ended before its last event, so its text is cut"
@@ -62,6 +66,11 @@ class Tokens:
         self._flushing.cancel()
         await asyncio.gather(self._flushing, return_exceptions=True)
 
+    def _require_latest(self) -> None:
+        """A thread goes on after its timeout. Its text must not get into that of the next attempt."""
+        if self._writer.attempts[self._step] != self._attempt:
+            raise ConflictError(f"step {self._step!r:.80} has begun again; nothing was written")
+
     async def _keep_flushing(self) -> None:
         while not self._has_ended.is_set() or self._stored < len(self._parts):
             await self._has_more.wait()
@@ -69,6 +78,7 @@ class Tokens:
             text, self._stored = "".join(self._parts[self._stored :]), len(self._parts)
             for at in range(0, len(text), _EVENT_CHARACTERS_MAX):
                 data = codec.encode(text[at : at + _EVENT_CHARACTERS_MAX], "a token")
+                self._require_latest()
                 await self._writer.write("token", data, self._step)
             with suppress(TimeoutError):
                 async with asyncio.timeout(PAUSE_S):

@@ -55,6 +55,8 @@ class StreamWriter:
         """The events of earlier runs that this one has not come to yet."""
         self._kinds: Counter[str] = Counter()
         self._loading = asyncio.Lock()
+        self.attempts: Counter[str] = Counter()
+        """How often each step has begun to stream."""
 
     async def emit(self, kind: str, data: bytes, *beside: Put) -> bool:
         """Add an event, unless an earlier run has. Return whether it was added."""
