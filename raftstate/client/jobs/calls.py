@@ -285,7 +285,11 @@ class BaseContext:
                 "answered", _event_data({"name": asked["name"], "timed_out": raw is None})
             )
         if raw is not None:
-            return shape.decode(raw, f"the message on topic {topic.name!r:.80}")
+            try:
+                return shape.decode(raw, f"the message on topic {topic.name!r:.80}")
+            except InvalidArgumentError as error:  # each try gets this message again
+                advice = f"To wait for another one, retry the job with from_step={plain_name(name)!r:.80}"
+                raise InvalidArgumentError(f"{error.message.rstrip('.')}. {advice}") from error.__cause__
         if default is NO_DEFAULT:
             raise self._job._timed_out(name, topic.name)
         return default

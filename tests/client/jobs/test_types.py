@@ -263,3 +263,20 @@ async def test_a_plain_decorator_may_stand_between_a_definition_and_its_coroutin
     job = await store.queue(definition).add("book")
     await run(store, definition)
     assert await job.result(0) == box_for("book")
+
+
+@pytest.mark.gate
+async def test_a_message_that_does_not_fit_tells_the_way_back(store):
+    @raftstate.job(retries=0)
+    async def ask(job: AsyncJobContext) -> bool:
+        return await job.receive(raftstate.Topic("answer", bool), name="first")
+
+    job = await store.queue(ask).add()
+    await job.send("answer", "yes")
+    await run(store, ask)
+    with pytest.raises(InvalidArgumentError, match=r"Expected `bool`.*from_step='first'"):
+        await job.result(0)
+    await job.retry(from_step="first")
+    await job.send("answer", True)
+    await run(store, ask)
+    assert await job.result(0) is True
