@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from datetime import datetime
 from functools import cached_property, partial
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from raftstate.client.jobs.awaiting import Unawaited
 from raftstate.client.jobs.handled import HandledErrors
@@ -34,6 +34,8 @@ from raftstate.protocol.operations import Put
 
 if TYPE_CHECKING:
     from raftstate.client.jobs.clients import Clients
+
+T = TypeVar("T")
 
 _OWN_KINDS = "token", "reset", "progress", "question", "answered", "retried", "end", "deleted"
 
@@ -94,6 +96,16 @@ class TypedRun:
         if not self._run.calls.steps.is_in_step():
             with self._run.calling():
                 await self._run.store_caught(errors)
+
+    async def as_one_call(self, work: Callable[[], Awaitable[T]]) -> T:
+        """Run code that calls the job itself. For the errors that are handled, it counts as one step."""
+        if handled := self.handled.of_current_task():
+            await self.store_handled(handled)
+        try:
+            return await work()
+        except Exception as error:
+            self.handled.note_causes(error)
+            raise
 
 
 class StepFunction:

@@ -95,6 +95,12 @@ class HandledErrors:
         if self._run.has_calls and any(each.error is error for each in self._run.caught):
             self._witnesses[id(error)] = _Witnesses(error, caller)
 
+    def note_causes(self, error: Exception) -> None:
+        """Do the same for the error of an agent, which may have tried a step more than once."""
+        names = {cause.name for cause in self._run.calls.errors.causes_of(error)}
+        witnesses = _Witnesses(error, None)
+        self._witnesses |= {id(each.error): witnesses for each in self._run.caught if each.name in names}
+
     def of_current_task(self) -> list[Raised]:
         """Return the errors that are not stored yet, and that the current task has seen."""
         if not self._witnesses:

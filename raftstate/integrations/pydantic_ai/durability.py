@@ -17,6 +17,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from copy import copy
+from functools import partial
 from typing import Any, ClassVar
 from weakref import WeakKeyDictionary
 
@@ -35,6 +36,7 @@ from pydantic_ai.messages import BinaryContent, FileUrl, TextContent, UserConten
 from pydantic_core import to_json
 from xxhash import xxh3_64, xxh3_64_hexdigest
 
+from raftstate.client.jobs.calls import TypedRun
 from raftstate.client.jobs.context import AsyncJobContext
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError
 from raftstate.integrations._shared.retry import RetryingStore
@@ -57,6 +59,8 @@ class _Journal:
 
     run: StepRunner
     claim: object
+    typed: TypedRun | None = None
+    """Is set if the block was given the context of a typed job."""
 
     def __init__(self, run: AsyncWorkflowRun | AsyncJob, compare_prompts: bool) -> None:
         if isinstance(run, AsyncJob):
@@ -258,7 +262,7 @@ def durable(
     no step, but the requests and tool calls of these agents are steps. Then their usage is also counted after
     a crash.
     """
-    context = run if isinstance(run, AsyncJobContext) else None
+    typed = run._shared if isinstance(run, AsyncJobContext) else None
     run = run._job if isinstance(run, AsyncJobContext) else run
     if not isinstance(run, AsyncWorkflowRun | AsyncJob):
         raise InvalidArgumentError(
@@ -268,11 +272,12 @@ def durable(
             field="run",
         )
     outer, inner = _journal.get(), _Journal(run, compare_prompts)
+    inner.typed = typed
     is_same = outer is not None and outer.claim is inner.claim
     scope = _scope.set(_scope.get() if is_same else "")
     journal = _journal.set(inner)
     try:
-        with nullcontext() if context is None else context._shared.calling():
+        with nullcontext() if typed is None else typed.calling():
             yield
     finally:
         _journal.reset(journal)
@@ -362,8 +367,9 @@ class RaftDurability(BaseDurabilityCapability[Any]):
         if journal is None:
             return await super().wrap_run(ctx, handler=handler)
         token = _scope.set(journal.scope(ctx.run_id))
+        run = partial(super().wrap_run, ctx, handler=handler)
         try:
-            return await super().wrap_run(ctx, handler=handler)
+            return await (run() if journal.typed is None else journal.typed.as_one_call(run))
         finally:
             _scope.reset(token)
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
+from contextlib import suppress
 from datetime import timedelta
 from types import SimpleNamespace
 from typing import Any
@@ -208,3 +210,48 @@ async def test_a_job_frees_its_worker_while_its_agent_sleeps(async_store: raftst
     await driver.run_async({queue: work})
     assert (await job.result(timeout=0), requests) == ("awake", [1, 3])
     await job.delete()
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("agents", ["ship", "refund", "ship refund"])
+@pytest.mark.parametrize("form", ["handled", "handled in a task", "beside a sibling"])
+async def test_a_typed_job_keeps_the_errors_of_agents_that_it_has_handled(async_store, agents, form):
+    calls = Counter()
+
+    def act(name: str) -> None:
+        calls[name] += 1
+        if name != "refund" and calls[name] == 1:
+            raise ConnectionError(name)
+
+    async def model(messages, _):
+        act(messages[0].parts[0].content)
+        return ModelResponse(parts=[TextPart("done")])
+
+    agent = Agent(FunctionModel(model), name="clerk", capabilities=[RaftDurability()])
+
+    @raftstate.job(name=f"{agents}, {form}")
+    async def order(job: raftstate.AsyncJobContext) -> None:
+        async def do(name: str) -> None:
+            await (agent.run(name) if name in agents else job.step(name, act, name))
+
+        async def ship_or_refund() -> None:
+            with suppress(ConnectionError):
+                return await do("ship")
+            await do("refund")
+            return act("crash")
+
+        async def sibling() -> None:
+            await asyncio.sleep(0.3)
+            await do("refund")
+
+        with durable(job):
+            if form == "beside a sibling":
+                for each in filter(None, await asyncio.gather(do("ship"), sibling(), return_exceptions=True)):
+                    raise each
+            else:
+                await (ship_or_refund() if form == "handled" else asyncio.create_task(ship_or_refund()))
+
+    job = await async_store.queue(order).add()
+    await JobDriver().run_async(async_store, order)
+    await job.result(0)
+    assert (calls["ship"], calls["refund"]) == (2 if form == "beside a sibling" else 1, 1)
