@@ -114,7 +114,7 @@ def _from(step: str) -> str:
 def _effect(from_step: str) -> str:
     if not from_step:
         return "Steps that have finished will not run again."
-    return f"The results{_from(from_step)} on will be dropped, so that work will be done again."
+    return f"“{cut(from_step, 200)}” and what came after it will run again, and lose their old results."
 
 
 async def _plan_lines(job: AsyncJob, from_step: str) -> list[str]:
