@@ -77,7 +77,7 @@ def main() -> None:
             if folder is None:
                 take(browser, server.url, DOCS / "ui-home.png", width=1_000, dark=False)
                 failed = server.url + shop.pages(server)["failed job"]
-                take(browser, failed, DOCS / "ui-run.png", width=1_000, dark=True, height_max=885)
+                take(browser, failed, DOCS / "ui-run.png", width=1_000, dark=True, height_max=922)
                 return
             folder.mkdir(parents=True, exist_ok=True)
             for name, path in shop.pages(server).items():
