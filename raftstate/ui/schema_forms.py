@@ -85,7 +85,7 @@ def _fields(root: Schema) -> list[_Field]:
     schema, takes_null = _resolved(root, root)
     if not _has_fields(schema):
         return [_Field("", schema, True, takes_null)]
-    fields, required, aliases = [], list(_list(schema, "required")), []
+    fields, required, aliases = [], list(_list(schema, "required")), list[str]()
     for rule in _list(schema, "allOf"):  # a model's required field takes any of its aliases, or its name
         names = [name for each in _list(rule, "anyOf") for name in _list(each, "required")]
         required, aliases = required + names[-1:], aliases + names[:-1]

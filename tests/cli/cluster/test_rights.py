@@ -89,6 +89,7 @@ ROWS = (
     Row("queue list", (READ_QUEUES,)),
     Row("queue metrics", (READ_QUEUES,)),
     Row("queue show mail --status dead", (READ_MAIL,)),
+    Row("queue add mail 1", (READ_MAIL, WRITE_MAIL)),
     Row("queue cancel mail first", (READ_MAIL, WRITE_MAIL)),
     Row("queue retry mail first", (READ_MAIL, WRITE_MAIL)),
     Row("queue timeline mail first", (READ_MAIL,)),
