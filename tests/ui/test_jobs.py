@@ -98,6 +98,7 @@ def test_a_large_map_is_one_track_with_its_failed_children(store, server, queue)
     assert "It has failed in the child “hits[20]”" in server.ask("/job", queue="research", id="j").text
     will = server.get("job/retry", queue="research", id="j", from_step="hits")["will"]
     assert "Runs again: “hits” (30 children)." in will
+    assert "a payment among them is made again" in will
 
 
 def test_a_job_is_retried_from_a_step_and_keeps_the_old_results_in_sight(cluster, store, server, queue, run):

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import json as jsonlib
+from contextlib import suppress
 from typing import Annotated, Any
 
 import typer
 
 from raftstate.cli._shared.remote import ClusterOptions
+from raftstate.errors import RaftstateError
+from raftstate.models import Queue
 
 
 def json_argument(data: str) -> Any:
@@ -15,9 +18,11 @@ def json_argument(data: str) -> Any:
     try:
         return jsonlib.loads(data)
     except ValueError:
-        raise typer.BadParameter(
-            f"DATA must be JSON; a text needs its quotes, as in '\"{data[:40]}\"'"
-        ) from None
+        if data.lstrip().startswith(("{", "[")):
+            advice = """names and texts need double quotes, as in '{"to": "ann"}'"""
+        else:
+            advice = f"a text needs its quotes, as in '\"{data[:40]}\"'"
+        raise typer.BadParameter(f"DATA must be JSON; {advice}") from None
 
 
 def add(
@@ -37,7 +42,7 @@ def add(
 
     Args:
         name: The queue's name.
-        data: The job's data as JSON, such as '{"to": "ann"}'.
+        data: The job's data as JSON, such as '{"to": "ann"}'. Only the worker checks their type.
         id: The job's id. While a job with this id is kept, nothing is added, so you can repeat the command.
         owner: Whose job it is.
         delay: Seconds before it may begin.
@@ -51,7 +56,8 @@ def add(
         raise typer.BadParameter("--zone is the time zone of a schedule; give --cron, too")
     value = json_argument(data)
     with options.client() as client:
-        job = client.queue(name).add(
+        queue = client.queue(name)
+        job = queue.add(
             value,
             id=id,
             owner=owner,
@@ -62,8 +68,20 @@ def add(
             cron=cron,
             zone=zone or "UTC",
         )
+        is_unserved = job.new and _lacks_workers(queue)
     if cron is not None:
         told = f"{'added' if job.new else 'replaced'} schedule {job.id!r}"
     else:
         told = f"added job {job.id!r}" if job.new else f"job {job.id!r} was added before, and is {job.status}"
     options.report({"id": job.id, "new": job.new, "status": job.status}, told)
+    if is_unserved:
+        typer.echo(
+            f"raftstate: queue {name!r} has no worker; check its name, or start one (raftstate queue work)",
+            err=True,
+        )
+
+
+def _lacks_workers(queue: Queue) -> bool:
+    with suppress(RaftstateError):  # the job is added, so the command must not fail
+        return not queue.stats().workers
+    return False

@@ -48,7 +48,9 @@ def plan_fields(plans: Plans) -> dict[str, Any]:
 
 def plan_text(plans: Plans) -> str:
     """Return the plans for a person."""
-    lines = (line for job, plan in plans.items() for line in _lines(job, plan))
+    lines = [line for job, plan in plans.items() for line in _lines(job, plan)]
+    if any(plan.from_step for plan in plans.values()):
+        lines.append("Dropped steps get new idempotency keys, so a payment among them is made again.")
     return "\n".join(printable(line.encode()) for line in lines) or "no job would be retried"
 
 

@@ -114,7 +114,10 @@ def _from(step: str) -> str:
 def _effect(from_step: str) -> str:
     if not from_step:
         return "Steps that have finished will not run again."
-    return f"The results{_from(from_step)} on will be dropped, so that work will be done again."
+    return (
+        f"The results{_from(from_step)} on will be dropped. Those steps get new idempotency keys, so a"
+        " payment among them is made again."
+    )
 
 
 async def _plan_lines(job: AsyncJob, from_step: str) -> list[str]:

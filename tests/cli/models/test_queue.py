@@ -173,6 +173,18 @@ def test_jobs_are_added_and_listed_by_pages(run: Run) -> None:
 
 @pytest.mark.gate
 @pytest.mark.usefixtures("_worked")
+def test_add_points_out_mistakes(run: Run) -> None:
+    added = run("queue", "add", "sned")
+    assert added.code == 0
+    assert "queue 'sned' has no worker" in added.err
+    with raftstate.connect(timeout=60) as store, store.queue("served").worker(lambda job: None):
+        store.queue("served").add().result(timeout=60)
+        assert not run("queue", "add", "served").err
+    assert "double" in run("queue", "add", "send", "{to: ann}").err
+
+
+@pytest.mark.gate
+@pytest.mark.usefixtures("_worked")
 def test_a_retry_from_a_step_shows_its_plan_and_asks(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     def order(job: raftstate.models.Job) -> None:
         job.step("reserve", str)
@@ -183,6 +195,7 @@ def test_a_retry_from_a_step_shows_its_plan_and_asks(run: Run, monkeypatch: pyte
         store.queue("orders", retries=0).work(order, until_empty=True)
     retry = ("retry", "orders", "--failed-step", "charge", "--from-step", "price")
     plan = b"job 'a', dead\n  runs again  price, charge\n  keeps       reserve\n"
+    plan += b"Dropped steps get new idempotency keys, so a payment among them is made again.\n"
     assert run("queue", *retry, "--dry-run").out == plan
     assert lines(run, *retry, "--error", "KeyError") == [{"retried": [], "plans": []}]
     assert "did you mean 'price'" in str(run("queue", "retry", "orders", "a", "--from-step", "prize").err)
