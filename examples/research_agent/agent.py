@@ -6,8 +6,8 @@ from collections.abc import AsyncIterator
 
 from pydantic import BaseModel, Field
 
-PACE_S = float(os.environ.get("PACE", "0.05"))
-"""How long the model takes for a token."""
+PACE_S = float(os.environ.get("PACE", "0.25"))
+"""How long the model takes for a token. A person needs some seconds to kill the worker."""
 
 
 class Request(BaseModel):

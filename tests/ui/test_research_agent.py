@@ -34,8 +34,8 @@ def test_the_application_has_at_most_75_lines_of_code() -> None:
 @pytest.mark.gate
 @pytest.mark.processes
 def test_its_own_tests_pass(tmp_path: Path) -> None:
-    options = ["-p", "raftstate.testing", "-p", "no:cacheprovider", f"--basetemp={tmp_path}"]
-    command = [sys.executable, "-B", "-m", "pytest", *options, "test_flow.py"]
+    options = ["-p", "no:cacheprovider", f"--basetemp={tmp_path}"]
+    command = [sys.executable, "-B", "-m", "pytest", *options]
     ended = subprocess.run(command, cwd=EXAMPLE, capture_output=True, text=True, check=False)
     assert "2 passed" in ended.stdout, ended.stdout
 
