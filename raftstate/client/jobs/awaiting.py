@@ -6,8 +6,9 @@ approve everything, and `job.sleep(...)` would not wait.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Coroutine, Generator
-from typing import Any
+from typing import Any, Self
 
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.queue.waits.escaping import Escaping
@@ -47,7 +48,7 @@ def _lacks_await(call: str) -> Escaping:
 class Call(Coroutine[Any, Any, Any]):
     """The coroutine of a context's call. It makes the real one when it is awaited."""
 
-    __slots__ = ("_begin", "_coroutine", "_unawaited", "_what")
+    __slots__ = ("_begin", "_coroutine", "_has_begun", "_unawaited", "_what")
 
     def __init__(
         self, unawaited: Unawaited, what: str, begin: Callable[[], Coroutine[Any, Any, Any]]
@@ -56,45 +57,73 @@ class Call(Coroutine[Any, Any, Any]):
         self._what = unawaited.open[id(self)] = what
         self._begin = begin
         self._coroutine: Coroutine[Any, Any, Any] | None = None
+        self._has_begun = False
 
-    def _begun(self) -> Coroutine[Any, Any, Any]:
+    def _made(self) -> Coroutine[Any, Any, Any]:
         if self._coroutine is None:
-            del self._unawaited.open[id(self)]
             self._coroutine = self._begin()
         return self._coroutine
 
+    def _begun(self) -> Coroutine[Any, Any, Any]:
+        if not self._has_begun:
+            self._has_begun = True
+            self._unawaited.open.pop(id(self), None)
+        return self._made()
+
+    def _resume(self, method: Callable[..., Any], *args: Any) -> Any:
+        try:
+            return method(*args)
+        except StopIteration:
+            raise
+        except BaseException:
+            # An error or a cancel may keep correct code from calls that await their turn, as at a semaphore.
+            self._unawaited.open.clear()
+            raise
+
     def send(self, value: Any) -> Any:
         """See `Coroutine.send`."""
-        return self._begun().send(value)
+        return self._resume(self._begun().send, value)
 
     def __next__(self) -> Any:
-        return self._begun().send(None)
+        return self._resume(self._begun().send, None)
 
     def throw(self, *error: Any) -> Any:
         """See `Coroutine.throw`."""
-        return self._begun().throw(*error)
+        return self._resume(self._begun().throw, *error)
 
     def close(self) -> None:
         """See `Coroutine.close`."""
         self._begun().close()
 
     def __await__(self) -> Generator[Any, None, Any]:
+        _ = self._begun()
         return self  # so that a task's chain of frames leads through it
+
+    def __iter__(self) -> Self:
+        if not self._has_begun:  # a loop over the result, and not `yield from call.__await__()`
+            raise _lacks_await(self._what)
+        return self
 
     def __repr__(self) -> str:
         return f"<{self._what}, which needs `await`>"
 
     def __bool__(self) -> bool:
+        if sys._getframe(1).f_globals.get("__name__") == "asyncio.base_tasks":
+            return True  # newer versions of Python ask this for the `repr` of a task
         raise _lacks_await(self._what)
 
     def __getitem__(self, _: object) -> Any:
         raise _lacks_await(self._what)
 
     def __getattr__(self, name: str) -> Any:
-        if name.startswith(("_", "cr_", "gi_", "ag_")):  # asyncio and debuggers ask for these
+        if name.startswith("cr_"):  # anyio asks whether a task has begun before it cancels that
+            return getattr(self._made(), name)
+        if name.startswith(("_", "gi_", "ag_")):  # asyncio and debuggers ask for these
             return getattr(self._coroutine, name)
         raise _lacks_await(self._what)
 
     def __del__(self) -> None:
+        if self._coroutine is not None and not self._has_begun:
+            self._coroutine.close()  # or Python would warn of it, too
         if self._unawaited.open.pop(id(self), None) is not None:
             self._unawaited.dropped = self._unawaited.dropped or self._what

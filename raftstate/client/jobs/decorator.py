@@ -105,7 +105,12 @@ def job(
 
     def define(function: Callable[..., Any]) -> Definition:
         _check_function(function)
-        named = getattr(function, "__name__", "") if name is None else name
+        named = getattr(function, "__name__", None) if name is None else name
+        if named is None:
+            raise InvalidArgumentError(
+                f'{function!r:.80} has no name; give it one, as in raftstate.job(name="mail")(function)',
+                field="name",
+            )
         settings = Settings.of(named, retries, wait, timeout, keep, keep_dead, strict, limits)
         rules = settings.rules._replace(shows_arguments=show_arguments)
         return Definition(function, settings._replace(rules=rules), timed)

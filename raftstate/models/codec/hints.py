@@ -52,7 +52,8 @@ def required_keys(kind: Any) -> frozenset[str]:
     """Return the keys that a TypedDict needs. The class itself is wrong if its annotations are texts."""
     required = set(kind.__required_keys__)
     for key, hint in annotations_of(kind).items():
-        origin = get_origin(hint.__origin__ if get_origin(hint) is Annotated else hint)
+        while (origin := get_origin(hint)) is Annotated or getattr(origin, "_name", None) == "ReadOnly":
+            hint = get_args(hint)[0]
         if origin is typing.Required:
             required.add(key)
         elif origin is typing.NotRequired:

@@ -13,7 +13,7 @@ import types
 import typing
 from collections import abc
 from contextlib import suppress
-from typing import Any, get_args, get_origin
+from typing import Any, TypeVar, get_args, get_origin
 
 from raftstate.models.codec.hints import UNIONS, bare, bind, resolved
 from raftstate.models.codec.plain import UnsupportedError
@@ -27,7 +27,7 @@ def annotation_of(function: Any, name: str, args: tuple[object, ...] = ()) -> An
 
     Raises UnsupportedError if the annotation can't be resolved.
     """
-    owner = None
+    owner: Any = None
     # Not `isinstance` for functions and methods: a mock with a spec claims to be one.
     while type(function) is not types.FunctionType or hasattr(function, "__wrapped__"):
         if isinstance(get_origin(function) or function, type):
@@ -38,12 +38,12 @@ def annotation_of(function: Any, name: str, args: tuple[object, ...] = ()) -> An
             partial: Any = function
             function, args = partial.func, (*partial.args, *args)
         elif type(function) is types.MethodType:
-            owner = function.__self__ if isinstance(function.__self__, type) else type(function.__self__)
-            function = function.__func__
+            owner = function.__self__ if isinstance(function.__self__, type) else _class_of(function.__self__)
+            function, args = function.__func__, (None, *args)
         elif hasattr(function, "__wrapped__"):
             function = inspect.unwrap(function, stop=lambda each: type(each) is types.MethodType)
         elif callable(function) and type(type(function).__call__) is types.FunctionType:
-            owner, function = type(function), type(function).__call__
+            owner, function, args = _class_of(function), type(function).__call__, (None, *args)
         else:
             return Any
     if function is asyncio.to_thread and name == RESULT and args:
@@ -52,7 +52,13 @@ def annotation_of(function: Any, name: str, args: tuple[object, ...] = ()) -> An
         return Any
     # A function in a function may be made anew for each call, and the cache would keep its variables alive.
     is_local = "<locals>" in function.__code__.co_qualname
-    return (_annotation.__wrapped__ if is_local else _annotation)(function, name, owner)
+    classes = tuple((place, each) for place, each in enumerate(args) if issubclass(type(each), type))
+    return (_annotation.__wrapped__ if is_local else _annotation)(function, name, owner, classes)
+
+
+def _class_of(instance: object) -> Any:
+    """Return the class of an instance, with its type arguments if it was made as in `Table[Hit]()`."""
+    return getattr(instance, "__dict__", {}).get("__orig_class__", type(instance))
 
 
 def _annotations(function: types.FunctionType) -> dict[str, Any]:
@@ -64,21 +70,50 @@ def _annotations(function: types.FunctionType) -> dict[str, Any]:
 
 
 @functools.lru_cache(maxsize=1_024)
-def _annotation(function: types.FunctionType, name: str, owner: type | None) -> Any:
+def _annotation(
+    function: types.FunctionType, name: str, owner: Any, classes: tuple[tuple[int, Any], ...]
+) -> Any:
     written = _annotations(function)[name]
     try:
-        hint = (
-            written
-            if isinstance(written, type)
-            else resolved(written, function.__globals__, _local_names(function, owner))
-        )
+        hint = written
+        if not isinstance(written, type):
+            names = _local_names(function, get_origin(owner) or owner)
+            bound = _bound_by_owner(owner, function.__name__) | _bound_by_call(function, classes, names)
+            hint = bind(resolved(written, function.__globals__, names), {typing.Self: owner or Any, **bound})
+        return _awaited(hint) if name == RESULT else hint
     except Exception as error:  # noqa: BLE001 - the text of an annotation is code
         raise UnsupportedError(
             f"the annotation `{written}` of {function.__qualname__} can't be resolved ({error}). Define or"
             " import its classes at the top of the module, and not under `if TYPE_CHECKING`"
         ) from None
-    hint = bind(hint, {typing.Self: owner or Any})
-    return _awaited(hint) if name == RESULT else hint
+
+
+def _bound_by_owner(owner: Any, method: str) -> dict[Any, Any]:
+    """Return the type arguments of the class that defines a method."""
+    kind = get_origin(owner) or owner
+    if not hasattr(kind, "__parameters__"):
+        return {}
+    bound = dict(zip(kind.__parameters__, get_args(owner), strict=False))
+    if method in vars(kind):
+        return bound
+    for base in vars(kind).get("__orig_bases__", kind.__bases__):
+        if hasattr(get_origin(base) or base, method):
+            return _bound_by_owner(bind(base, bound), method)
+    return {}
+
+
+def _bound_by_call(
+    function: types.FunctionType, classes: tuple[tuple[int, Any], ...], names: dict[str, Any]
+) -> dict[Any, Any]:
+    """Return the class that a call gives for each parameter like `kind: type[T]`, by its variable."""
+    parameters = function.__code__.co_varnames[: function.__code__.co_argcount]
+    bound = {}
+    for place, kind in classes:
+        with suppress(Exception):  # it has no annotation, or one that only a type checker can resolve
+            hint = resolved(_annotations(function)[parameters[place]], function.__globals__, names)
+            if get_origin(hint) is type and isinstance(variable := get_args(hint)[0], TypeVar):
+                bound[variable] = kind
+    return bound
 
 
 def _local_names(function: types.FunctionType, owner: type | None) -> dict[str, Any]:

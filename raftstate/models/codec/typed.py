@@ -347,7 +347,8 @@ def _hints_of(hint: Any) -> dict[str, Hint]:
         return {name: hint_of(each) for name, each in _bound_fields(hint, get_origin(hint) or hint).items()}
     except NameError as error:
         raise TypeError(
-            f"{error}. Classes that annotations name must stand in a module, not in a function"
+            f"{error}. Classes that annotations name must stand in a module, not in a function or under"
+            " `if TYPE_CHECKING`"
         ) from None
 
 

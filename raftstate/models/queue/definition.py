@@ -6,7 +6,7 @@ import inspect
 import sys
 from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass
-from functools import cached_property
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Generic, overload
 
 from typing_extensions import TypeVar
@@ -113,15 +113,34 @@ class Definition(Generic[In, Out]):
 
 
 def _is_async(function: Callable[..., Any]) -> bool:
-    """Return whether a call returns a coroutine. A plain decorator, or an object, may stand in between."""
-    return any(
-        map(inspect.iscoroutinefunction, (function, inspect.unwrap(function), type(function).__call__))
-    )
+    """Return whether a call returns a coroutine. Plain decorators, partials and objects may stand between."""
+    if inspect.iscoroutinefunction(function):
+        return True
+    if isinstance(function, partial):
+        return _is_async(function.func)
+    if inspect.isfunction(call := type(function).__call__) and _is_async(call):
+        return True
+    return hasattr(function, "__wrapped__") and _is_async(function.__wrapped__)
+
+
+def _signature(function: Callable[..., Any]) -> inspect.Signature:
+    """Return a signature without evaluating its annotations, whose names may not exist yet."""
+    if sys.version_info >= (3, 14):
+        import annotationlib
+
+        return inspect.signature(function, annotation_format=annotationlib.Format.FORWARDREF)
+    return inspect.signature(function)
 
 
 def _data_parameter(function: Callable[..., Any]) -> str | None:
     """Return the name of the parameter for a job's data; None: the function takes none."""
-    signature = inspect.signature(function)
+    signature = _signature(function)
+    if next(iter(signature.parameters), None) in ("self", "cls"):
+        raise InvalidArgumentError(
+            "a worker has no instance to call a method on. Make the definition of a bound method, as in"
+            " `send = raftstate.job(mailer.send)`",
+            field="function",
+        )
     for given in (("job", "data"), ("job",)):
         try:
             names = list(signature.bind(*given).arguments)
