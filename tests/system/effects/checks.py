@@ -266,7 +266,8 @@ def _handlers_stay_in_force(history: History) -> Findings:
         handler = {part.name for part in history.parts[passed.name].handler}
         for began in history.notes("began"):
             errors = {note.detail for note in history.notes("caught", name=passed.name, run=began.run)}
-            if began.name in handler and errors != {"ConflictError"}:
+            is_revoked = errors == {"JobCancelled"} and history.notes("retry")  # that takes a cancel back
+            if began.name in handler and errors != {"ConflictError"} and not is_revoked:
                 how = f"{began.name} began in {began.run}, but {passed.name} passed in {passed.run}"
                 yield "both a handler and the code after its error ran", how
 
