@@ -18,7 +18,7 @@ from tests.client.jobs.shop import APPROVAL, Order
 from tests.compat.releases import NEWEST
 from tests.support.commands import Run
 
-pytestmark = [pytest.mark.slow, pytest.mark.processes]
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(600)]
 
 RELEASED = """
 import json, sys, raftstate

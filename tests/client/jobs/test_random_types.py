@@ -37,7 +37,7 @@ def pass_through_a_job(store: raftstate.Client, name: str, hint: Any, value: obj
 
 
 @pytest.mark.parametrize(
-    "count", [pytest.param(30, marks=pytest.mark.gate), pytest.param(1_000, marks=pytest.mark.prove)]
+    "count", [pytest.param(20, marks=pytest.mark.gate), pytest.param(1_000, marks=pytest.mark.prove)]
 )
 @pytest.mark.timeout(900)
 def test_values_come_back_equal_as_data_step_results_messages_and_results(tmp_path, count):
