@@ -115,8 +115,8 @@ def _effect(from_step: str) -> str:
     if not from_step:
         return "Steps that have finished will not run again."
     return (
-        f"The results{_from(from_step)} on will be dropped. Those steps get new idempotency keys, so a"
-        " payment among them is made again."
+        f"“{cut(from_step, 200)}” and what came after it will run again, and lose their old results. They"
+        " get new idempotency keys, so a payment among them is made again."
     )
 
 
