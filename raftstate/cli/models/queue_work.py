@@ -15,6 +15,7 @@ from raftstate.cli._shared.functions import imported, imported_module
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.errors import InvalidArgumentError
 from raftstate.models import Definition
+from raftstate.models.codec.signatures import signature_of
 from raftstate.models.queue.queue import GRACE_S, TTL_S
 
 _TASKS = 8
@@ -137,7 +138,7 @@ def _job_function(path: str) -> Callable[..., Any]:
 
 def _takes_a_job(function: Callable[..., Any]) -> bool:
     try:
-        inspect.signature(function, follow_wrapped=False).bind(None)  # a decorator may add arguments
+        signature_of(function, follow_wrapped=False).bind(None)  # a decorator may add arguments
     except TypeError:
         return False
     except ValueError:

@@ -187,10 +187,10 @@ class BaseContext:
     # ---- steps
 
     def _step_function(
-        self, name: str, function: Callable[..., Any], args: tuple[object, ...]
+        self, name: str, function: Callable[..., Any], args: tuple[object, ...], named: dict[str, object]
     ) -> StepFunction:
         self._require_function(name, function)
-        shape = self._shared.checked(result_shape, function, args, f"the result of step {name!r:.80}")
+        shape = self._shared.checked(result_shape, function, args, f"the result of step {name!r:.80}", named)
         return StepFunction(function, shape, function)
 
     def _require_function(self, name: str, function: object) -> None:

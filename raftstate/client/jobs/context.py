@@ -130,7 +130,7 @@ class AsyncJobContext(BaseContext):
             args: its arguments.
             kwargs: its keyword arguments.
         """
-        typed = self._step_function(name, function, args)
+        typed = self._step_function(name, function, args, kwargs)
         return self._step_result(name, typed, await self._job.step(name, typed, *args, **kwargs))
 
     @_call

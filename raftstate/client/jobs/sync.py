@@ -90,7 +90,7 @@ class JobContext(BaseContext):
     def step(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """See `AsyncJobContext.step`."""
         self._require_plain(name, function)
-        typed = self._step_function(name, function, args)
+        typed = self._step_function(name, function, args, kwargs)
         return cast(T, self._step_result(name, typed, self._sync.step(name, typed, *args, **kwargs)))
 
     @_call

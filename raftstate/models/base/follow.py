@@ -51,6 +51,8 @@ KEEP_ALIVE_S = 15.0
 """A fourth of the time after which nginx and most load balancers close a silent connection."""
 _LATE = "no update came in time"
 _COMMENT = ": keep-alive\n\n"
+_LINE_BREAKS = {each: f"\\u{each:04x}" for each in (0x85, 0x2028, 0x2029)}
+"""JSON may hold these as they are, but clients that use `str.splitlines` would cut an event there."""
 
 log = logging.getLogger("raftstate.models.following")
 
@@ -70,7 +72,8 @@ class Update(msgspec.Struct, frozen=True):
 
     def sse(self) -> str:
         """Return this as a server-sent event. Its data is this object as JSON, with bytes in Base64."""
-        return f"id: {self.id}\ndata: {msgspec.json.encode(self, enc_hook=str).decode()}\n\n"
+        text = msgspec.json.encode(self, enc_hook=str).decode()
+        return f"id: {self.id}\ndata: {text if text.isascii() else text.translate(_LINE_BREAKS)}\n\n"
 
 
 U = TypeVar("U", bound=Update, default=Update)

@@ -7,7 +7,7 @@ that are read, which another version of the program may have stored.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import cached_property, lru_cache
 from typing import Any
 
@@ -159,18 +159,29 @@ def _shape(key: _Key) -> Shape:
     return _Annotated(key.hint)
 
 
-def result_shape(function: Callable[..., object], args: tuple[object, ...], what: str) -> Shape:
+def result_shape(
+    function: Callable[..., object],
+    args: tuple[object, ...],
+    what: str,
+    named: Mapping[str, object] | None = None,
+) -> Shape:
     """Return the shape of what a call returns, once it is awaited. Raises as `shape_of` does."""
-    return _shape_in(function, RESULT, args, what)
+    return _shape_in(function, RESULT, args, named or {}, what)
 
 
 def parameter_shape(function: Callable[..., object], name: str, what: str) -> Shape:
     """Return the shape of a function's parameter. Raises as `shape_of` does."""
-    return _shape_in(function, name, (), what)
+    return _shape_in(function, name, (), {}, what)
 
 
-def _shape_in(function: Callable[..., object], name: str, args: tuple[object, ...], what: str) -> Shape:
+def _shape_in(
+    function: Callable[..., object],
+    name: str,
+    args: tuple[object, ...],
+    named: Mapping[str, object],
+    what: str,
+) -> Shape:
     try:
-        return shape_of(annotation_of(function, name, args), what)
+        return shape_of(annotation_of(function, name, args, named), what)
     except UnsupportedError as error:
         raise InvalidArgumentError(f"the type of {what} is unknown: {error}") from None

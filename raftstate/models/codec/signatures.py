@@ -12,6 +12,7 @@ import sys
 import types
 import typing
 from collections import abc
+from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, TypeVar, get_args, get_origin
 
@@ -22,8 +23,8 @@ RESULT = "return"
 _AWAITED = (abc.Awaitable, abc.Coroutine, asyncio.Future, asyncio.Task)
 
 
-def annotation_of(function: Any, name: str, args: tuple[object, ...] = ()) -> Any:
-    """Return the type of a parameter, or of the awaited `RESULT` of a call with `args`. Any: it has none.
+def annotation_of(function: Any, name: str, args: tuple[object, ...], named: Mapping[str, object]) -> Any:
+    """Return the type of a parameter, or of the awaited `RESULT` of a call. Any: it has none.
 
     Raises UnsupportedError if the annotation can't be resolved.
     """
@@ -36,7 +37,7 @@ def annotation_of(function: Any, name: str, args: tuple[object, ...] = ()) -> An
             owner, function = function, (get_origin(function) or function).__init__
         elif issubclass(type(function), functools.partial):
             partial: Any = function
-            function, args = partial.func, (*partial.args, *args)
+            function, args, named = partial.func, (*partial.args, *args), {**partial.keywords, **named}
         elif type(function) is types.MethodType:
             owner = function.__self__ if isinstance(function.__self__, type) else _class_of(function.__self__)
             function, args = function.__func__, (None, *args)
@@ -47,13 +48,25 @@ def annotation_of(function: Any, name: str, args: tuple[object, ...] = ()) -> An
         else:
             return Any
     if function is asyncio.to_thread and name == RESULT and args:
-        return annotation_of(args[0], name, args[1:])
+        return annotation_of(args[0], name, args[1:], named)
     if name not in _annotations(function):
         return Any
     # A function in a function may be made anew for each call, and the cache would keep its variables alive.
     is_local = "<locals>" in function.__code__.co_qualname
-    classes = tuple((place, each) for place, each in enumerate(args) if issubclass(type(each), type))
+    code = function.__code__
+    given = *zip(code.co_varnames[: code.co_argcount], args, strict=False), *named.items()
+    classes = tuple(each for each in given if issubclass(type(each[1]), type))
     return (_annotation.__wrapped__ if is_local else _annotation)(function, name, owner, classes)
+
+
+def signature_of(function: Any, *, follow_wrapped: bool = True) -> inspect.Signature:
+    """Return a signature without evaluating its annotations, whose names may not exist yet."""
+    if sys.version_info >= (3, 14):
+        import annotationlib
+
+        unresolved = annotationlib.Format.FORWARDREF
+        return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=unresolved)
+    return inspect.signature(function, follow_wrapped=follow_wrapped)
 
 
 def _class_of(instance: object) -> Any:
@@ -71,7 +84,7 @@ def _annotations(function: types.FunctionType) -> dict[str, Any]:
 
 @functools.lru_cache(maxsize=1_024)
 def _annotation(
-    function: types.FunctionType, name: str, owner: Any, classes: tuple[tuple[int, Any], ...]
+    function: types.FunctionType, name: str, owner: Any, classes: tuple[tuple[str, Any], ...]
 ) -> Any:
     written = _annotations(function)[name]
     try:
@@ -103,14 +116,13 @@ def _bound_by_owner(owner: Any, method: str) -> dict[Any, Any]:
 
 
 def _bound_by_call(
-    function: types.FunctionType, classes: tuple[tuple[int, Any], ...], names: dict[str, Any]
+    function: types.FunctionType, classes: tuple[tuple[str, Any], ...], names: dict[str, Any]
 ) -> dict[Any, Any]:
     """Return the class that a call gives for each parameter like `kind: type[T]`, by its variable."""
-    parameters = function.__code__.co_varnames[: function.__code__.co_argcount]
     bound = {}
-    for place, kind in classes:
+    for parameter, kind in classes:
         with suppress(Exception):  # it has no annotation, or one that only a type checker can resolve
-            hint = resolved(_annotations(function)[parameters[place]], function.__globals__, names)
+            hint = resolved(_annotations(function)[parameter], function.__globals__, names)
             if get_origin(hint) is type and isinstance(variable := get_args(hint)[0], TypeVar):
                 bound[variable] = kind
     return bound

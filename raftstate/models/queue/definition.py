@@ -14,6 +14,7 @@ from typing_extensions import TypeVar
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.base.arguments import plain_name
 from raftstate.models.codec.shapes import Shape, parameter_shape, result_shape, shape_of
+from raftstate.models.codec.signatures import signature_of
 from raftstate.models.queue.settings import Settings
 from raftstate.models.queue.waits.keys import check_name
 
@@ -21,6 +22,19 @@ from raftstate.models.queue.waits.keys import check_name
 In = TypeVar("In", default=Any)
 Out = TypeVar("Out", default=Any)
 T = TypeVar("T", default=Any)
+
+_MISTAKEN_FOR_CONTEXTS = {
+    "JobContext",
+    "AsyncJobContext",
+    "Job",
+    "AsyncJob",
+    "str",
+    "int",
+    "float",
+    "bytes",
+    "dict",
+    "list",
+}
 
 
 class Topic(Generic[T]):
@@ -123,24 +137,31 @@ def _is_async(function: Callable[..., Any]) -> bool:
     return hasattr(function, "__wrapped__") and _is_async(function.__wrapped__)
 
 
-def _signature(function: Callable[..., Any]) -> inspect.Signature:
-    """Return a signature without evaluating its annotations, whose names may not exist yet."""
-    if sys.version_info >= (3, 14):
-        import annotationlib
-
-        return inspect.signature(function, annotation_format=annotationlib.Format.FORWARDREF)
-    return inspect.signature(function)
+def _check_context(function: Callable[..., Any], signature: inspect.Signature) -> None:
+    """Raise InvalidArgumentError if the first parameter is plainly not the context that it will get."""
+    first = next(iter(signature.parameters.values()), None)
+    if first is None or first.annotation is first.empty:
+        return
+    wanted = "AsyncJobContext" if _is_async(function) else "JobContext"
+    written = str(getattr(first.annotation, "__name__", first.annotation)).rpartition(".")[2]
+    if written in _MISTAKEN_FOR_CONTEXTS - {wanted}:
+        raise InvalidArgumentError(
+            f"a job's function gets its context first, so write `job: raftstate.{wanted}`, not"
+            f" `{first.name}: {written}`. Its data come second",
+            field="function",
+        )
 
 
 def _data_parameter(function: Callable[..., Any]) -> str | None:
     """Return the name of the parameter for a job's data; None: the function takes none."""
-    signature = _signature(function)
+    signature = signature_of(function)
     if next(iter(signature.parameters), None) in ("self", "cls"):
         raise InvalidArgumentError(
             "a worker has no instance to call a method on. Make the definition of a bound method, as in"
             " `send = raftstate.job(mailer.send)`",
             field="function",
         )
+    _check_context(function, signature)
     for given in (("job", "data"), ("job",)):
         try:
             names = list(signature.bind(*given).arguments)

@@ -3,6 +3,7 @@
 import asyncio
 import functools
 import inspect
+import json
 import sys
 from dataclasses import dataclass
 from typing import Generic, NotRequired, TypeVar
@@ -15,6 +16,7 @@ from raftstate import InvalidArgumentError
 from raftstate.models.codec.shapes import result_shape, shape_of
 from tests.client.jobs import running
 from tests.client.jobs.running import failure_of, run
+from tests.client.jobs.shop import Box
 
 pytestmark = pytest.mark.gate
 store = running.store
@@ -202,3 +204,44 @@ class Filter(TypedDict):
 
 def test_a_read_only_key_may_be_optional():
     assert shape_of(Filter, "the data").convert({}, "the data") == {}
+
+
+async def test_a_class_that_is_given_by_name_is_the_type_of_the_result(store):
+    @raftstate.job
+    async def extracting(job: raftstate.AsyncJobContext) -> bool:
+        return type(await job.step("box", extract_box, "book", kind=Box)) is Box
+
+    job = await store.queue(extracting).add()
+    await run(store, extracting)
+    assert await job.result(0)
+
+
+Extracted = TypeVar("Extracted")
+
+
+def extract_box(label: str, *, kind: type[Extracted]) -> Extracted:
+    return kind(label)
+
+
+def test_a_function_without_its_context_is_refused():
+    def doubled(number: int) -> int:
+        return 2 * number
+
+    async def mixed_up(job: raftstate.JobContext) -> None:
+        pass
+
+    for function, wanted in ((doubled, "JobContext"), (mixed_up, "AsyncJobContext")):
+        with pytest.raises(raftstate.InvalidArgumentError, match=f"write `job: raftstate.{wanted}`"):
+            raftstate.job(function)
+
+
+async def test_odd_characters_reach_a_client_that_splits_lines(store):
+    @raftstate.job
+    def talking(job: raftstate.JobContext) -> str:
+        return job.stream("text", iter, ["a\u2028b\x85 \ud83d", "\ude00"])
+
+    job = await store.queue(talking).add()
+    await run(store, talking)
+    lines = "".join([each async for each in job.events().sse()]).splitlines()
+    events = [json.loads(line.removeprefix("data: ")) for line in lines if line.startswith("data: ")]
+    assert "".join(each["data"] for each in events if each["kind"] == "token") == "a\u2028b\x85 \U0001f600"

@@ -37,7 +37,7 @@ class Streamed:
         if chunk is None or isinstance(chunk, str):
             return self._own(chunk or "")
         if isinstance(chunk, tuple) and len(chunk) == 2 and get(chunk[0], "content") is not None:
-            return self._own(self._whole(langchain.text_of(chunk[0])))  # LangGraph runs the tools itself
+            return self._own(self.whole(langchain.text_of(chunk[0])))  # LangGraph runs the tools itself
         kind = get(chunk, "type")
         kind = kind if isinstance(kind, str) else ""
         if kind == "messages":
@@ -50,7 +50,7 @@ class Streamed:
         if (form := _form_of(kind, chunk)) is not None:
             if form not in self._assemblers:
                 self._assemblers[form] = form()
-            return self._whole(self._assemblers[form].add(kind, chunk))
+            return self.whole(self._assemblers[form].add(kind, chunk))
         if kind in _HEARTBEATS or (
             self._assemblers and (kind or get(chunk, "usage") or get(chunk, "object"))
         ):
@@ -82,7 +82,7 @@ class Streamed:
             message |= well_formed(assembler.fields(text, self._before, self._after))
         return message
 
-    def _whole(self, text: str) -> str:
+    def whole(self, text: str) -> str:
         """Return the whole characters of a chunk's text, and keep half of one for the next."""
         text = self._half + text
         self._half = text[-1] if "\ud800" <= text[-1:] <= "\udbff" else ""

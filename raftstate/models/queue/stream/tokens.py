@@ -40,7 +40,7 @@ class Tokens:
         """Take a str, or a chunk of a provider's stream. Raises the error of a commit that has failed."""
         if self._flushing.done():
             self._flushing.result()
-        if text := self._streamed.add(part):
+        if text := self._streamed.whole(part) if isinstance(part, str) else self._streamed.add(part):
             self._parts.append(text)
             self._has_more.set()
         await asyncio.sleep(0)  # a stream that never waits must not keep its tokens from being stored
