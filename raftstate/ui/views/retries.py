@@ -114,7 +114,10 @@ def _from(step: str) -> str:
 def _effect(from_step: str) -> str:
     if not from_step:
         return "Steps that have finished will not run again."
-    return f"“{cut(from_step, 200)}” and what came after it will run again, and lose their old results."
+    return (
+        f"“{cut(from_step, 200)}” and what came after it will run again, and lose their old results. They"
+        " get new idempotency keys, so a payment among them is made again."
+    )
 
 
 async def _plan_lines(job: AsyncJob, from_step: str) -> list[str]:
