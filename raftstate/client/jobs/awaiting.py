@@ -32,10 +32,6 @@ class Unawaited:
         self.dropped: str | None = None
         """A call that nobody can await any more."""
 
-    def excuse(self) -> None:
-        """Take note that a call has raised. The function may then skip those that it has made in advance."""
-        self.open.clear()
-
     def check(self, *, has_returned: bool = False) -> None:
         """Raise if the function has gone on without a call."""
         call = self.dropped or (next(iter(self.open.values()), None) if has_returned else None)

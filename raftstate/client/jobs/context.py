@@ -47,10 +47,8 @@ def _call(method: F) -> F:
                 await shared.store_handled(handled)
             try:
                 return await work()
-            except BaseException as error:
-                shared.unawaited.excuse()
-                if isinstance(error, Exception):
-                    shared.handled.note(error, caller)
+            except Exception as error:
+                shared.handled.note(error, caller)
                 raise
 
     @wraps(method)
