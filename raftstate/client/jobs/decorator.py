@@ -113,7 +113,14 @@ def job(
             )
         settings = Settings.of(named, retries, wait, timeout, keep, keep_dead, strict, limits)
         rules = settings.rules._replace(shows_arguments=show_arguments)
-        return Definition(function, settings._replace(rules=rules), timed)
+        definition: Definition = Definition(function, settings._replace(rules=rules), timed)
+        if isinstance(schedule, str) and definition._parameter is not None:
+            raise InvalidArgumentError(
+                f"job {named!r} takes data, so its schedule needs them: raftstate.Schedule({schedule!r},"
+                " data)",
+                field="schedule",
+            )
+        return definition
 
     return define if function is None else define(function)
 

@@ -92,8 +92,8 @@ class _Annotated(Shape):
             back = self._convert(codec.decode(raw))
         except Exception as error:  # so may a validator
             raise InvalidArgumentError(
-                f"can't save {field}: it is a {type(value).__name__} that would not come back as"
-                f" {self._name}: {_reason(error)}. Correct the value, or add its type to the annotation",
+                f"can't save {field}: this {type(value).__name__} would not come back as"
+                f" {self._name}: {_reason(error)}. Correct the value or the annotation",
                 field=field,
             ) from error
         try:

@@ -244,6 +244,7 @@ async def test_mistakes_in_definitions_and_workers_say_what_to_do(store):
         "give them to @raftstate.job": lambda: store.queue(shop.pack, retries=1),
         "write @raftstate.job above": lambda: store.worker(box_for),
         "at least one": store.worker,
+        "a name or a definition": lambda: store.queue(box_for),
         "two definitions have the name": lambda: store.worker(
             shop.pack, raftstate.job(name="pack")(own_kind)
         ),

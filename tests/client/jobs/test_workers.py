@@ -81,7 +81,7 @@ async def test_a_worker_stores_a_schedule_and_removes_it_with_the_code(store):
     assert await start(raftstate.Schedule("0 3 * * *", order)) == [("0 3 * * *", order, None)]
     assert await start(raftstate.Schedule("@hourly", order, owner="ann")) == [("@hourly", order, "ann")]
     assert await start(None) == []
-    with pytest.raises(raftstate.InvalidArgumentError, match="Order"):
+    with pytest.raises(raftstate.InvalidArgumentError, match=r"Schedule\('@daily', data\)"):
         await start("@daily")
 
 

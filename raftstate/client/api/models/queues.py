@@ -95,6 +95,12 @@ class QueueCalls:
 
         limits = given_limits(limit, rate, limit_per_key, rate_per_key, fair)
         if not isinstance(name, Definition):
+            if callable(name):
+                raise InvalidArgumentError(
+                    f"a queue takes a name or a definition, got {name!r:.80}; write @raftstate.job above"
+                    " the function",
+                    field="name",
+                )
             settings = Settings.of(name, retries, wait, timeout, keep, keep_dead, strict, limits)
             return AsyncQueue(self, settings, partial(_fire_timeouts, self))
         if limits or (retries, wait, timeout, keep, keep_dead, strict) != _DEFAULTS:
