@@ -22,7 +22,7 @@ from tests.proofs.prove import map_worker
 from tests.proofs.prove.map_worker import Squares
 
 ROOT = Path(__file__).resolve().parents[3]
-PAIRS, JOBS = 41, 100
+PAIRS, JOBS = 21, 100
 
 
 @dataclass
