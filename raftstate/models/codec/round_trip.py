@@ -8,16 +8,51 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Iterable
-from typing import Any
+from dataclasses import is_dataclass
+from functools import lru_cache
+from typing import Any, get_args, get_origin
 
-from raftstate.models.codec.fields import fields, is_record
+from raftstate.models.codec.fields import fields, is_record, makes_fields
 from raftstate.models.codec.hints import is_named_tuple
 from raftstate.models.codec.plain import DIRECT, UnsupportedError, encode_plain, is_plain
 from raftstate.models.codec.pydantic_models import is_model, values_of
 from raftstate.models.codec.restorable import are_equal
+from raftstate.models.codec.typed import direct_types, hints_of
 
 _Parts = Iterable[tuple[Any, Any, str]]
 """Each part, the part that came back for it, and its place."""
+
+
+def is_flat(value: Any) -> bool:
+    """Return whether a dataclass holds only simple values of its fields' types, or lists of them.
+
+    Most do. They certainly come back, so a job need not pay for trying that.
+    """
+    kind: Any = type(value)
+    types = _flat_types(kind)
+    if types is None:
+        return False
+    for name, direct, of_items in types:
+        part = getattr(value, name, ...)
+        if type(part) not in direct and not (
+            type(part) is list and of_items and of_items.issuperset(map(type, part))
+        ):
+            return False
+    return True
+
+
+@lru_cache(maxsize=1_024)
+def _flat_types(kind: Any) -> list[tuple[str, frozenset[Any], frozenset[Any]]] | None:
+    """Return each field with its simple types, and those of its items. None: it is no dataclass, or runs
+    code.
+    """
+    if makes_fields(kind) or not is_dataclass(kind):
+        return None
+    found = []
+    for name, each in hints_of(kind).items():
+        items = get_args(each.hint) if get_origin(each.hint) is list else ()
+        found.append((name, each.direct & DIRECT, DIRECT & direct_types(items[0]) if items else frozenset()))
+    return found
 
 
 def compare(value: Any, back: Any, path: str) -> None:

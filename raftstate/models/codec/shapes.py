@@ -19,7 +19,7 @@ from raftstate.models.codec.annotation_checks import check_annotation
 from raftstate.models.codec.hints import bare, name_of
 from raftstate.models.codec.input_schemas import input_schema
 from raftstate.models.codec.plain import SavedInstance, UnsupportedError, encode_plain
-from raftstate.models.codec.round_trip import compare
+from raftstate.models.codec.round_trip import compare, is_flat
 from raftstate.models.codec.schemas import from_json
 from raftstate.models.codec.signatures import RESULT, annotation_of
 from raftstate.models.codec.typed import as_hint, hint_of
@@ -86,7 +86,7 @@ class _Annotated(Shape):
             raise
         except Exception as error:  # a model's serializer may raise anything
             raise InvalidArgumentError(f"can't save {field}: {_reason(error)}", field=field) from error
-        if type(value) in self._hint.direct:
+        if type(value) in self._hint.direct or (type(value) is self._hint.hint and is_flat(value)):
             return raw
         try:
             back = self._convert(codec.decode(raw))

@@ -281,3 +281,19 @@ async def test_a_message_that_does_not_fit_tells_the_way_back(store):
     await job.send("answer", True)
     await run(store, ask)
     assert await job.result(0) is True
+
+
+@dataclass
+class Flat:
+    name: str
+    numbers: list[int]
+
+
+@pytest.mark.parametrize("wrong", [Flat(7, []), Flat("a", ["b"]), Flat("a", None), Flat("a", [[1]])])
+async def test_a_simple_dataclass_with_a_wrong_field_is_refused(store, wrong):
+    @raftstate.job
+    def counting(job: JobContext, given: Flat) -> None:
+        pass
+
+    with pytest.raises(InvalidArgumentError, match="would not come back as Flat"):
+        await store.queue(counting).add(wrong)
