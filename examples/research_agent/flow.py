@@ -25,8 +25,8 @@ async def research(job: AsyncJobContext, request: Request) -> Report:
     await job.emit("planning")
     plan = await job.call("plan", ask, f"plan {request.topic}")
     await job.emit("searching")
-    retrying, queries = job.with_options(retries=2), agent.queries(request.topic, plan)
-    hits = await asyncio.gather(*(retrying.step(f"search {query}", agent.search, query) for query in queries))
+    retrying, queries = job.with_options(retries=2), enumerate(agent.queries(request.topic, plan))
+    hits = await asyncio.gather(*(retrying.step(f"search {n}", agent.search, query) for n, query in queries))
     top = (await job.step("digest", agent.digest, hits))[0].title
     approval = await job.receive(
         APPROVAL, timeout=timedelta(days=2), default=None, question=f"Report on {top}?"
