@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 import pickle
 import threading
 from collections.abc import Callable
 from typing import Any
 
+from raftstate._util.loop_calls import Outcome
 from raftstate.client.async_client import AsyncClient
 from raftstate.client.sync_client import Client
 from raftstate.errors import FailedPreconditionError
@@ -46,5 +46,16 @@ class Clients:
 
     async def close(self) -> None:
         """Close the client that the threads of an asyncio worker have opened."""
-        if (client := self._opened.pop(False, None)) is not None:
-            await asyncio.to_thread(client.close)
+        if (client := self._opened.pop(False, None)) is None:
+            return
+        closed = Outcome[None]()
+
+        def close() -> None:
+            try:
+                client.close()
+            finally:
+                closed.succeed(None)
+
+        # Not on the loop's pool, which Python closes at the main thread's last line.
+        threading.Thread(target=close, name="raftstate-closing").start()
+        await closed
