@@ -16,6 +16,7 @@ ALLOWED = {
     "conda-forge has it in": "Debian has no Helm and no kube-apiserver; `.ci/run` installs them if it can",
     "a store without encryption": "these also run without `--with-keys`",
     "with keys, `raftstate keys add`": "this also runs without `--with-keys`",
+    "annotations are evaluated at once": "only Python 3.14 and later defer them",
     "another node was elected meanwhile": "the test needs a leader that stays",
 }
 """A part of a skip's message -> why that skip is acceptable."""

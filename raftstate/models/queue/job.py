@@ -15,7 +15,7 @@ from raftstate.errors import (
     WaitTimeoutError,
 )
 from raftstate.models.base import telemetry
-from raftstate.models.base.arguments import check_whole, duration_s
+from raftstate.models.base.arguments import check_whole, duration_s, plain_name
 from raftstate.models.base.filters import time_of
 from raftstate.models.base.follow import AsyncFollower
 from raftstate.models.base.scan import scan
@@ -301,7 +301,7 @@ class AsyncJob(WorkerCalls, Generic[In, Out]):
             FailedPreconditionError: the job has ended.
             OutOfRangeError: it was deleted, or has expired.
         """
-        topic, shape = (topic.name, topic._shape) if isinstance(topic, Topic) else (topic, PLAIN)
+        topic, shape = (topic.name, topic._shape) if isinstance(topic, Topic) else (plain_name(topic), PLAIN)
         check_name(topic, "message", "topic")
         with telemetry.signalling(self.queue, self.id, topic, self._record.trace):
             return await inbox.send(self._rows, self._record, topic, encoded_data(data, shape), id, timeout)

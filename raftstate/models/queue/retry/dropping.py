@@ -14,6 +14,7 @@ from collections.abc import Iterable
 import msgspec
 from msgspec.structs import replace
 
+from raftstate.models.base.arguments import plain_name
 from raftstate.models.base.change import Change
 from raftstate.models.base.records import now_ms
 from raftstate.models.codec.codec import decode_row
@@ -49,6 +50,7 @@ def noting(rows: JobRows, job: JobRecord, retry: LastRetry) -> Change:
 
 async def begin(rows: JobRows, job: JobRecord, number: int, from_step: str, timeout: float | None) -> bool:
     """Begin a drop. Return False if the job has moved since it was read."""
+    from_step = plain_name(from_step)
     retry = LastRetry(number, from_step, job.started_ms, job.ended_ms)
     key = rows.keys_of(job).of_run("timeline", max(now_ms(), job.ended_ms + 1), job.revision, 0)
     entry = Put(key, msgspec.msgpack.encode(Entry("retry", from_step, number=number)), owner=job.sealed_for)
