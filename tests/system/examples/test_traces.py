@@ -66,16 +66,16 @@ def test_each_order_of_the_refund_example_is_one_trace(tmp_path: Path) -> None:
         "import sys\nif any(each.endswith('refund.py') for each in sys.orig_argv):\n    import sdk\n"
     )
     both = [
-        "send orders",
-        "send packing",
-        "process packing",
+        "send order",
+        "send pack",
+        "process pack",
         "wait children",
         "wait message",
         *["step do"] * 2,
     ]
     assert traces_of(tmp_path, REFUND) == [
-        (5, sorted([*both, *["process orders"] * 4, "signal orders", "wait sleep"])),
-        (4, sorted([*both, *["process orders"] * 3])),
+        (5, sorted([*both, *["process order"] * 4, "signal order", "wait sleep"])),
+        (4, sorted([*both, *["process order"] * 3])),
     ]
 
 
