@@ -1,5 +1,6 @@
 """Programs that use the product's own client library over `wire`. They write one or two keys, delete, compare
-and set, read one key or all, and cancel slow calls. One of them watches all changes.
+and set, read one key or all, and cancel slow calls. One of them watches all changes. Beside each
+client runs a program that makes plain calls (`plain`).
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from chaos.invariants.views import Pair
 from chaos.invariants.watches import Change
 from chaos.sim.run.events import BURST_PROCESS, KEYS, Event, short
 from chaos.sim.run.operators import DRIFT_MAX
+from chaos.sim.run.plain import PlainCaller
 from chaos.sim.run.slots import DEADLINE_S
 from chaos.sim.run.wire import SimWire
 from raftstate.client import AsyncClient, Put, where
@@ -68,6 +70,7 @@ class LibraryClient:
         self._slots = slots
         self._random = random.Random(f"{sim.seed}/library/{number}")
         self._wire = SimWire(sim, self._random)
+        self._plain = PlainCaller(sim, number)
         self._open = 0
         self.told: list[Watched] = []
         """The events of its watches. A new watch begins if the history that the old one needed is
@@ -105,7 +108,7 @@ class LibraryClient:
         self._client = AsyncClient(endpoints, timeout=DEADLINE_S, transport=lambda: self._wire)
         loop = self._sim.cluster.loop
         works = [self._watch(), *(self._work(self._number * 10 + slot) for slot in range(self._slots))]
-        self._tasks = [loop.create_task(work) for work in works]
+        self._tasks = [loop.create_task(work) for work in (*works, self._plain.work())]
         for task in self._tasks:
             task.add_done_callback(self._ended)
 
@@ -117,7 +120,7 @@ class LibraryClient:
     @property
     def busy(self) -> bool:
         """Whether any call is open."""
-        return bool(self._open)
+        return bool(self._open) or self._plain.is_busy
 
     @property
     def watched_at(self) -> str | None:

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Generic, cast
 
 import grpc
@@ -39,6 +40,16 @@ class SimWire:
         self._sim = sim
         self.random = random
         self._streams: list[_Call] = []
+        self._packet_ns: int | None = None
+
+    @contextmanager
+    def in_one_packet(self) -> Iterator[None]:
+        """Let all messages in this context take the same time, so that they can arrive together."""
+        self._packet_ns = self.delay_ns()
+        try:
+            yield
+        finally:
+            self._packet_ns = None
 
     async def unary(
         self,
@@ -95,6 +106,10 @@ class SimWire:
 
     # -- for the calls
 
+    def delay_ns(self) -> int:
+        """Return how long the next message takes."""
+        return self._packet_ns or int(self.random.uniform(1e5, 3e6))
+
     def now_ns(self) -> int:
         """Return the simulated time."""
         return self._sim.now_ns
@@ -120,7 +135,7 @@ class _Way:
 
     def send(self, arrive: Callable[[], None]) -> None:
         now_ns = self._wire.now_ns()
-        self._last_ns = max(now_ns + int(self._wire.random.uniform(1e5, 3e6)), self._last_ns + 1_000)
+        self._last_ns = max(now_ns + self._wire.delay_ns(), self._last_ns + 1_000)
         self._wire.later((self._last_ns - now_ns) / 1e9, arrive)
 
 

@@ -24,6 +24,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 from enum import Enum, auto
+from itertools import islice
 from typing import Any
 
 from raftstate._util.logs import get_logger
@@ -38,7 +39,7 @@ from raftstate.client.connection.errors import (
 from raftstate.errors import DeadlineError, IndefiniteError, NoLeaderError, RaftstateError
 from raftstate.pb.v1 import common_pb2, pipeline_pb2
 from raftstate.protocol.limits import BATCH_BYTES_MAX, BATCH_COMMANDS_MAX, SESSION_WINDOW
-from raftstate.protocol.operations import Operation
+from raftstate.protocol.operations import Operation, RenewLease
 
 log = get_logger("raftstate.client")
 
@@ -197,9 +198,8 @@ class Ledger:
         answers.
         """
         self._queue_again()
-        if not self.queue or self.batches_in_flight >= BATCHES_MAX:
-            return None
-        if self.batches_in_flight >= BATCHES_EAGER and not self._fills_a_batch():
+        count_max = self._commands_to_send() if self.queue else 0
+        if not count_max:
             return None
         floor = self.floor
         self._given_up = {serial for serial in self._given_up if serial > floor}
@@ -207,13 +207,27 @@ class Ledger:
             cluster_id=cluster_id, session=session, floor=floor, given_up=self._given_up
         )
         batch = Batch(message)
-        deadline = self._fill(batch, floor + SESSION_WINDOW, now)
+        deadline = self._fill(batch, count_max, floor + SESSION_WINDOW, now)
         if not batch.open:
             return None
         left_ms = int((deadline - now) * 1_000 * _ANSWER_PART)
         message.timeout_ms = min(_TIMEOUT_MS_MAX, max(1, left_ms))
         self.batches_in_flight += 1
         return batch
+
+    def _commands_to_send(self) -> int:
+        """Return how many of the queued writes may be sent now, at most."""
+        if self.batches_in_flight < BATCHES_EAGER:
+            return BATCH_COMMANDS_MAX
+        # Renewals don't wait for answers to bulk writes. A batch of their own passes those at the node.
+        renewals = 0
+        for write in islice(self.queue, BATCH_COMMANDS_MAX):
+            if not isinstance(write.operation, RenewLease):
+                break
+            renewals += 1
+        if renewals and self.batches_in_flight < 2 * BATCHES_MAX:
+            return renewals
+        return BATCH_COMMANDS_MAX if self.batches_in_flight < BATCHES_MAX and self._fills_a_batch() else 0
 
     def _queue_again(self) -> None:
         """Put writes that were already sent before new ones, because the lowest serial blocks the window."""
@@ -222,8 +236,8 @@ class Ledger:
             self.queue.extendleft(self._again)
             self._again.clear()
 
-    def _fill(self, batch: Batch, ceiling: int, now: float) -> float:
-        """Move writes from the queue into a batch, and return their latest deadline.
+    def _fill(self, batch: Batch, count_max: int, ceiling: int, now: float) -> float:
+        """Move up to `count_max` writes from the queue into a batch, and return their latest deadline.
 
         Serials stay below `ceiling`.
         """
@@ -231,7 +245,7 @@ class Ledger:
         free_bytes = BATCH_BYTES_MAX - _HEADER_BYTES - _SERIAL_BYTES * len(self._given_up)
         deadline = 0.0
         count = 0
-        while queue and count < BATCH_COMMANDS_MAX:
+        while queue and count < count_max:
             write = queue[0]
             due = self._due(write)
             if write.refusal is not None and not write.lost and due - now < RESEND_S_MIN:

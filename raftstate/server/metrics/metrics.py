@@ -130,7 +130,7 @@ def raftstate_server_requests_held(p: Parts) -> Found:
 @gauge()
 def raftstate_server_requests_held_bytes(p: Parts) -> Found:
     """Memory used by requests that wait for a leader."""
-    return p.driver.requests.held_bytes
+    return p.driver.requests.held.size_bytes
 
 
 @histogram()

@@ -8,7 +8,7 @@ still be applied.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Hashable
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, TypeVar
 
@@ -234,17 +234,19 @@ class LocalService(DriverPart):
 
     # -- writes
 
-    async def write(self, item: Item, *, commands: int, timeout_s: float) -> tuple[int, int, ItemResult]:
+    async def write(
+        self, item: Item, *, commands: int, timeout_s: float, client: Hashable = None
+    ) -> tuple[int, int, ItemResult]:
         """Apply one item. Return (index of its log entry, revision after it, result). A `Refused` result is
         returned, not raised.
 
-        `commands`: the number of commands in a batch; 1 for other items. These errors mean that the item was
-        not applied: `NoLeaderError` (its detail may have term, leader_id, leader_address and
-        leader_silent_ms), `ResourceExhaustedError`, `FailedPreconditionError` and `ClosedError`.
-        `IndefiniteError`: the outcome is unknown after `timeout_s`.
+        `commands`: the number of commands in a batch; 1 for other items. `client`: in overload, clients take
+        turns. These errors mean that the item was not applied: `NoLeaderError` (its detail may have term,
+        leader_id, leader_address and leader_silent_ms), `ResourceExhaustedError`, `FailedPreconditionError`
+        and `ClosedError`. `IndefiniteError`: the outcome is unknown after `timeout_s`.
         """
         waiting: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
-        request = self._driver.submit(item, commands, int(timeout_s * 1e9), _resolver(waiting))
+        request = self._driver.submit(item, commands, int(timeout_s * 1e9), _resolver(waiting), client)
         try:
             outcome = await waiting
         except asyncio.CancelledError:

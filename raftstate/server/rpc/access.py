@@ -204,13 +204,6 @@ class Gate:
         """Return whether a token is the node's owner's token."""
         return bool(self._secret_hash) and hmac.compare_digest(token_hash, self._secret_hash)
 
-    def knows(self, token: str) -> bool:
-        """Return whether this node knows a user with a token, or the cluster is open to everybody."""
-        if self.service.users.is_open:
-            return True
-        token_hash = hash_of(token)
-        return self.service.users.by_token(token_hash) is not None or self.is_owner(token_hash)
-
     def user_of(self, token_hash: bytes, proof: Proof) -> str | None:
         """Return the user with this token or certificate, as far as this node knows; None: there is none."""
         users = self.service.users

@@ -16,7 +16,7 @@ from raftstate.protocol.limits import MESSAGE_BYTES_MAX
 from raftstate.server.rpc.access import Caller
 from raftstate.server.rpc.meter import Meter
 from raftstate.server.rpc.methods import Method, UnaryMethod, call
-from raftstate.server.rpc.serving import kind_of
+from raftstate.server.rpc.port.serving import kind_of
 from raftstate.server.rpc.tcp_streams import FrameServer, ServedStream
 
 HandOver = Callable[[], str]

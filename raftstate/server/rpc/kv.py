@@ -1,7 +1,4 @@
-"""The KV service: single requests.
-
-A write is a batch of one command, and is handled like all batches.
-"""
+"""The KV service: single requests."""
 
 from __future__ import annotations
 
@@ -12,8 +9,9 @@ from raftstate.server.node.local_service import LocalService
 from raftstate.server.node.service import STALENESS_MS_DEFAULT
 from raftstate.server.rpc.conversion import fill_kv, fill_kvs, fill_txn, open_reader, pair_count, read_header
 from raftstate.server.rpc.pace import Pace
+from raftstate.server.rpc.plain_writes import PlainWrites
 from raftstate.server.rpc.validation import check_get, check_range, check_sort
-from raftstate.server.rpc.writing import apply_command, outcome
+from raftstate.server.rpc.writing import outcome
 
 RANGE_BYTES_MAX = 3 << 20
 """The maximum size of a Range reply (but it has at least one pair). It is below 4 MiB, the default limit of
@@ -35,8 +33,9 @@ def confirm_s(request: kv_pb2.GetRequest | kv_pb2.RangeRequest, timeout_s: float
 class KVHandlers:
     """Answers for one node."""
 
-    def __init__(self, service: LocalService, pace: Pace) -> None:
+    def __init__(self, service: LocalService, pace: Pace, writes: PlainWrites) -> None:
         self._service = service
+        self._writes = writes
         self._pace = pace
 
     async def put(self, request: kv_pb2.PutRequest, timeout_s: float) -> kv_pb2.PutResponse:
@@ -50,7 +49,7 @@ class KVHandlers:
                 needs=request.needs,
             )
         )
-        head, answer = await apply_command(self._service, command, request.context, timeout_s)
+        head, answer = await self._writes.apply(command, request.context, timeout_s)
         response = kv_pb2.PutResponse(header=head)
         if answer.prev_kvs:
             fill_kv(response.prev_kv, answer.prev_kvs[0])
@@ -63,7 +62,7 @@ class KVHandlers:
                 key=request.key, range_end=request.range_end, prev_kv=request.prev_kv
             )
         )
-        head, answer = await apply_command(self._service, command, request.context, timeout_s)
+        head, answer = await self._writes.apply(command, request.context, timeout_s)
         response = kv_pb2.DeleteResponse(
             header=head,
             deleted=answer.deleted,
@@ -79,7 +78,7 @@ class KVHandlers:
                 "txn is missing; give one, even if it has no compares or operations", field="txn"
             )
         command = pipeline_pb2.Command(txn=request.txn)
-        head, answer = await apply_command(self._service, command, request.context, timeout_s)
+        head, answer = await self._writes.apply(command, request.context, timeout_s)
         done = outcome(answer.txn)
         response = kv_pb2.TxnResponse(header=head)
         await self._pace.spend(pair_count(done))
@@ -89,14 +88,14 @@ class KVHandlers:
     async def compact(self, request: kv_pb2.CompactRequest, timeout_s: float) -> kv_pb2.CompactResponse:
         """Forget the history before a revision."""
         command = pipeline_pb2.Command(compact=pipeline_pb2.CompactCommand(revision=request.revision))
-        head, _ = await apply_command(self._service, command, request.context, timeout_s)
+        head, _ = await self._writes.apply(command, request.context, timeout_s)
         return kv_pb2.CompactResponse(header=head)
 
     async def erase(self, request: kv_pb2.EraseRequest, timeout_s: float) -> kv_pb2.EraseResponse:
         """Delete a key together with its history."""
         erase = pipeline_pb2.EraseCommand(key=request.key, keep_other_history=request.keep_other_history)
         command = pipeline_pb2.Command(erase=erase)
-        head, answer = await apply_command(self._service, command, request.context, timeout_s)
+        head, answer = await self._writes.apply(command, request.context, timeout_s)
         return kv_pb2.EraseResponse(header=head, deleted=answer.deleted)
 
     async def revision_at(

@@ -13,7 +13,8 @@ from raftstate.server.node.local_service import LocalService
 from raftstate.server.node.reader import LocalReader
 from raftstate.server.rpc.access import asking
 from raftstate.server.rpc.conversion import fill_lease, open_reader, read_header
-from raftstate.server.rpc.writing import apply_command, outcome
+from raftstate.server.rpc.plain_writes import PlainWrites
+from raftstate.server.rpc.writing import outcome
 
 KEYS_BYTES_MAX = 3 << 20
 """The maximum size of the keys in a TimeToLive reply, so that it fits into a client's default limit of 4
@@ -26,8 +27,9 @@ LEASES_PAGE_MAX = 10_000
 class LeaseHandlers:
     """Answers for one node."""
 
-    def __init__(self, service: LocalService) -> None:
+    def __init__(self, service: LocalService, writes: PlainWrites) -> None:
         self._service = service
+        self._writes = writes
 
     async def grant(
         self, request: lease_pb2.LeaseGrantRequest, timeout_s: float
@@ -52,7 +54,7 @@ class LeaseHandlers:
     ) -> lease_pb2.LeaseRevokeResponse:
         """End a lease and delete its keys."""
         command = pipeline_pb2.Command(lease_revoke=pipeline_pb2.LeaseRevokeCommand(id=request.id))
-        head, answer = await apply_command(self._service, command, request.context, timeout_s)
+        head, answer = await self._writes.apply(command, request.context, timeout_s)
         return lease_pb2.LeaseRevokeResponse(header=head, deleted=answer.deleted)
 
     async def time_to_live(
@@ -108,7 +110,7 @@ class LeaseHandlers:
         self, command: pipeline_pb2.Command, context: kv_pb2.WriteContext, timeout_s: float
     ) -> tuple[common_pb2.ResponseHeader, LeaseDone]:
         """Apply a grant or a renewal. Return the header of its reply, and the lease."""
-        head, answer = await apply_command(self._service, command, context, timeout_s)
+        head, answer = await self._writes.apply(command, context, timeout_s)
         return head, outcome(answer.lease)
 
 

@@ -55,6 +55,11 @@ class Meter:
             rest[kind] -= count
         return rest
 
+    def count_refused(self, kind: CallKind, status: grpc.StatusCode) -> None:
+        """Count a call that was refused before it began."""
+        self.started[kind] += 1
+        self.handled[kind, status.name] = self.handled.get((kind, status.name), 0) + 1
+
     def counting(self, kind: CallKind) -> _Counted:
         """Return a context that counts the call served in it, its duration, and the status with which it
         ends.

@@ -1,6 +1,6 @@
 """The table of all service methods, and how to call them.
 
-Handlers don't know gRPC, except for its status names. `serving` offers these methods on a port. Clients in
+Handlers don't know gRPC, except for its status names. `port` offers these methods on a port. Clients in
 the node's own process call them without a socket. Here, every exception from a handler becomes a
 `RefusedError`, so that both kinds of clients get the same errors.
 """
@@ -21,6 +21,7 @@ from raftstate.server.rpc.kv import KVHandlers
 from raftstate.server.rpc.lease import LeaseHandlers
 from raftstate.server.rpc.pace import Pace
 from raftstate.server.rpc.pipeline import PipelineHandlers
+from raftstate.server.rpc.plain_writes import PlainWrites
 from raftstate.server.rpc.read_stream import ReadHandlers
 from raftstate.server.rpc.refusals import RefusedError, refusal_of_error
 from raftstate.server.rpc.session import SessionHandlers
@@ -58,9 +59,9 @@ Method = UnaryMethod | StreamMethod
 
 def methods_of(service: LocalService) -> dict[str, Method]:
     """Return a node's methods by name, grouped by service."""
-    pace = Pace()
-    kv, session, cluster = KVHandlers(service, pace), SessionHandlers(service), ClusterHandlers(service)
-    lease, users = LeaseHandlers(service), UserHandlers(service)
+    pace, writes = Pace(), PlainWrites(service)
+    kv, lease = KVHandlers(service, pace, writes), LeaseHandlers(service, writes)
+    session, cluster, users = SessionHandlers(service), ClusterHandlers(service), UserHandlers(service)
     methods: tuple[Method, ...] = (
         UnaryMethod("KV/Put", kv_pb2.PutRequest, kv.put, write=True),
         UnaryMethod("KV/Get", kv_pb2.GetRequest, kv.get, write=False),

@@ -33,7 +33,7 @@ from raftstate.server.rpc.pace import Pace
 from raftstate.server.rpc.refusals import RefusedError, refusal_of_error, refusal_of_fault
 from raftstate.server.rpc.stream import Stream
 from raftstate.server.rpc.validation import check_cluster
-from raftstate.server.rpc.writing import apply_item, refuse_too_new
+from raftstate.server.rpc.writing import Author, apply_as, author_of_call, refuse_too_new
 
 STREAMS_MAX = 1_024
 """A process needs one stream, however many threads it has. The server's other calls are left for unary
@@ -43,7 +43,7 @@ IN_FLIGHT_BATCHES_MAX = 64
 IN_FLIGHT_BYTES_MAX = 64 << 20
 """Reading stops at either limit, but a single batch may exceed the size. The number allows eight times a
 session's window in full batches. The size is what a node holds for all waiting requests
-(`requests.HELD_BYTES_MAX`).
+(`backlog.HELD_BYTES_MAX`).
 """
 REPLY_BYTES_MAX = 3 << 20
 """The maximum size of answers in one message (but at least one answer), so that it fits into a client's
@@ -185,6 +185,7 @@ class _Pipeline:
             if denied:
                 denied = judge(batch, await asking.get().rights(max_age_ms=0))
                 asking.get().count_refusals("permission_denied", len(denied))
+            author = author_of_call(self._service)
             faults = {
                 **await refuse_too_new(self._service, batch, _timeout_s(batch)),
                 **denied,
@@ -196,7 +197,7 @@ class _Pipeline:
                 raw = batch.SerializeToString()
             else:
                 kept = self._service.checked.add(raw, batch, check)
-            index, revision, result = await self._write(Batch(raw), batch)
+            index, revision, result = await self._write(author, Batch(raw), batch)
         except Exception as error:  # noqa: BLE001 - every command gets an answer, and unexpected errors are logged
             told = refusal_of_error(error, write=True).error
             refused += _refuse_all(batch, told)
@@ -214,12 +215,20 @@ class _Pipeline:
             note_commands(asking.get(), answers, batch)
         return _Done(size_bytes, index, revision, result.serials, result.revisions, answers)
 
-    async def _write(self, item: Batch, batch: pipeline_pb2.CommandBatch) -> tuple[int, int, BatchResult]:
+    async def _write(
+        self, author: Author, item: Batch, batch: pipeline_pb2.CommandBatch
+    ) -> tuple[int, int, BatchResult]:
         """Apply a checked batch. Return (index of its log entry, revision, result)."""
         if not batch.commands and not batch.HasField("session"):
             return 0, self._service.revision, BatchResult([], [], [])
-        return await apply_item(
-            self._service, item, BatchResult, commands=len(batch.commands), timeout_s=_timeout_s(batch)
+        return await apply_as(
+            self._service,
+            author,
+            item,
+            BatchResult,
+            client=self,
+            commands=len(batch.commands),
+            timeout_s=_timeout_s(batch),
         )
 
     def _replies(self, ready: Iterable[_Done]) -> Iterator[pipeline_pb2.BatchReply]:

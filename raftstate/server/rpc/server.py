@@ -11,8 +11,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 import grpc
-from grpc_health.v1 import health, health_pb2, health_pb2_grpc
-from grpc_reflection.v1alpha import reflection, reflection_pb2_grpc
+from grpc_health.v1 import health, health_pb2
 
 from raftstate._util.address import is_loopback, join_address
 from raftstate._util.port_check import listen_error, why_not
@@ -24,16 +23,13 @@ from raftstate.server.raft.types import NONE
 from raftstate.server.rpc.access import Gate
 from raftstate.server.rpc.meter import Meter
 from raftstate.server.rpc.methods import PACKAGE, methods_of, service_names
-from raftstate.server.rpc.public import PublicServices
-from raftstate.server.rpc.serving import Handlers
+from raftstate.server.rpc.port.core import CoreServer
+from raftstate.server.rpc.port.public import PublicServices
+from raftstate.server.rpc.port.serving import Handlers
 from raftstate.server.rpc.tcp_streams import StreamServer, listen
 
 RECEIVE_BYTES_MAX = 20 << 20
 """Room for a single command with the longest key and value. A batch of several commands has at most 1 MiB."""
-CONCURRENT_CALLS_MAX = 8_192
-"""Further calls are answered with RESOURCE_EXHAUSTED; a pipeline stream counts as one call. This limits the
-memory for waiting calls. It is far more than the loop can answer before clients time out.
-"""
 KEEPALIVE_INTERVAL_MS = 10_000
 """If a client vanishes without closing its connection, its streams end after this and one more interval."""
 KEEPALIVE_TIMEOUT_MS = 5_000
@@ -98,15 +94,10 @@ class RpcServer:
         """Serves the same streams over plain TCP, once started."""
         self._service = service
         self._services = service_names(methods)
-        self._health = health.aio.HealthServicer()
-        public = PublicServices()
-        health_pb2_grpc.add_HealthServicer_to_server(self._health, public)
-        described = (*self._services, health.SERVICE_NAME, reflection.SERVICE_NAME)
-        reflection_pb2_grpc.add_ServerReflectionServicer_to_server(
-            reflection.aio.ReflectionServicer(described), public
-        )
-        self._server = grpc.aio.server(options=_OPTIONS, maximum_concurrent_rpcs=CONCURRENT_CALLS_MAX)
-        self._server.add_generic_rpc_handlers((Handlers(methods, self.meter, gate), public))
+        public = PublicServices(self._services)
+        self._health = public.health
+        self._handlers = Handlers(methods, public.handlers, self.meter, gate)
+        self._server = CoreServer(_OPTIONS, self._handlers.accept)
         self._doors: list[Acceptor] = []
         self._port = self._bind(host, port, _port_opener(self._server, security, self._doors, gate.origins))
         self._stopping = False
@@ -124,7 +115,7 @@ class RpcServer:
                 if port != 0 and (problem := why_not(join_address(address, port))) is not None:
                     raise problem
                 port = open_port(address, port)
-            except (RuntimeError, OSError) as error:
+            except OSError as error:
                 for acceptor in self._doors:
                     acceptor.close()
                 name = "" if address == host else f", an address of {host}"
@@ -143,7 +134,7 @@ class RpcServer:
         """Start answering, and report the node's health with the health service."""
         await self._publish_health()
         self._following = asyncio.create_task(self._follow_health())
-        await self._server.start()
+        self._server.start()
 
     def health_changed(self) -> None:
         """Check the node's health again, because a leader was lost or found, or a problem began or ended."""
@@ -163,6 +154,7 @@ class RpcServer:
             acceptor.stop_accepting()
         await self._health.enter_graceful_shutdown()
         await asyncio.gather(self._server.stop(grace_s), self.streams.stop(grace_s))
+        await self._handlers.wait_ended()
         for acceptor in self._doors:
             acceptor.close()
             await acceptor.wait_closed()
@@ -219,7 +211,7 @@ class RpcServer:
 
 
 def _port_opener(
-    server: grpc.aio.Server, security: Security | None, doors: list[Acceptor], origins: dict[str, str]
+    server: CoreServer, security: Security | None, doors: list[Acceptor], origins: dict[str, str]
 ) -> Callable[[str, int], int]:
     """Return a function that makes the server listen on an address and port, and returns the port.
 
@@ -228,13 +220,13 @@ def _port_opener(
     to `doors`. `origins`: see `tls_listener.relay`.
     """
     if security is None:
-        return lambda address, port: server.add_insecure_port(join_address(address, port))
+        return lambda address, port: server.listen(join_address(address, port))
     credentials = _credentials(security)
     if not security.takes_plain:
-        return lambda address, port: server.add_secure_port(join_address(address, port), credentials)
+        return lambda address, port: server.listen(join_address(address, port), credentials)
     behind = {
-        True: server.add_secure_port("127.0.0.1:0", credentials),
-        False: server.add_insecure_port("127.0.0.1:0"),
+        True: server.listen("127.0.0.1:0", credentials),
+        False: server.listen("127.0.0.1:0"),
     }
 
     def open_acceptor(address: str, port: int) -> int:

@@ -21,8 +21,8 @@ from raftstate.protocol.framing import Frames, FrameTooLongError, Kind, opened_b
 from raftstate.server.rpc.access import Caller, Gate, Proof
 from raftstate.server.rpc.meter import Meter
 from raftstate.server.rpc.methods import Method, StreamMethod, serve
+from raftstate.server.rpc.port.serving import kind_of
 from raftstate.server.rpc.refusals import Refusal, RefusedError
-from raftstate.server.rpc.serving import kind_of
 
 OPEN_S = 5.0
 """Connections without a request are closed after this time."""

@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Hashable
 from typing import TypeVar
 
 from raftstate.errors import InvalidArgumentError, InvariantError
-from raftstate.pb.v1 import common_pb2, kv_pb2, pipeline_pb2
+from raftstate.pb.v1 import kv_pb2, pipeline_pb2
 from raftstate.server.machine.commands.checks import check_batch, parse_batch
 from raftstate.server.machine.commands.version_gate import too_new
 from raftstate.server.machine.types import (
     MACHINE_VERSION,
     Answer,
-    Batch,
     BatchResult,
     ByUser,
     Cancelled,
@@ -29,7 +29,6 @@ from raftstate.server.machine.types import (
 from raftstate.server.machine.types import Done as DoneItem
 from raftstate.server.node.local_service import LocalService
 from raftstate.server.rpc.access import asking
-from raftstate.server.rpc.conversion import write_header
 from raftstate.server.rpc.refusals import RefusedError, refusal_of_fault
 from raftstate.server.rpc.validation import check_cluster
 
@@ -44,15 +43,45 @@ Result = TypeVar("Result", BatchResult, Registered, Cancelled, Closed, DoneItem)
 Done = TypeVar("Done", TxnDone, LeaseDone)
 
 
+Author = tuple[str, int] | None
+"""A user's name, and the mark of the rights by which a write was let in. None: the cluster is open."""
+
+
+def author_of_call(service: LocalService) -> Author:
+    """Return the author of the call that is being served. Don't wait between its check of rights and this."""
+    users = service.users
+    if users.is_open:
+        return None
+    user = asking.get().name
+    return user, users.mark_of(user)
+
+
 async def apply_item(
-    service: LocalService, item: PlainItem, expected: type[Result], *, commands: int = 1, timeout_s: float
+    service: LocalService, item: PlainItem, expected: type[Result], *, timeout_s: float
 ) -> tuple[int, int, Result]:
-    """Apply an item. If the cluster has users, the log entry names the caller.
+    """Apply an item for the call that is being served. See `apply_as`."""
+    author, client = author_of_call(service), asking.get().address
+    return await apply_as(service, author, item, expected, client=client, timeout_s=timeout_s)
+
+
+async def apply_as(
+    service: LocalService,
+    author: Author,
+    item: PlainItem,
+    expected: type[Result],
+    *,
+    client: Hashable,
+    commands: int = 1,
+    timeout_s: float,
+) -> tuple[int, int, Result]:
+    """Apply an item.
 
     Args:
         service: the node.
+        author: the log entry names this user.
         item: the item, checked as far as possible without the state.
         expected: the type of its result.
+        client: in overload, clients take turns.
         commands: the number of commands in a batch; 1 for other items.
         timeout_s: how long the node may take, in seconds.
 
@@ -64,11 +93,11 @@ async def apply_item(
         RaftstateError: see `LocalService.write`.
     """
     asked: Item = item
-    users = service.users
-    if isinstance(item, ClientItem) and not users.is_open:
-        user = asking.get().name
-        asked = ByUser(user, users.mark_of(user), item)
-    index, revision, result = await service.write(asked, commands=commands, timeout_s=timeout_s)
+    if isinstance(item, ClientItem) and author is not None:
+        asked = ByUser(*author, item)
+    index, revision, result = await service.write(
+        asked, commands=commands, timeout_s=timeout_s, client=client
+    )
     if isinstance(result, Refused):
         raise RefusedError(refusal_of_fault(result.fault))
     if not isinstance(result, expected):
@@ -78,25 +107,10 @@ async def apply_item(
     return index, revision, result
 
 
-async def apply_command(
+async def checked_batch(
     service: LocalService, command: pipeline_pb2.Command, context: kv_pb2.WriteContext, timeout_s: float
-) -> tuple[common_pb2.ResponseHeader, Answer]:
-    """Apply one command as a batch of its own.
-
-    Args:
-        service: the node.
-        command: without a serial, and not checked yet.
-        context: the request's context: its cluster, session and serial, if any.
-        timeout_s: how long the node may take, in seconds.
-
-    Returns:
-        The header of the reply, and the answer, which has no fault.
-
-    Raises:
-        RefusedError: the command is invalid, or the machine refused it.
-        WrongClusterError, InvalidArgumentError: the context is invalid.
-        RaftstateError: see `LocalService.write`.
-    """
+) -> tuple[bytes, pipeline_pb2.CommandBatch]:
+    """Check a call's command, and return a batch of it: serialized, and parsed. See `PlainWrites.apply`."""
     raw = _batch_of_one(service, command, context).SerializeToString()
     # The same check runs on every node that applies the command. So oversized commands are also refused
     # before they reach the log.
@@ -107,11 +121,7 @@ async def apply_command(
     fault = check.fault or check.faults.get(0) or (await refuse_too_new(service, batch, timeout_s)).get(0)
     if fault is not None:
         raise RefusedError(refusal_of_fault(fault))
-    index, _, result = await apply_item(service, Batch(raw), BatchResult, timeout_s=timeout_s)
-    answer = _only_answer(result)
-    if answer.fault is not None:
-        raise RefusedError(refusal_of_fault(answer.fault))
-    return write_header(service, index=index, revision=answer.revision), answer
+    return raw, batch
 
 
 async def refuse_too_new(
@@ -156,7 +166,7 @@ def _batch_of_one(
     return batch
 
 
-def _only_answer(result: BatchResult) -> Answer:
+def only_answer(result: BatchResult) -> Answer:
     """Return the answer to a batch of one command."""
     count = len(result.serials) + len(result.answers)
     if count != 1:

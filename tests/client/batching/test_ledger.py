@@ -9,7 +9,7 @@ import pytest
 from raftstate.client.batching.ledger import Advice, Ledger, Write
 from raftstate.errors import ClosedError, DeadlineError, IndefiniteError, NoLeaderError, SessionExpiredError
 from raftstate.pb.v1 import common_pb2, pipeline_pb2, txn_pb2
-from raftstate.protocol.operations import Delete, Put
+from raftstate.protocol.operations import Delete, Put, RenewLease
 from raftstate.protocol.types import DeleteResult, PutResult
 
 SESSION = common_pb2.SessionId(index=7, nonce=9)
@@ -360,3 +360,15 @@ async def test_the_end_of_a_client_gives_sent_and_unsent_writes_different_errors
     ledger.end_all(ClosedError("closed"))
     assert [type(each.future.exception()) for each in (sent, unsent)] == [IndefiniteError, ClosedError]
     assert (ledger.has_work, ledger.batches_in_flight) == (False, 0)
+
+
+@pytest.mark.parametrize("in_flight", [3, 8])
+async def test_a_renewal_leaves_at_once_and_alone_beside_large_writes(in_flight) -> None:
+    ledger = Ledger()
+    add(ledger, in_flight, bytes(1 << 20))
+    for serial in range(1, in_flight + 1):
+        assert sent_serials(ledger) == [serial]
+    add(ledger, 1)
+    ledger.add_first(write(RenewLease(7)))
+    assert [command.WhichOneof("op") for command in send(ledger).commands] == ["lease_renew"]
+    assert send(ledger) is None

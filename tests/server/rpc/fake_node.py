@@ -105,7 +105,9 @@ class FakeNode:
         while self.behind and not max_age_ms:
             await self.write(self.behind.pop(0), commands=1, timeout_s=timeout_s)
 
-    async def write(self, item: Item, *, commands: int, timeout_s: float) -> tuple[int, int, ItemResult]:
+    async def write(
+        self, item: Item, *, commands: int, timeout_s: float, client: object = None
+    ) -> tuple[int, int, ItemResult]:
         self.items.append(item)
         self.commands.append(commands)
         self.timeouts_s.append(timeout_s)

@@ -12,7 +12,7 @@ from raftstate.pb.v1 import cluster_pb2, common_pb2, kv_pb2, lease_pb2, pipeline
 from raftstate.server.machine.types import Batch
 from raftstate.server.node.service import ReadConsistency
 from raftstate.server.rpc import kv
-from raftstate.server.rpc.serving import time_to_answer_s
+from raftstate.server.rpc.port.serving import time_to_answer_s
 from tests.server.rpc.answers import header, pair
 from tests.server.rpc.conftest import Served
 from tests.server.rpc.errors import refusal
@@ -288,8 +288,9 @@ async def test_a_cancelled_call_ends_only_its_own_waiting(served: Served) -> Non
     gate = Gate()
     served.node.on_write = gate
     call = served.kv.Put(kv_pb2.PutRequest(key=b"a", value=b"1"))
+    await take(gate.entered, 1)
     other = asyncio.ensure_future(put(served, b"b", b"2"))
-    await take(gate.entered, 2)
+    await take(gate.entered, 1)
     call.cancel()
     await take(gate.left, 1)
     gate.open()

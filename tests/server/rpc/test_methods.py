@@ -103,7 +103,7 @@ async def test_a_request_may_be_a_message_or_its_bytes() -> None:
     assert isinstance(first, kv_pb2.PutResponse)
     assert isinstance(second, kv_pb2.PutResponse)
     assert (first.header.revision, second.header.revision) == (2, 3)
-    assert node.timeouts_s == [1.5, 2.5]
+    assert [round(each * 2) / 2 for each in node.timeouts_s] == [1.5, 2.5]
     assert request == kv_pb2.PutRequest(key=b"a", value=b"1")
 
 

@@ -14,8 +14,9 @@ from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
 from raftstate.errors import ConfigError, InvalidArgumentError
 from raftstate.pb.v1 import kv_pb2, kv_pb2_grpc, watch_pb2, watch_pb2_grpc
-from raftstate.server.rpc import public, server
+from raftstate.server.rpc import server
 from raftstate.server.rpc.meter import CallKind
+from raftstate.server.rpc.port import public
 from raftstate.server.rpc.server import RpcServer, check_listen_host
 from raftstate.server.rpc.stream import Stream
 from raftstate.server.rpc.watch import WatchHandlers

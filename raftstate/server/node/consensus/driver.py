@@ -12,7 +12,7 @@ The driver only uses the clock, disk, network and random source that it is given
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from typing import Any, TypeVarTuple
 
 from raftstate._util.logs import get_logger
@@ -26,7 +26,8 @@ from raftstate.server.node.consensus.leadership import Leadership
 from raftstate.server.node.consensus.read_index import ReadDone, Reads
 from raftstate.server.node.consensus.ready import ReadyWork
 from raftstate.server.node.consensus.replication import LogAges
-from raftstate.server.node.consensus.requests import Request, Requests, last_stamp
+from raftstate.server.node.consensus.request import Request
+from raftstate.server.node.consensus.requests import Requests, last_stamp
 from raftstate.server.node.consensus.upkeep import Upkeep
 from raftstate.server.node.environment import Timing, World
 from raftstate.server.node.health import Health
@@ -228,12 +229,14 @@ class Driver:
 
     # -- requests and messages
 
-    def submit(self, item: Item, commands: int, timeout_ns: int, reply: Reply) -> Request | None:
-        """Apply an item, and call `reply` once with the outcome. Return the request; None: it was refused."""
+    def submit(
+        self, item: Item, commands: int, timeout_ns: int, reply: Reply, client: Hashable = None
+    ) -> Request | None:
+        """Apply an item, and call `reply` once with the outcome. See `Requests.submit`."""
         if not self.running or self._retired:
             reply(self._not_running())
             return None
-        request = self.requests.submit(item, commands, timeout_ns, reply)
+        request = self.requests.submit(item, commands, timeout_ns, reply, client)
         self.schedule_turn()
         return request
 

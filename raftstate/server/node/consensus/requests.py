@@ -3,11 +3,11 @@
     submitted ──> held ─┬─ this node leads*──> proposed ───┬─ its entry is applied ────────────> answered
                         │                                  ├─ another entry has its index ─────> refused
                         │                                  └─ deadline, or a snapshot instead ─> unknown
-                        ├─ another node leads ─> forwarded ┬─ reply ───────────────────────────> answered
+                        ├─ another node leads*─> forwarded ┬─ reply ───────────────────────────> answered
                         │                                  └─ the link is lost, or deadline ───> unknown
                         └─ deadline, or no leader for too long ────────────────────────────────> refused
 
-    * if not too much is on its way through the log already; otherwise the request waits for its turn
+    * if not too much is on its way already; otherwise the request waits for its turn (`backlog`)
 
 A request leaves `held` once. No node proposes or forwards it a second time, because only the client knows
 whether it may be executed twice. If a request was proposed or forwarded, but not answered in time, its
@@ -17,18 +17,18 @@ outcome is *unknown*. A refused request is *not applied*, and never will be.
 from __future__ import annotations
 
 import heapq
-from collections.abc import Sequence
-from dataclasses import dataclass, field
+from collections.abc import Hashable, Sequence
 from itertools import count
 from typing import TYPE_CHECKING
 
 import msgspec
 
-from raftstate._util.histogram import Histogram
 from raftstate._util.logs import get_logger
 from raftstate.errors import InvariantError
 from raftstate.server.machine.limits import BATCH_BYTES_MAX, BATCH_COMMANDS_MAX
-from raftstate.server.machine.types import Batch, Code, EntryResult, Envelope, Fault, Item, Register, plain
+from raftstate.server.machine.types import Code, EntryResult, Envelope, Fault, Item, Register, plain
+from raftstate.server.node.consensus.backlog import URGENT, Backlog, only_renews
+from raftstate.server.node.consensus.request import Request, Tally, size_of
 from raftstate.server.node.consensus.write_gate import Gate
 from raftstate.server.node.peers.frames import FrameError
 from raftstate.server.node.peers.messages import (
@@ -50,12 +50,10 @@ if TYPE_CHECKING:
 
 log = get_logger("raftstate.node.consensus.requests")
 
-HELD_BYTES_MAX = 64 << 20
-"""The maximum size of the requests that wait for a leader or for their turn."""
 PROPOSED_BYTES_MAX = 16 << 20
 """The maximum size of a leader's entries that are not applied yet. A larger request is proposed alone. This
 is as much as a leader sends ahead of its followers' answers. More would fill memory, disks and network, but
-finish no write sooner.
+finish no write sooner. A follower forwards as much at most, so that its clients take turns, too.
 """
 PROPOSED_COMMANDS_MAX = 2_048
 """The same limit in commands. Applying so many takes some tens of milliseconds, and a read may have to wait
@@ -86,63 +84,6 @@ class _Stamp(msgspec.Struct, array_like=True):
 _stamp_decoder = msgspec.msgpack.Decoder(_Stamp)
 
 
-@dataclass(slots=True, eq=False)
-class Tally:
-    """Counts the outcomes of requests from a node's own clients, for its metrics."""
-
-    refused: int = 0
-    """Answered *not applied*."""
-    unknown: int = 0
-    """Answered *unknown*."""
-    forwarded: int = 0
-    """Forwarded to a leader."""
-    commit_seconds: Histogram = field(default_factory=Histogram)
-    """The time from proposing an entry on this node to applying it here."""
-
-
-@dataclass(slots=True, eq=False)
-class Request:
-    """An item, and the function that takes its answer. `deadline_ns` and `hold_until_ns` are monotonic."""
-
-    item: Item | None
-    """None once the request was proposed or forwarded, because it is not needed any more."""
-    commands: int
-    size_bytes: int
-    deadline_ns: int
-    hold_until_ns: int
-    reply: Reply | None
-    forwarded: bool
-    sent_to: int = NONE
-    """The node whose log may contain the item: this one if it was proposed, or the leader to which it was
-    forwarded.
-    """
-    sent_ns: int = 0
-    """When it was proposed here (monotonic)."""
-    tally: Tally = field(default_factory=Tally)
-    came_ns: int = 0
-    """When this node took it (monotonic)."""
-
-    def answer(self, outcome: Executed | Rejected) -> None:
-        """Answer the request, unless it was answered already."""
-        reply, self.reply = self.reply, None
-        if reply is not None:
-            if isinstance(outcome, Rejected) and not self.forwarded:
-                if outcome.applied_never:
-                    self.tally.refused += 1
-                else:
-                    self.tally.unknown += 1
-            reply(outcome)
-
-    def abandon(self) -> None:
-        """Nobody waits for the answer any more. If the request is still held, it is dropped."""
-        self.reply = None
-
-
-def _size(item: Item) -> int:
-    asked = plain(item)
-    return len(asked.raw) if isinstance(asked, Batch) else 64
-
-
 class Requests:
     """All requests at one node."""
 
@@ -153,10 +94,8 @@ class Requests:
         self._now_ns = driver.world.clock.monotonic_ns
         self.gate = Gate(driver.check_disk_space)
         """Decides which writes are proposed here when disk space is low."""
-        self.held: list[Request] = []
+        self.held = Backlog()
         """Requests that wait for a leader or for their turn."""
-        self.held_bytes = 0
-        """The total size of the held requests."""
         self.proposed_commands_max = PROPOSED_COMMANDS_MAX
         self._proposed: dict[int, tuple[int, list[Request]]] = {}
         """Log index -> (term, requests) of the entries that were proposed here."""
@@ -184,30 +123,38 @@ class Requests:
 
     def longest_wait_ns(self, now_ns: int) -> int:
         """Return for how long the oldest held request has waited; 0: there is none."""
-        return next((now_ns - request.came_ns for request in self.held if request.reply is not None), 0)
+        return self.held.longest_wait_ns(now_ns)
 
     def submit(
-        self, item: Item, commands: int, timeout_ns: int, reply: Reply, *, forwarded: bool = False
+        self,
+        item: Item,
+        commands: int,
+        timeout_ns: int,
+        reply: Reply,
+        client: Hashable,
+        *,
+        forwarded: bool = False,
     ) -> Request | None:
         """Take a request. `reply` is called exactly once, at the latest soon after the deadline.
 
-        `forwarded`: another node sent it, so it is refused rather than forwarded again. Returns the request,
-        which can be abandoned; None: it was refused.
+        `client`: in overload, clients take turns. `forwarded`: another node sent it, so it is refused rather
+        than forwarded again. Returns the request, which can be abandoned; None: it was refused.
         """
         if not self._driver.health.may_write:
             self.tally.refused += not forwarded
             reply(refused(Code.NO_LEADER, self._driver.health.why_not_write()))
             return None
-        size = _size(item)
-        if self.held_bytes + size > HELD_BYTES_MAX:
-            message = (
-                f"{self.held_bytes} bytes of requests are waiting at this node, "
-                f"the limit is {HELD_BYTES_MAX}; try again later"
-            )
-            self.tally.refused += not forwarded
-            reply(refused(Code.RESOURCE_EXHAUSTED, message))
-            return None
-        now_ns = self._now_ns()
+        size, now_ns = size_of(item), self._now_ns()
+        if self.held:
+            if only_renews(item):
+                client = URGENT
+            overload = self.held.why_full(client, size)
+            if not overload and self._waits_for_turns():
+                overload = self.held.why_too_late(client, timeout_ns, now_ns)
+            if overload:
+                self.tally.refused += not forwarded
+                reply(refused(Code.RESOURCE_EXHAUSTED, overload))
+                return None
         deadline_ns = now_ns + min(timeout_ns, WAIT_NS_MAX)
         hold_until_ns = min(deadline_ns, now_ns + HOLD_NS_MAX)
         request = Request(
@@ -220,11 +167,16 @@ class Requests:
             forwarded,
             tally=self.tally,
             came_ns=now_ns,
+            client=client,
         )
         self.held.append(request)
-        self.held_bytes += size
         heapq.heappush(self._deadlines, (request.hold_until_ns, next(self._sequence), request))
         return request
+
+    def _waits_for_turns(self) -> bool:
+        """Return whether held requests wait for their turn, rather than for a leader."""
+        lead = self._raw.raft.lead
+        return self._may_propose() or any(request.sent_to == lead for request in self._forwarded.values())
 
     def receive(self, sender: int, forward: Forward) -> None:
         """Take a request that another node has forwarded, and send the answer back."""
@@ -247,7 +199,8 @@ class Requests:
             # forth.
             reply(self._not_leading())
             return
-        self.submit(forward.item, forward.commands, forward.timeout_ms * 1_000_000, reply, forwarded=True)
+        timeout_ns = forward.timeout_ms * 1_000_000
+        self.submit(forward.item, forward.commands, timeout_ns, reply, ("node", sender), forwarded=True)
 
     def flush(self) -> None:
         """Propose or forward the held requests, if there is a leader."""
@@ -256,13 +209,14 @@ class Requests:
         raft = self._raw.raft
         if raft.state is Role.LEADER:
             if self._may_propose():
-                self._propose(self._take_turns())
+                self._propose(self._take_turns(raft.uncommitted_bytes, self._proposed_commands()))
         elif raft.lead != NONE:
-            held, self.held, self.held_bytes = self.held, [], 0
-            for request in held:
+            sent = [request for request in self._forwarded.values() if request.sent_to == raft.lead]
+            size_bytes = sum([request.size_bytes for request in sent])
+            for request in self._take_turns(size_bytes, sum([request.commands for request in sent])):
                 if request.forwarded:
                     request.answer(self._not_leading())
-                elif request.reply is not None:
+                else:
                     self._forward(raft.lead, request)
 
     def _not_leading(self) -> Rejected:
@@ -274,32 +228,30 @@ class Requests:
         is_settled = raft.state is Role.LEADER and raft.lead_transferee == NONE
         return is_settled and not raft.raft_log.is_stuck
 
-    def _take_turns(self) -> list[Request]:
-        """Remove held requests in order, as many as may be proposed now, and return them. If nothing is on
-        its way through the log, return at least one.
-        """
-        raft = self._raw.raft
-        under_way_bytes = raft.uncommitted_bytes
+    def _proposed_commands(self) -> int:
+        """Return the number of commands that are on their way through the log."""
         # Entries of earlier terms may be gone from the log, and then nothing would end the wait for them.
-        applied_index = self._driver.applied_index
+        term_now, applied_index = self._raw.raft.term, self._driver.applied_index
         groups = [
-            group for at, (term, group) in self._proposed.items() if term == raft.term and at > applied_index
+            group for at, (term, group) in self._proposed.items() if term == term_now and at > applied_index
         ]
-        commands = sum([request.commands for group in groups for request in group])
+        return sum([request.commands for group in groups for request in group])
+
+    def _take_turns(self, size_bytes: int, commands: int) -> list[Request]:
+        """Remove the held requests whose turn has come, and return them. `size_bytes` and `commands` are on
+        their way already. If nothing is, return at least one.
+        """
         taken: list[Request] = []
-        passed = 0
-        for request in self.held:
-            if request.reply is not None:
-                if under_way_bytes and under_way_bytes + request.size_bytes > PROPOSED_BYTES_MAX:
-                    break
-                if commands and commands + request.commands > self.proposed_commands_max:
-                    break
-                taken.append(request)
-                commands += request.commands
-                under_way_bytes += request.size_bytes
-            passed += 1
-            self.held_bytes -= request.size_bytes
-        self.held = self.held[passed:]
+        while (request := self.held.first()) is not None:
+            has_many_bytes = size_bytes and size_bytes + request.size_bytes > PROPOSED_BYTES_MAX
+            has_many_commands = commands and commands + request.commands > self.proposed_commands_max
+            # Renewals may exceed the limits, but only twofold, so that reads don't fall behind.
+            may_exceed = request.client is URGENT and commands < 2 * self.proposed_commands_max
+            if (has_many_bytes or has_many_commands) and not may_exceed:
+                break
+            taken.append(self.held.pop())
+            commands += request.commands
+            size_bytes += request.size_bytes
         return taken
 
     def _propose(self, requests: Sequence[Request]) -> None:
@@ -336,7 +288,7 @@ class Requests:
         if admitted.refused:
             request.reply = admitted.reply_through(request.reply)
             request.item, request.commands = admitted.item, admitted.commands
-            request.size_bytes = _size(admitted.item)
+            request.size_bytes = size_of(admitted.item)
         return True
 
     def propose_own(self, items: Sequence[Item]) -> int | None:
@@ -355,7 +307,6 @@ class Requests:
         forward = Forward(next(self._forward_ids), timeout_ms, request.commands, request.item)
         if not self._network.send(leader, forward):
             self.held.append(request)
-            self.held_bytes += request.size_bytes
             return
         request.item = None
         request.sent_to = leader
@@ -428,14 +379,14 @@ class Requests:
             _, _, request = heapq.heappop(self._deadlines)
             if request.reply is None:
                 continue
-            if request.sent_to == NONE and self._may_propose():
+            if request.sent_to == NONE and self._waits_for_turns():
                 if now_ns < request.deadline_ns:
                     # It waits for its turn, not for a leader.
                     again_ns = min(request.deadline_ns, now_ns + HOLD_NS_MAX)
                     heapq.heappush(self._deadlines, (again_ns, next(self._sequence), request))
                     continue
                 message = (
-                    f"{self.held_bytes} bytes of writes wait at the leader, and this one's turn did not "
+                    f"{self.held.size_bytes} bytes of writes wait at this node, and this one's turn did not "
                     "come in time; write less at once, or give it more time"
                 )
                 request.answer(refused(Code.RESOURCE_EXHAUSTED, message))
@@ -450,8 +401,7 @@ class Requests:
                 request.answer(
                     unknown("the leader that the write was sent to gave no answer, and was replaced")
                 )
-        self.held = [request for request in self.held if request.reply is not None]
-        self.held_bytes = sum(request.size_bytes for request in self.held)
+        self.held.drop_closed()
         self._forwarded = {
             key: request for key, request in self._forwarded.items() if request.reply is not None
         }
@@ -496,7 +446,7 @@ class Requests:
         for _, _, request in self._deadlines:
             if request.reply is not None:  # it was being proposed or forwarded when an error occurred
                 request.answer(unknown(reason))
-        self.held, self.held_bytes = [], 0
+        self.held.drop_closed()
         self._proposed.clear()
         self._forwarded.clear()
         self._deadlines.clear()

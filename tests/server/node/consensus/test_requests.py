@@ -10,10 +10,10 @@ from chaos.sim.world.cluster import SimCluster, was_applied
 from raftstate.pb.v1 import pipeline_pb2
 from raftstate.server.machine.reader import Reader
 from raftstate.server.machine.types import Batch, Code, Register
+from raftstate.server.node.consensus.request import Request
 from raftstate.server.node.consensus.requests import (
     PROPOSED_BYTES_MAX,
     PROPOSED_COMMANDS_MAX,
-    Request,
     fill_entries,
 )
 from raftstate.server.node.environment import Timing
@@ -202,7 +202,7 @@ def test_an_abandoned_write_is_not_proposed() -> None:
     later = cluster.put(leader.id, "later")
     cluster.run_until(lambda: later)
     assert (value_at(leader, "abandoned"), value_at(leader, "later")) == (None, b"")
-    assert (outcomes, leader.driver.requests.held_bytes) == ([], 0)
+    assert (outcomes, leader.driver.requests.held.size_bytes) == ([], 0)
 
 
 def request(size: int, commands: int = 1, *, register: bool = False) -> Request:

@@ -1,0 +1,72 @@
+"""A program in another language: it makes plain puts without a session, several at once, so that they share
+a batch. Some are invalid, have little time, or are cancelled. None is sent twice.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from typing import TYPE_CHECKING
+
+from chaos.sim.run.events import BURST_PROCESS, KEYS, Event
+from chaos.sim.run.wire import SimWire
+from raftstate.client.connection.errors import RpcFailure
+from raftstate.client.connection.transport import Method
+from raftstate.pb.v1 import common_pb2, kv_pb2
+
+if TYPE_CHECKING:
+    from chaos.sim.run.simulation import Simulation
+
+PUT = Method("KV/Put", kv_pb2.PutRequest, kv_pb2.PutResponse)
+PAUSE_S = 1.0
+"""The mean time between two rounds. Puts with unknown outcomes make the history hard to check."""
+TIMEOUT_S = (0.01, 0.5, 2.0, 2.0, 2.0, 2.0)
+NO_SUCH_LEASE = (1 << 62) + 1
+
+
+class PlainCaller:
+    """Calls one node after another. `number`: tells it from the other callers of the simulation."""
+
+    def __init__(self, sim: Simulation, number: int) -> None:
+        self._sim = sim
+        self._random = random.Random(f"{sim.seed}/plain/{number}")
+        self._wire = SimWire(sim, self._random)
+        self.is_busy = False
+
+    async def work(self) -> None:
+        """Make rounds of puts until the faults end."""
+        while True:
+            await asyncio.sleep(self._random.expovariate(1 / PAUSE_S))
+            if self._sim.healing:
+                return
+            address = self._random.choice([node.addresses[1] for node in self._sim.cluster.nodes.values()])
+            self.is_busy = True
+            with self._wire.in_one_packet():
+                puts = [self._put(address, key) for key in self._random.sample(KEYS, 3)]
+                await asyncio.gather(*puts)
+            self.is_busy = False
+
+    async def _put(self, address: str, key: bytes) -> None:
+        sim, invoke_ns, value = self._sim, self._sim.now_ns, self._sim.new_value()
+        lease = NO_SUCH_LEASE if self._random.random() < 0.15 else 0
+        cancel_s = self._random.uniform(0, 0.01) if self._random.random() < 0.05 else None
+        request = kv_pb2.PutRequest(key=key, value=value, lease=lease)
+        outcome = "info"
+        try:
+            async with asyncio.timeout(cancel_s):
+                response = await self._wire.unary(address, PUT, request, self._random.choice(TIMEOUT_S))
+        except RpcFailure as failure:
+            error = failure.error or common_pb2.Error()
+            if error.code == common_pb2.ERROR_CODE_LEASE_NOT_FOUND and not lease:
+                sim.violated("plain_calls", f"the put of {value!r} got the error of another: {error.message}")
+            if lease or error.outcome == common_pb2.OUTCOME_NOT_APPLIED:
+                outcome = "never"
+        except TimeoutError:
+            outcome = "never" if lease else "info"
+        else:
+            if lease:
+                sim.violated("plain_calls", f"the put of {value!r} names no lease that exists, and was done")
+            sim.views.shown(sim.now_ns, response.header.revision)
+            outcome = "ok"
+        end_ns = None if outcome == "info" else sim.now_ns
+        sim.ended(Event(BURST_PROCESS, "write", key, value, invoke_ns, end_ns, outcome))

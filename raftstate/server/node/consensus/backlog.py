@@ -1,0 +1,154 @@
+"""Orders the requests that wait at a node, so that clients take turns.
+
+This is self-clocked fair queuing (Golestani, 1994). A request's *tag* is its cost plus the tag of its
+client's previous request, and the lowest tag goes first. A client without waiting requests starts from the
+tag that was taken last. So each client gets an equal share, and a small write passes another's bulk. The
+requests of one client stay in order, except that renewals of leases pass everything.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections import deque
+from collections.abc import Hashable, Iterator
+from dataclasses import dataclass, field
+from itertools import count
+
+from raftstate.server.machine.commands.checks import parse_batch
+from raftstate.server.machine.types import Batch, Fault, Item, plain
+from raftstate.server.node.consensus.request import Request
+
+HELD_BYTES_MAX = 64 << 20
+"""The maximum size of the requests that wait for a leader or for their turn."""
+MODEST_BYTES_MAX = 256 << 10
+RESERVE_BYTES = 16 << 20
+"""Room beyond `HELD_BYTES_MAX` for clients that have at most `MODEST_BYTES_MAX` waiting. So a node that
+uploads have filled refuses the uploads, not everybody.
+"""
+HOPELESS_PART = 0.8
+"""A request is refused at once if it would wait for more than this part of its time."""
+RENEWALS_BYTES_MAX = 16 << 10
+"""Larger batches are not searched for renewals of leases. Some hundreds of renewals fit."""
+COMMAND_BYTES = 8 << 10
+"""A command takes about as much time as this many bytes of a large value."""
+URGENT = "urgent"
+"""Stands in place of the client for requests that pass all others."""
+
+
+def only_renews(item: Item) -> bool:
+    """Return whether an item does nothing but renew leases."""
+    asked = plain(item)
+    if not isinstance(asked, Batch) or len(asked.raw) > RENEWALS_BYTES_MAX:
+        return False
+    batch = parse_batch(asked.raw)
+    if isinstance(batch, Fault) or not batch.commands:
+        return False
+    return all(command.HasField("lease_renew") for command in batch.commands)
+
+
+@dataclass(slots=True)
+class _Queue:
+    """The requests of one client, each with the number of those that were ahead of it when it came."""
+
+    last_tag: int
+    size_bytes: int = 0
+    requests: deque[tuple[Request, int]] = field(default_factory=deque)
+
+
+class Backlog:
+    """The waiting requests of all clients."""
+
+    def __init__(self) -> None:
+        self._queues: dict[Hashable, _Queue] = {}
+        self._by_tag: list[tuple[int, int, Request]] = []
+        self._sequence = count()
+        self._tag = 0
+        self.size_bytes = 0
+        """The total size of the requests."""
+
+    def __len__(self) -> int:
+        return len(self._by_tag)
+
+    def __iter__(self) -> Iterator[Request]:
+        """Yield the requests, in no particular order."""
+        return (request for _, _, request in self._by_tag)
+
+    def append(self, request: Request) -> None:
+        """Put a request behind the others of its client."""
+        queue = self._queues.get(request.client)
+        if queue is None:
+            queue = self._queues[request.client] = _Queue(self._tag)
+        if request.client is URGENT:
+            queue.last_tag = 0
+        else:
+            queue.last_tag += request.size_bytes + request.commands * COMMAND_BYTES
+        queue.requests.append((request, len(queue.requests)))
+        queue.size_bytes += request.size_bytes
+        self.size_bytes += request.size_bytes
+        heapq.heappush(self._by_tag, (queue.last_tag, next(self._sequence), request))
+
+    def first(self) -> Request | None:
+        """Return the open request whose turn is next; None: there is none."""
+        while self._by_tag:
+            request = self._by_tag[0][2]
+            if request.is_open:
+                return request
+            self.pop()
+        return None
+
+    def pop(self) -> Request:
+        """Remove the request whose turn is next, and return it."""
+        tag, _, request = heapq.heappop(self._by_tag)
+        self._tag = max(self._tag, tag)
+        queue = self._queues[request.client]
+        queue.requests.popleft()
+        queue.size_bytes -= request.size_bytes
+        self.size_bytes -= request.size_bytes
+        if not queue.requests:
+            del self._queues[request.client]
+        return request
+
+    def drop_closed(self) -> None:
+        """Remove the requests that nobody waits for."""
+        self._by_tag = [entry for entry in self._by_tag if entry[2].is_open]
+        heapq.heapify(self._by_tag)
+        for client, queue in list(self._queues.items()):
+            queue.requests = deque(entry for entry in queue.requests if entry[0].is_open)
+            queue.size_bytes = sum(request.size_bytes for request, _ in queue.requests)
+            if not queue.requests:
+                del self._queues[client]
+        self.size_bytes = sum(queue.size_bytes for queue in self._queues.values())
+
+    def why_full(self, client: Hashable, size_bytes: int) -> str:
+        """Return why there is no room for a client's next request; empty: there is."""
+        queue = self._queues.get(client)
+        own_bytes = size_bytes + (0 if queue is None else queue.size_bytes)
+        reserve_bytes = RESERVE_BYTES if own_bytes <= MODEST_BYTES_MAX else 0
+        if self.size_bytes + size_bytes <= HELD_BYTES_MAX + reserve_bytes:
+            return ""
+        return (
+            f"{self.size_bytes} bytes of requests are waiting at this node, "
+            f"the limit is {HELD_BYTES_MAX}; try again later"
+        )
+
+    def why_too_late(self, client: Hashable, timeout_ns: int, now_ns: int) -> str:
+        """Return why a client's next request won't get its turn in time; empty: it may.
+
+        The evidence is the client's oldest request, if it has waited behind others, and no fewer wait now.
+        Nothing is extrapolated, because after a single stall that would refuse writes that have time enough.
+        """
+        queue = self._queues.get(client)
+        if queue is None:
+            return ""
+        oldest, ahead = queue.requests[0]
+        wait_ns = now_ns - oldest.came_ns
+        if not 0 < ahead <= len(queue.requests) or wait_ns <= timeout_ns * HOPELESS_PART:
+            return ""
+        return (
+            f"this client's writes wait {wait_ns / 1e9:.2f} s for their turn, and this one has only "
+            f"{timeout_ns / 1e9:.2f} s; write less at once, or give it more time"
+        )
+
+    def longest_wait_ns(self, now_ns: int) -> int:
+        """Return for how long the oldest open request has waited; 0: there is none."""
+        return max((now_ns - request.came_ns for request in self if request.is_open), default=0)

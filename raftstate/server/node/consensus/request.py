@@ -1,0 +1,76 @@
+"""A write at a node, from its arrival to its answer."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from dataclasses import dataclass, field
+
+from raftstate._util.histogram import Histogram
+from raftstate.server.machine.types import Batch, Item, plain
+from raftstate.server.node.peers.messages import Executed, Rejected, Reply
+from raftstate.server.raft.types import NONE
+
+
+@dataclass(slots=True, eq=False)
+class Tally:
+    """Counts the outcomes of requests from a node's own clients, for its metrics."""
+
+    refused: int = 0
+    """Answered *not applied*."""
+    unknown: int = 0
+    """Answered *unknown*."""
+    forwarded: int = 0
+    """Forwarded to a leader."""
+    commit_seconds: Histogram = field(default_factory=Histogram)
+    """The time from proposing an entry on this node to applying it here."""
+
+
+@dataclass(slots=True, eq=False)
+class Request:
+    """An item, and the function that takes its answer. `deadline_ns` and `hold_until_ns` are monotonic."""
+
+    item: Item | None
+    """None once the request was proposed or forwarded, because it is not needed any more."""
+    commands: int
+    size_bytes: int
+    deadline_ns: int
+    hold_until_ns: int
+    reply: Reply | None
+    forwarded: bool
+    sent_to: int = NONE
+    """The node whose log may contain the item: this one if it was proposed, or the leader to which it was
+    forwarded.
+    """
+    sent_ns: int = 0
+    """When it was proposed here (monotonic)."""
+    tally: Tally = field(default_factory=Tally)
+    came_ns: int = 0
+    """When this node took it (monotonic)."""
+    client: Hashable = None
+    """Clients take turns."""
+
+    @property
+    def is_open(self) -> bool:
+        """Whether somebody still waits for the answer."""
+        return self.reply is not None
+
+    def answer(self, outcome: Executed | Rejected) -> None:
+        """Answer the request, unless it was answered already."""
+        reply, self.reply = self.reply, None
+        if reply is not None:
+            if isinstance(outcome, Rejected) and not self.forwarded:
+                if outcome.applied_never:
+                    self.tally.refused += 1
+                else:
+                    self.tally.unknown += 1
+            reply(outcome)
+
+    def abandon(self) -> None:
+        """Nobody waits for the answer any more. If the request is still held, it is dropped."""
+        self.reply = None
+
+
+def size_of(item: Item) -> int:
+    """Return about how many bytes an item takes in the log."""
+    asked = plain(item)
+    return len(asked.raw) if isinstance(asked, Batch) else 64

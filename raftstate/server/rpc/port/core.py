@@ -1,0 +1,256 @@
+"""Runs the server of gRPC's core on an event loop. The core does HTTP/2, TLS and flow control.
+
+`grpc.aio` does the same job, but accepts one call in a turn of the loop, and wakes the loop four times for
+it. So a busy node answers hardly any call, and a call costs three times as much. Here, one turn takes all
+events of the core's completion queue. A thread waits for the first one only, while the queue is empty.
+
+This module uses `cygrpc`, the layer below `grpc.server` and `grpc.aio`. grpcio doesn't promise to keep it as
+it is. So nothing else imports it, and a node refuses to start with a grpcio that lacks a part of it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Sequence
+from queue import SimpleQueue
+from typing import Any
+from urllib.parse import unquote
+
+import grpc
+from grpc._cython import cygrpc
+
+from raftstate._util.threads import OwnThread
+from raftstate.errors import ConfigError, InvariantError
+
+EVENTS_A_TURN = 1_024
+"""A call has four events. So many take some 20 ms; then heartbeats get their turn."""
+ACCEPTS_AHEAD = 32
+"""How many calls the core may hand over before the loop has seen any of them."""
+_NO_DEADLINE_S = 1e9
+"""The core reports a deadline further away than this for a call without one."""
+_NO_FLAGS = 0
+TESTED_GRPCIO = "1.85.1"
+_OPERATIONS = (
+    "ReceiveCloseOnServerOperation",
+    "ReceiveMessageOperation",
+    "SendInitialMetadataOperation",
+    "SendMessageOperation",
+    "SendStatusFromServerOperation",
+)
+
+Metadata = Sequence[tuple[str, str | bytes]]
+_Completed = Callable[[Any], None]
+"""The tag of a request to the core. It gets the event that completes the request."""
+
+
+class Call:
+    """One call of a client. It is open until its status is sent, or either side cancels it.
+
+    Attributes:
+        path: the method, as in "/raftstate.v1.KV/Put".
+        peer: the client's address. Calls over one connection have the same.
+        on_closed: called once the call is closed, with whether it was cancelled.
+    """
+
+    def __init__(self, server: CoreServer, event: Any) -> None:
+        self._server = server
+        self._core: Any = event.call
+        """None once the call is closed. The core frees it then, and a server can't stop before."""
+        self._deadline: float = event.call_details.deadline
+        self._has_sent_headers = False
+        self.path: str = event.call_details.method.decode(errors="replace")
+        self.metadata: Metadata = event.invocation_metadata or ()
+        self.peer = unquote(self._core.peer().decode().partition(":")[2])  # without "ipv4:"
+        self.on_closed: Callable[[bool], object] = lambda _: None
+        self._start((cygrpc.ReceiveCloseOnServerOperation(_NO_FLAGS),), self._closed)
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the client may still get an answer."""
+        return self._core is not None
+
+    def remaining_s(self) -> float | None:
+        """Return how many more seconds the client waits; None: it has set no deadline."""
+        remaining_s = self._deadline - time.time()
+        return None if remaining_s > _NO_DEADLINE_S else max(0.0, remaining_s)
+
+    def certificate_name(self) -> str:
+        """Return the common name in the client's certificate; empty: it has shown none."""
+        if self._core is None or not self._server.has_tls:
+            return ""
+        names = (cygrpc.auth_context(self._core) or {}).get(b"x509_common_name") or (b"",)
+        return str(names[0].decode(errors="replace"))
+
+    async def read(self) -> bytes | None:
+        """Return the client's next message; None: it sends no more. Raises `ConnectionResetError`."""
+        event = await self._complete((cygrpc.ReceiveMessageOperation(_NO_FLAGS),))
+        message: bytes | None = event.batch_operations[0].message()
+        return message
+
+    async def send_headers(self) -> None:
+        """Tell the client that the call has begun. Raises `ConnectionResetError`."""
+        await self._complete(self._headers())
+
+    async def write(self, message: bytes) -> None:
+        """Send a message, and wait until the core takes another. Raises `ConnectionResetError`."""
+        await self._complete((*self._headers(), cygrpc.SendMessageOperation(message, _NO_FLAGS)))
+
+    def finish(
+        self,
+        status: grpc.StatusCode = grpc.StatusCode.OK,
+        details: str = "",
+        trailers: Metadata = (),
+        *,
+        message: bytes | None = None,
+    ) -> None:
+        """End the call with a status, after a last message if there is one. A closed call is left alone."""
+        if self._core is None:
+            return
+        operations = [*self._headers()]
+        if message is not None:
+            operations.append(cygrpc.SendMessageOperation(message, _NO_FLAGS))
+        operations.append(
+            cygrpc.SendStatusFromServerOperation(trailers, status.value[0], details.encode(), _NO_FLAGS)
+        )
+        self._start(operations, _ignore)
+
+    def cancel(self) -> None:
+        """End the call without an answer."""
+        if self._core is not None:
+            self._core.cancel()
+
+    def _headers(self) -> tuple[object, ...]:
+        if self._has_sent_headers:
+            return ()
+        self._has_sent_headers = True
+        return (cygrpc.SendInitialMetadataOperation(None, _NO_FLAGS),)
+
+    async def _complete(self, operations: Sequence[object]) -> Any:
+        if self._core is None:
+            raise ConnectionResetError("the client has gone")
+        completed: asyncio.Future[Any] = self._server.loop.create_future()
+        self._start(operations, lambda event: None if completed.done() else completed.set_result(event))
+        event = await completed
+        if not event.success:
+            raise ConnectionResetError("the client has gone")
+        return event
+
+    def _start(self, operations: Sequence[object], completed: _Completed) -> None:
+        self._server.expect(self._core.start_server_batch(operations, completed))
+
+    def _closed(self, event: Any) -> None:
+        self._core = None
+        on_closed, self.on_closed = self.on_closed, lambda _: None
+        on_closed(event.batch_operations[0].cancelled())
+
+
+def _ignore(_event: object) -> None:
+    """The end of a call is reported by its own event."""
+
+
+class CoreServer:
+    """A server on the running event loop. `accept` gets each new call. `options`: gRPC's channel options."""
+
+    def __init__(self, options: Sequence[tuple[str, int]], accept: Callable[[Call], None]) -> None:
+        self.loop = asyncio.get_running_loop()
+        self.has_tls = False
+        self._accept = accept
+        try:
+            for name in _OPERATIONS:
+                getattr(cygrpc, name)
+            self._queue = cygrpc.CompletionQueue()
+            self._server = cygrpc.Server(tuple(options), False)  # without xDS
+            self._server.register_completion_queue(self._queue)
+        except (AttributeError, TypeError) as error:
+            raise ConfigError(
+                f"a node can't serve with grpcio {grpc.__version__} ({error}); upgrade raftstate, or run:"
+                f" pip install 'grpcio=={TESTED_GRPCIO}'"
+            ) from error
+        self._expected = 0
+        """Requests to the core whose events are still to come."""
+        self._go_on: SimpleQueue[bool] = SimpleQueue()
+        """Tells the thread to wait for the next event, or to end."""
+        self._thread: OwnThread | None = None
+        self._is_stopping = False
+        self._stopped = asyncio.Event()
+
+    def listen(self, address: str, credentials: grpc.ServerCredentials | None = None) -> int:
+        """Bind "host:port" before the start, and return the port. Raises `OSError`."""
+        if credentials is None:
+            port: int = self._server.add_http2_port(address.encode())
+        else:
+            self.has_tls = True
+            port = self._server.add_http2_port(address.encode(), credentials._credentials)
+        if not port:
+            raise OSError(f"gRPC can't bind {address}")
+        return port
+
+    def start(self) -> None:
+        """Begin to accept calls."""
+        self._thread = OwnThread("raftstate-grpc", self._wait_for_events)
+        self._thread.start()
+        self._server.start()
+        for _ in range(ACCEPTS_AHEAD):
+            self._request_call()
+        self._go_on.put(True)
+
+    async def stop(self, grace_s: float) -> None:
+        """Accept no more calls, wait up to `grace_s` seconds for the open ones, and cancel the rest."""
+        if self._thread is None:
+            self.start()  # the core frees only the ports of a server that has run
+        if not self._is_stopping:
+            self._is_stopping = True
+            self._server.shutdown(self._queue, _ignore)
+            self._expected += 1
+        cancelling = self.loop.call_later(grace_s, self._cancel_calls)
+        await self._stopped.wait()
+        cancelling.cancel()
+
+    def _cancel_calls(self) -> None:
+        if not self._stopped.is_set():
+            self._server.cancel_all_calls()
+
+    def expect(self, outcome: int) -> None:
+        """Take note of a request to the core, given what the core has returned for it."""
+        if outcome != cygrpc.CallError.ok:
+            raise InvariantError(f"gRPC's core has refused a request with error {outcome}")
+        self._expected += 1
+
+    def _request_call(self) -> None:
+        self.expect(self._server.request_call(self._queue, self._queue, self._called))
+
+    def _called(self, event: Any) -> None:
+        if not self._is_stopping:
+            self._request_call()
+        if event.success:
+            self._accept(Call(self, event))
+
+    def _wait_for_events(self) -> None:
+        while self._go_on.get():
+            # In a list, so that this thread keeps no call alive while it waits for the next event.
+            first = [self._queue.poll()]
+            try:
+                self.loop.call_soon_threadsafe(self._take_events, first)
+            except RuntimeError:  # the loop was closed without a stop of the server
+                return
+
+    def _take_events(self, events: list[Any]) -> None:
+        """Handle these events, and all that the queue has. If there were any, look again next turn."""
+        while len(events) < EVENTS_A_TURN and (event := self._queue.poll(0)).tag is not None:
+            events.append(event)
+        self._expected -= len(events)
+        for event in events:
+            try:
+                event.tag(event)
+            except Exception as error:  # noqa: BLE001 - logged by the loop; the other calls must go on
+                self.loop.call_exception_handler({"message": "a gRPC event failed", "exception": error})
+        if events:
+            events.clear()
+            self.loop.call_soon(self._take_events, events)
+        elif self._is_stopping and not self._expected:
+            self._go_on.put(False)
+            self._server.destroy()
+            self._stopped.set()
+        else:
+            self._go_on.put(True)

@@ -1,0 +1,202 @@
+"""Serves the table of methods over gRPC.
+
+Invalid bytes are answered with INVALID_ARGUMENT. gRPC's own servers say UNKNOWN, which tells clients that a
+write may have been applied.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine, Mapping
+from functools import partial
+
+import grpc
+from google.protobuf.message import Message
+
+from raftstate._util.logs import get_logger
+from raftstate.errors import InvalidArgumentError, RaftstateError, ResourceExhaustedError
+from raftstate.server.node.service import TIMEOUT_S_DEFAULT
+from raftstate.server.rpc import methods
+from raftstate.server.rpc.access import Caller, Gate, Proof
+from raftstate.server.rpc.meter import CallKind, Meter
+from raftstate.server.rpc.methods import PACKAGE, Method, StreamMethod, UnaryMethod
+from raftstate.server.rpc.port.core import Call, Metadata
+from raftstate.server.rpc.port.turns import Turns
+from raftstate.server.rpc.refusals import TRAILER, Refusal, RefusedError, refusal_of_error, status_text
+
+log = get_logger("raftstate.server.rpc")
+
+MARGIN_PART = 0.25
+MARGIN_S_MAX = 0.25
+"""The fraction of a client's timeout reserved for the answer's way back, and its maximum. It covers long
+round trips between continents, and busy event loops on either side.
+"""
+URGENT_PATHS = (
+    "/grpc.health.v1.Health/",
+    f"/{PACKAGE}.Cluster/",
+    f"/{PACKAGE}.Lease/Renew",
+    f"/{PACKAGE}.Session/Register",
+)
+"""Calls whose paths begin so don't wait behind the others of their connection."""
+
+Handler = Callable[[Call], Coroutine[None, None, None]]
+"""Serves a call, and finishes it."""
+
+
+class Handlers:
+    """Serves each call on a task of its own. If a client cancels a call, its task is cancelled, too.
+
+    Args:
+        own: the node's methods.
+        public: the handlers of other methods, by path.
+        meter: counts the calls of the node's methods.
+        gate: knows who may make calls.
+    """
+
+    def __init__(
+        self, own: Mapping[str, Method], public: Mapping[str, Handler], meter: Meter, gate: Gate
+    ) -> None:
+        self._meter = meter
+        self._gate = gate
+        self._turns = Turns(self._start, self._refuse_overload)
+        self._tasks: dict[Call, asyncio.Task[None]] = {}
+        self._handlers = dict(public)
+        self._kinds: dict[str, CallKind] = {}
+        for method in own.values():
+            kind, path = kind_of(method), f"/{PACKAGE}.{method.name}"
+            meter.add(kind)
+            self._kinds[path] = kind
+            if isinstance(method, UnaryMethod):
+                self._handlers[path] = partial(self._answer, method, kind)
+            else:
+                self._handlers[path] = partial(self._stream, method, kind)
+
+    def accept(self, call: Call) -> None:
+        """Take a new call."""
+        if call.path not in self._handlers:
+            call.finish(grpc.StatusCode.UNIMPLEMENTED, "Method not found!")
+            return
+        call.on_closed = partial(self._closed, call)
+        self._turns.add(call, is_urgent=call.path.startswith(URGENT_PATHS))
+
+    async def wait_ended(self) -> None:
+        """Wait for the tasks of calls that are closed."""
+        if self._tasks:
+            await asyncio.wait(self._tasks.values())
+
+    def _start(self, call: Call) -> None:
+        task = self._tasks[call] = asyncio.create_task(self._handlers[call.path](call), name="raftstate-call")
+        task.add_done_callback(partial(self._ended, call))
+
+    def _closed(self, call: Call, is_cancelled: bool) -> None:
+        self._turns.remove(call)
+        if is_cancelled and call in self._tasks:
+            self._tasks[call].cancel()
+
+    def _ended(self, call: Call, task: asyncio.Task[None]) -> None:
+        del self._tasks[call]
+        error = None if task.cancelled() else task.exception()
+        if task.cancelled() or isinstance(error, ConnectionResetError):
+            call.cancel()
+        elif isinstance(error, RefusedError):
+            _refuse(call, error.refusal)
+        elif error is not None:
+            log.error("call failed", method=call.path, error=repr(error))
+            call.finish(grpc.StatusCode.UNKNOWN, f"unexpected {type(error).__name__}")
+
+    def _refuse_overload(self, call: Call, reason: str) -> None:
+        error = ResourceExhaustedError(
+            f"{reason}; make fewer calls at once, or give them more time",
+            detail={"term": self._gate.service.term},  # tells clients that they may send it again
+        )
+        refusal = refusal_of_error(error, write=True)
+        if call.path in self._kinds:
+            self._meter.count_refused(self._kinds[call.path], refusal.status)
+        _refuse(call, refusal)
+
+    def _caller_of(self, call: Call) -> Caller:
+        """Return the caller, as identified by the call's metadata and the certificate of its connection."""
+        address = self._gate.origins.get(call.peer, call.peer)
+        return Caller(self._gate, Proof(token_in(call.metadata), call.certificate_name(), address))
+
+    async def _answer(self, method: UnaryMethod, kind: CallKind, call: Call) -> None:
+        with self._meter.counting(kind):
+            caller = self._caller_of(call)
+            raw = await _request_of_user(caller, call)
+            self._meter.received_bytes += len(raw)
+            response = await methods.call(method, raw, time_to_answer_s(call.remaining_s()), caller)
+        raw = response.SerializeToString()
+        self._meter.sent_bytes += len(raw)
+        call.finish(message=raw)
+
+    async def _stream(self, method: StreamMethod, kind: CallKind, call: Call) -> None:
+        with self._meter.counting(kind):
+            caller = self._caller_of(call)
+            await call.send_headers()  # some clients wait for them before they send
+            await methods.serve(method, _CallStream(call, self._meter), caller)
+        call.finish()
+
+
+def kind_of(method: Method) -> CallKind:
+    """Return the name under which a method's calls are counted."""
+    service, name = method.name.split("/")
+    form = "unary" if isinstance(method, UnaryMethod) else "bidi_stream"
+    return CallKind(f"{PACKAGE}.{service}", name, form)
+
+
+def time_to_answer_s(remaining_s: float | None) -> float:
+    """Return how long the node may take if its client waits for `remaining_s` more (None: unknown), in
+    seconds.
+
+    This is less than the client's timeout. So the node's answer (for instance: no leader, not applied)
+    arrives before the deadline, after which the client would know nothing.
+    """
+    if remaining_s is None:
+        return TIMEOUT_S_DEFAULT
+    return remaining_s - min(MARGIN_S_MAX, remaining_s * MARGIN_PART)
+
+
+def token_in(metadata: Metadata) -> str:
+    """Return the token in a call's metadata; empty: there is none."""
+    token = ""
+    for name, value in metadata:
+        if name == "authorization":
+            scheme, _, given = str(value).partition(" ")
+            token = given.strip() if scheme.lower() == "bearer" else ""
+    return token
+
+
+async def _request_of_user(caller: Caller, call: Call) -> bytes:
+    """Read the request of a unary call. Raises `RefusedError`, and reads nothing, for a caller who is no
+    user. gRPC would keep up to 20 MiB of a request while it arrives.
+    """
+    try:
+        await caller.rights(max_age_ms=None)  # `methods.call` checks the rights themselves
+        raw = await call.read()
+        if raw is None:
+            raise InvalidArgumentError("the call has no request")
+    except RaftstateError as error:
+        raise RefusedError(refusal_of_error(error, write=False)) from error
+    return raw
+
+
+class _CallStream:
+    """A gRPC call as a `Stream`."""
+
+    def __init__(self, call: Call, meter: Meter) -> None:
+        self._call = call
+        self._meter = meter
+
+    async def read(self) -> bytes | None:
+        raw = await self._call.read()
+        self._meter.received_bytes += len(raw or b"")
+        return raw
+
+    async def write(self, message: Message) -> None:
+        raw: bytes = message.SerializeToString()
+        self._meter.sent_bytes += len(raw)
+        await self._call.write(raw)
+
+
+def _refuse(call: Call, refusal: Refusal) -> None:
+    call.finish(refusal.status, status_text(refusal.error), ((TRAILER, refusal.error.SerializeToString()),))

@@ -1,0 +1,105 @@
+"""Decides when the calls of the gRPC port start, and which are refused in overload.
+
+A turn of the event loop starts a limited number of calls. The others wait, and their connections take turns.
+So a client that sends thousands at once delays only itself. A call that would wait for most of its time is
+refused before its request is read. So the client knows that nothing was written.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from raftstate.server.rpc.port.core import Call
+
+STARTS_A_TURN = 64
+"""So many calls take 10 to 20 ms of the event loop."""
+CALLS_MAX = 8_192
+"""The most open calls; a stream counts as one. This limits their memory. It is far more than the loop can
+answer before clients time out.
+"""
+MODEST_CALLS_MAX = 8
+RESERVE_CALLS = 1_024
+"""Room beyond `CALLS_MAX` for urgent calls, and for connections with at most `MODEST_CALLS_MAX` calls."""
+ADMITTED_PART = 0.5
+"""A call is refused at once if those before it have waited for more than this part of its time."""
+WAITED_PART = 0.75
+"""A call is refused when its turn comes, if it has waited for more than this part of its time."""
+
+
+@dataclass(slots=True)
+class _Connection:
+    open_calls: int = 0
+    waiting: deque[tuple[Call, float]] = field(default_factory=deque)
+    """Calls, each with the time of its arrival on the loop's clock."""
+
+
+class Turns:
+    """The calls of one port. Each one goes either to `start`, or to `refuse` with the reason."""
+
+    def __init__(self, start: Callable[[Call], None], refuse: Callable[[Call, str], None]) -> None:
+        self._start = start
+        self._refuse = refuse
+        self._loop = asyncio.get_running_loop()
+        self._connections: dict[str, _Connection] = {}
+        self._in_line: deque[_Connection] = deque()
+        """The connections that have waiting calls."""
+        self._open_calls = 0
+        self._started = 0
+        """Calls started in this turn of the loop."""
+
+    def add(self, call: Call, *, is_urgent: bool) -> None:
+        """Take a new call. An urgent one passes the others of its connection. Call `remove` at its end."""
+        connection = self._connections.get(call.peer)
+        if connection is None:
+            connection = self._connections[call.peer] = _Connection()
+        connection.open_calls += 1
+        self._open_calls += 1
+        has_reserve = is_urgent or connection.open_calls <= MODEST_CALLS_MAX
+        if self._open_calls > CALLS_MAX + (RESERVE_CALLS if has_reserve else 0):
+            self._refuse(call, f"this node has {CALLS_MAX} open calls, its limit")
+        elif self._started < STARTS_A_TURN and not self._in_line:
+            self._begin(call)
+        elif is_urgent or self._is_in_time(call, connection):
+            if not connection.waiting:
+                self._in_line.append(connection)
+            connection.waiting.insert(0 if is_urgent else len(connection.waiting), (call, self._loop.time()))
+        else:
+            self._refuse(call, "the calls of this connection wait too long for their turn")
+
+    def remove(self, call: Call) -> None:
+        """Take note that a call is closed."""
+        self._open_calls -= 1
+        connection = self._connections[call.peer]
+        connection.open_calls -= 1
+        if not connection.open_calls:
+            del self._connections[call.peer]
+
+    def _is_in_time(self, call: Call, connection: _Connection) -> bool:
+        remaining_s = call.remaining_s()
+        if remaining_s is None or not connection.waiting:
+            return True
+        return self._loop.time() - connection.waiting[0][1] <= remaining_s * ADMITTED_PART
+
+    def _begin(self, call: Call) -> None:
+        if not self._started:
+            self._loop.call_soon(self._next_turn)
+        self._started += 1
+        self._start(call)
+
+    def _next_turn(self) -> None:
+        self._started, now_s = 0, self._loop.time()
+        while self._in_line and self._started < STARTS_A_TURN:
+            connection = self._in_line.popleft()
+            call, arrived_s = connection.waiting.popleft()
+            if connection.waiting:
+                self._in_line.append(connection)
+            if not call.is_open:
+                continue
+            waited_s, remaining_s = now_s - arrived_s, call.remaining_s()
+            if remaining_s is not None and waited_s > (waited_s + remaining_s) * WAITED_PART:
+                self._refuse(call, f"the call has waited {waited_s:.2f} s for its turn, most of its time")
+            else:
+                self._begin(call)

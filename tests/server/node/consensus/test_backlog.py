@@ -1,0 +1,95 @@
+"""In overload, clients take turns, renewals pass, and hopeless writes are refused at once."""
+
+from __future__ import annotations
+
+import pytest
+
+from chaos.sim.world.cluster import SimCluster
+from raftstate.pb.v1 import pipeline_pb2
+from raftstate.server.machine.types import Batch, Code
+from raftstate.server.node.consensus import backlog
+from raftstate.server.node.peers.messages import Executed
+
+
+def puts(count):
+    batch = pipeline_pb2.CommandBatch()
+    for serial in range(1, count + 1):
+        batch.commands.add(serial=serial).put.key = b"k"
+    return batch
+
+
+def renewal():
+    batch = pipeline_pb2.CommandBatch()
+    batch.commands.add(serial=1).lease_renew.id = 7
+    return batch
+
+
+def submit(node, client, batch, timeout_s=5.0):
+    outcomes = []
+    item = Batch(batch.SerializeToString())
+    node.driver.submit(item, len(batch.commands), int(timeout_s * 1e9), outcomes.append, client)
+    return outcomes
+
+
+def crowded(role):
+    """Return a cluster that has 10 commands on their way at most, and its leader or a follower."""
+    cluster = SimCluster(3, 19)
+    leader = cluster.elect()
+    cluster.run_for(0.2)
+    for node in cluster.nodes.values():
+        node.driver.requests.proposed_commands_max = 10
+    follower = next(node for node in cluster.nodes.values() if node is not leader)
+    return cluster, leader if role == "leader" else follower
+
+
+@pytest.mark.case(126)
+@pytest.mark.parametrize("role", ["leader", "follower"])
+def test_a_small_write_and_a_renewal_pass_the_bulk(role):
+    cluster, node = crowded(role)
+    bulk = [submit(node, "bulk", puts(10)) for _ in range(20)]
+    cluster.run_until(lambda: bulk[0])
+    small, renewed = submit(node, "other", puts(1)), submit(node, "bulk", renewal())
+    cluster.run_until(lambda: all([*bulk, small, renewed]))
+    indexes = [outcomes[0].index for outcomes in bulk]
+    assert indexes == sorted(indexes)
+    assert max(small[0].index, renewed[0].index) < indexes[4]
+
+
+def test_two_bulk_writers_get_equal_shares_whatever_their_batches():
+    cluster, leader = crowded("leader")
+    large = [submit(leader, "large", puts(10)) for _ in range(20)]
+    small = [submit(leader, "small", puts(2)) for _ in range(100)]
+    cluster.run_until(lambda: large[9])
+    assert 40 <= sum(map(len, small)) <= 55
+
+
+def test_a_full_node_refuses_the_bulk_and_takes_the_small_write_of_another(monkeypatch):
+    monkeypatch.setattr(backlog, "HELD_BYTES_MAX", 1_000)
+    monkeypatch.setattr(backlog, "MODEST_BYTES_MAX", 500)
+    cluster, leader = crowded("leader")
+    bulk = [submit(leader, "bulk", puts(10)) for _ in range(20)]
+    assert (bulk[-1][0].fault.code, bulk[-1][0].applied_never) == (Code.RESOURCE_EXHAUSTED, True)
+    other = submit(leader, "other", puts(10))
+    cluster.run_until(lambda: other)
+    assert isinstance(other[0], Executed)
+
+
+def test_a_write_that_would_wait_for_most_of_its_time_is_refused_at_once():
+    cluster, leader = crowded("leader")
+    bulk = [submit(leader, "bulk", puts(10)) for _ in range(400)]
+    cluster.run_for(0.05)
+    assert not bulk[200]
+    hurried = submit(leader, "bulk", puts(1), timeout_s=0.05)
+    assert (hurried[0].fault.code, hurried[0].applied_never) == (Code.RESOURCE_EXHAUSTED, True)
+    patient, other = submit(leader, "bulk", puts(1)), submit(leader, "other", puts(1), timeout_s=0.05)
+    cluster.run_until(lambda: patient and other)
+    assert [type(patient[0]), type(other[0])] == [Executed, Executed]
+
+
+def test_a_write_waits_for_its_turn_at_a_follower_longer_than_it_would_for_a_leader():
+    cluster, follower = crowded("follower")
+    bulk = [submit(follower, "bulk", puts(10), timeout_s=50) for _ in range(600)]
+    cluster.run_for(1.7)
+    assert not bulk[-1]
+    cluster.run_until(lambda: bulk[-1], 50)
+    assert {type(outcomes[0]) for outcomes in bulk} == {Executed}

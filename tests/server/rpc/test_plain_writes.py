@@ -1,0 +1,119 @@
+"""Plain puts that arrive together share a batch, and nothing else."""
+
+from __future__ import annotations
+
+import asyncio
+
+import grpc
+import pytest
+
+from raftstate.errors import NoLeaderError
+from raftstate.pb.v1 import common_pb2, kv_pb2, pipeline_pb2
+from raftstate.server.machine.rows.user_records import PutRole, Right
+from raftstate.server.machine.types import plain
+from raftstate.server.rpc import access
+from raftstate.server.rpc.methods import call, methods_of
+from raftstate.server.rpc.refusals import RefusedError
+from tests.server.rpc.fake_node import FakeNode, Gate, take
+from tests.server.rpc.guarded import token_of
+
+
+def putter(node):
+    method, gate = methods_of(node)["KV/Put"], access.Gate(node)
+
+    def put(key, *, timeout_s=5.0, user=None, **fields):
+        caller = access.Caller(gate, access.Proof(token_of(user) if user else ""))
+        return asyncio.ensure_future(call(method, kv_pb2.PutRequest(key=key, **fields), timeout_s, caller))
+
+    return put
+
+
+def batches(items):
+    parsed = [pipeline_pb2.CommandBatch.FromString(plain(item).raw) for item in items]
+    return sorted([command.put.key for command in batch.commands] for batch in parsed)
+
+
+async def statuses(*calls):
+    outcomes = await asyncio.gather(*calls, return_exceptions=True)
+    return [each.refusal.status.name if isinstance(each, RefusedError) else "OK" for each in outcomes]
+
+
+async def test_puts_that_arrive_together_share_a_batch_and_get_their_own_revisions():
+    node = FakeNode()
+    put = putter(node)
+    answers = await asyncio.gather(put(b"a"), put(b"b"), put(b"c"))
+    assert batches(node.items) == [[b"a", b"b", b"c"]]
+    assert [answer.header.revision for answer in answers] == [2, 3, 4]
+
+
+async def test_no_put_gets_the_error_of_another():
+    node = FakeNode()
+    put = putter(node)
+    told = await statuses(put(b"a"), put(b"b", lease=9), put(b""), put(b"d"))
+    assert told == ["OK", "NOT_FOUND", "INVALID_ARGUMENT", "OK"]
+    assert batches(node.items) == [[b"a", b"b", b"d"]]
+
+
+async def test_puts_that_could_affect_each_other_share_no_batch():
+    node = FakeNode()
+    put = putter(node)
+    calls = put(b"a"), put(b"hurried", timeout_s=0.5), put(b"large", value=bytes(1 << 20)), put(b"b")
+    await asyncio.gather(*calls, put(b"previous", prev_kv=True))
+    assert batches(node.items) == [[b"a", b"b"], [b"hurried"], [b"large"], [b"previous"]]
+
+
+@pytest.mark.case(125)
+async def test_puts_of_two_users_share_no_batch(guarded):
+    node = guarded.node
+    put = putter(node)
+    node.items.clear()
+    calls = put(b"a/1", user="w a/"), put(b"b/1", user="w b/"), put(b"b/2", user="w a/")
+    assert await statuses(*calls, put(b"a/2", user="w a/")) == ["OK", "OK", "PERMISSION_DENIED", "OK"]
+    assert {item.user: batches([item]) for item in node.items} == {
+        "user1": [[b"a/1", b"a/2"]],
+        "user4": [[b"b/1"]],
+    }
+
+
+async def test_a_put_that_waits_for_its_batch_does_not_outlive_its_right(guarded):
+    waiting = putter(guarded.node)(b"a/1", user="w a/")
+    await asyncio.sleep(0)  # it is let in, and its batch starts in the next turn
+    await guarded.change(PutRole("role1", [Right("r", b"a/")]))
+    with pytest.raises(RefusedError) as refused:
+        await waiting
+    assert refused.value.refusal.error.outcome == common_pb2.OUTCOME_NOT_APPLIED
+    assert guarded.node.revision == 1
+
+
+async def test_a_slow_batch_holds_up_no_later_put():
+    node, gate = FakeNode(), Gate()
+    put, node.on_write = putter(node), gate
+    slow = put(b"slow")
+    await take(gate.entered, 1)
+    node.on_write = None
+    assert (await put(b"quick")).header.revision == 2
+    gate.open()
+    assert (await slow).header.revision == 3
+
+
+async def test_a_batch_is_given_up_only_when_all_its_callers_have_gone():
+    node, gate = FakeNode(), Gate()
+    put, node.on_write = putter(node), gate
+    first, second = put(b"a"), put(b"b")
+    await take(gate.entered, 1)
+    first.cancel()
+    await asyncio.wait([first])
+    await asyncio.sleep(0)
+    assert gate.left.empty()
+    second.cancel()
+    await take(gate.left, 1)
+    assert node.revision == 1
+
+
+async def test_every_put_of_a_refused_batch_is_told_so():
+    async def no_leader(_item):
+        raise NoLeaderError("nobody leads")
+
+    node = FakeNode()
+    put, node.on_write = putter(node), no_leader
+    assert await statuses(put(b"a"), put(b"b")) == [grpc.StatusCode.UNAVAILABLE.name] * 2

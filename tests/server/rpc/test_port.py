@@ -1,0 +1,129 @@
+"""The gRPC port under load: it takes many calls in a turn of the loop, and connections take turns."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from types import SimpleNamespace
+
+import grpc
+import pytest
+from grpc._cython import cygrpc
+from grpc_health.v1 import health_pb2, health_pb2_grpc
+
+from raftstate.errors import ConfigError
+from raftstate.pb.v1 import common_pb2, kv_pb2, kv_pb2_grpc
+from raftstate.server.rpc.port import turns
+from raftstate.server.rpc.port.turns import STARTS_A_TURN, Turns
+from raftstate.server.rpc.server import RpcServer
+from tests.server.rpc.fake_node import FakeNode, Gate, take
+from tests.server.rpc.guarded import trailer_of
+
+
+@pytest.mark.case(127)
+async def test_a_loop_with_long_turns_answers_many_calls_in_each(served):
+    with grpc.insecure_channel(f"127.0.0.1:{served.server.port}") as channel:
+        get = kv_pb2_grpc.KVStub(channel).Get
+        calls = [get.future(kv_pb2.GetRequest(key=b"k"), timeout=60) for _ in range(100)]
+        answered_by_turn = [0]
+        while answered_by_turn[-1] < len(calls):
+            time.sleep(0.01)  # noqa: ASYNC251 - stands for bulk work
+            await asyncio.sleep(0)
+            answered_by_turn.append(sum(call.done() for call in calls))
+        assert {call.code() for call in calls} == {grpc.StatusCode.OK}
+    assert len(set(answered_by_turn)) < len(calls) / 2
+
+
+async def test_a_full_port_refuses_definitely_and_still_answers_health_checks(served, monkeypatch):
+    monkeypatch.setattr(turns, "CALLS_MAX", 10)
+    gate = served.node.on_write = Gate()
+    request = kv_pb2.PutRequest(key=b"k", prev_kv=True)
+    held = [served.kv.Put(request) for _ in range(10)]
+    await take(gate.entered, 10)
+    with grpc.insecure_channel(
+        f"127.0.0.1:{served.server.port}", [("grpc.primary_user_agent", "2")]
+    ) as other:
+        await asyncio.to_thread(kv_pb2_grpc.KVStub(other).Get, kv_pb2.GetRequest(key=b"k"), timeout=10)
+    with pytest.raises(grpc.aio.AioRpcError) as refused:
+        await served.kv.Put(request)
+    error = trailer_of(refused.value)
+    assert refused.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
+    assert (error.outcome, error.term) == (common_pb2.OUTCOME_NOT_APPLIED, served.node.term)
+    checked = await health_pb2_grpc.HealthStub(served.channel).Check(health_pb2.HealthCheckRequest())
+    assert checked.status == health_pb2.HealthCheckResponse.SERVING
+    gate.open()
+    await asyncio.gather(*held)
+    assert len(served.node.items) == 10
+
+
+async def test_many_health_checks_at_once_are_all_answered(served):
+    check = health_pb2_grpc.HealthStub(served.channel).Check
+    answers = await asyncio.gather(*(check(health_pb2.HealthCheckRequest()) for _ in range(100)))
+    assert {answer.status for answer in answers} == {health_pb2.HealthCheckResponse.SERVING}
+
+
+@pytest.mark.parametrize("has_started", [True, False])
+async def test_a_stopped_server_leaves_no_thread_and_frees_its_port(has_started):
+    before = set(threading.enumerate())
+    server = RpcServer(FakeNode(), host="127.0.0.1", port=0)
+    if has_started:
+        await server.start()
+    await server.stop(0)
+    for thread in set(threading.enumerate()) - before:
+        thread.join(10)
+        assert not thread.is_alive()
+    await RpcServer(FakeNode(), host="127.0.0.1", port=server.port).stop(0)
+
+
+async def test_a_grpcio_that_has_changed_its_core_is_named(monkeypatch):
+    monkeypatch.delattr(cygrpc, "ReceiveMessageOperation")
+    with pytest.raises(ConfigError, match=rf"grpcio {grpc.__version__} .*pip install 'grpcio=="):
+        RpcServer(FakeNode(), host="127.0.0.1", port=0)
+
+
+class Port:
+    """Turns over calls that are only names, with a clock that the test moves."""
+
+    def __init__(self):
+        self.started, self.refused, self.now_s = [], [], 0.0
+        self._turns = Turns(
+            lambda call: self.started.append(call.name), lambda call, _: self.refused.append(call.name)
+        )
+        self._turns._loop = SimpleNamespace(time=lambda: self.now_s, call_soon=lambda _: None)
+
+    def add(self, peer, name, *, timeout_s=10.0, is_urgent=False):
+        deadline_s = self.now_s + timeout_s
+        call = SimpleNamespace(
+            peer=peer, name=name, is_open=True, remaining_s=lambda: deadline_s - self.now_s
+        )
+        self._turns.add(call, is_urgent=is_urgent)
+
+    def next_turn(self):
+        self.started.clear()
+        self._turns._next_turn()
+
+
+async def test_a_flood_delays_neither_other_connections_nor_its_own_urgent_calls():
+    port = Port()
+    for number in range(10 * STARTS_A_TURN):
+        port.add("flood", number)
+    port.add("other", "put")
+    port.add("flood", "renewal", is_urgent=True)
+    assert port.started == list(range(STARTS_A_TURN))
+    port.next_turn()
+    assert port.started[:3] == ["renewal", "put", STARTS_A_TURN]
+
+
+async def test_calls_that_would_wait_for_most_of_their_time_are_refused():
+    port = Port()
+    for number in range(STARTS_A_TURN):
+        port.add("flood", number)
+    port.add("flood", "waits too long", timeout_s=1.0)
+    port.now_s = 0.8
+    port.add("flood", "would wait too long", timeout_s=1.0)
+    port.add("flood", "has time")
+    port.add("other", "has no line", timeout_s=1.0)
+    assert port.refused == ["would wait too long"]
+    port.next_turn()
+    assert (port.refused[1:], port.started) == (["waits too long"], ["has no line", "has time"])
