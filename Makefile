@@ -102,6 +102,7 @@ coverage: $(VENV)/.dev  ## Show that the tests of the core reach every branch of
 chaos: $(VENV)/.dev  ## Cut off, kill and pause real nodes under load, for some five minutes; the reports are in out/.
 	@$(PY) -m chaos run split-brain --seconds 60 --out out/split-brain
 	@$(PY) -m chaos run everything --seconds 60 --out out/everything
+	@$(PY) -m chaos run overload --seconds 15 --out out/overload
 	@$(PY) -m chaos run folder --seconds 30 --out out/folder
 	@$(PY) -m chaos run models --seconds 30 --out out/models
 
@@ -185,7 +186,7 @@ site: $(VENV)/.site  ## Build the manual as a site with search, in site/.
 	@echo "to read it: $(PY) -m http.server --bind 127.0.0.1 --directory site 8000"
 
 # It takes all of the machine: what else runs there is in the figures, too.
-bench: $(VENV)/.peers  ## Measure beside etcd, Redis, SQLite and PostgreSQL (some 10 minutes), and write docs/evidence/performance.md.
+bench: $(VENV)/.peers  ## Measure beside etcd, Redis, SQLite and PostgreSQL (some 12 minutes); write docs/evidence/performance.md and the README's table.
 	@$(PY) -m bench all --json bench/results.json
 	@$(PY) -m bench.plots
 	@$(PY) docs/generate.py

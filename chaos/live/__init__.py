@@ -4,6 +4,7 @@ scenarios   which faults happen when
 stage       applies faults to a cluster under load, and records them
 clients     the load: clients that find the leader, and clients that know only one node
 programs    typical user programs beside the load: counters, and work under locks
+overload    bulk writers (`bulk_writer`), with a lock holder and new clients beside them
 observer    repeatedly asks each node for its role
 verdict     judges the run by what the clients saw
 report      the result as an HTML page

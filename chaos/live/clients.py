@@ -1,7 +1,8 @@
 """The load on a cluster under faults. Every write has a unique value, which identifies it.
 
-Library clients know all nodes and find the leader. Pinned clients know only one node, use only its gRPC
-calls, and stay with it whatever it answers. If the node is cut off, they are the clients on its side.
+Library clients know all nodes and find the leader. Pinned clients are like programs in another language: they
+make a plain gRPC call for each put or get, without a session. They know only one node, and stay with it
+whatever it answers. If the node is cut off, they are the clients on its side.
 
 Both start operations at a steady rate, however long the earlier ones take. So a store that hangs gets more of
 them, not fewer, up to `OPEN_MAX`.
@@ -49,6 +50,8 @@ PINNED_WRITES = 0.85
 """Share of the pinned clients' operations. It is high, so that there are enough writes on each side of a
 cut.
 """
+GROUPS, GROUP_SIZE = 0.02, 8
+"""How often pinned clients begin several calls at once, and how many. A node may serve those together."""
 TRAILER = "raftstate-error-bin"
 
 Known = Literal["ok", "fail", "info"]
@@ -133,7 +136,8 @@ class Load:
         due_s = time.monotonic()
         under_way: set[asyncio.Task[None]] = set()
         while True:
-            if len(under_way) < OPEN_MAX:
+            is_group = node is not None and self._random.random() < GROUPS
+            for _ in range(min(GROUP_SIZE if is_group else 1, OPEN_MAX - len(under_way))):
                 task = self._begin(self._operate(node, self._random.random()))
                 under_way.add(task)
                 task.add_done_callback(under_way.discard)

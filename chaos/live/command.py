@@ -8,6 +8,7 @@ import secrets
 import shlex
 import sys
 import tempfile
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +23,7 @@ from chaos.live.released import released_command
 from chaos.live.report import render
 from chaos.live.scenarios import SCENARIOS, Scenario
 from chaos.live.verdict import Run, Verdict, judge
+from chaos.logs import keeping_logs
 from chaos.models import command as models
 from cluster.docker import DockerNodes
 from cluster.image import build
@@ -111,9 +113,10 @@ def run(options: argparse.Namespace) -> int:
             cluster = _make_cluster(Path(folder), SCENARIOS[options.scenario], options)
             cluster.start()
             try:
-                found = asyncio.run(
-                    play(cluster, options.scenario, seed=seed, seconds=options.seconds, tell=_tell)
-                )
+                with keeping_logs(options.out, partial(_logs, cluster)):
+                    found = asyncio.run(
+                        play(cluster, options.scenario, seed=seed, seconds=options.seconds, tell=_tell)
+                    )
             except (TimeoutError, RaftstateError) as error:
                 late = isinstance(error, TimeoutError)
                 if options.ledger is not None:
@@ -123,8 +126,8 @@ def run(options: argparse.Namespace) -> int:
                 if not late:
                     raise
                 print("the nodes did not come back in time. They say:")
-                for name in cluster.endpoints:
-                    print(f"== {name}", *cluster.logs(name).splitlines()[-LOG_TAIL_LINES:], sep="\n")
+                for name, log in _logs(cluster).items():
+                    print(f"== {name}", *log.splitlines()[-LOG_TAIL_LINES:], sep="\n")
                 return 1
             finally:
                 cluster.close()
@@ -141,6 +144,16 @@ def run(options: argparse.Namespace) -> int:
         print(f"recorded: {options.ledger}")
     print(f"report: {options.out / 'report.html'}")
     return {True: 0, False: 1, None: 2}[verdict.valid]
+
+
+def _logs(cluster: Cluster) -> dict[str, str]:
+    logs = {}
+    for name in cluster.endpoints:
+        try:
+            logs[name] = cluster.logs(name)
+        except (OSError, RaftstateError) as error:  # it never started, or its disk is gone
+            logs[name] = f"this log could not be read: {error}\n"
+    return logs
 
 
 def _make_cluster(folder: Path, scenario: Scenario, options: argparse.Namespace) -> Cluster:
@@ -218,6 +231,12 @@ def summary(verdict: Verdict) -> str:
             f"  {cut.node} cut off: {cut.invoked} writes begun there, {cut.acknowledged} acknowledged,"
             f" {cut.acknowledged_later} after the heal, {cut.refused} refused, {cut.unknown} unknown;"
             f" it led for {_ms(cut.stepped_down_ms)} more, others went on after {_ms(cut.resumed_ms)}"
+        )
+    if (fair := verdict.fairness) is not None:
+        lines.append(
+            f"  beside {fair.written:,} bulk writes: {fair.plain_served:,} of {fair.plain_calls:,} plain"
+            f" calls and {fair.status_answered} of {fair.status_calls} status calls succeeded;"
+            f" {fair.locks_lost} of {fair.overloads} locks were lost"
         )
     return "\n".join(lines)
 

@@ -63,6 +63,7 @@ async def perform(stage: Stage, name: str, act: Callable[[], Awaitable[None]]) -
         faults=stage.faults,
         fault_counts={kind: dict(counts) for kind, counts in stage.counts.items()},
         skipped=stage.skipped,
+        overloads=stage.overloads,
         stored=stored[0],
         agree=agree and all(each == stored[0] for each in stored),
     )

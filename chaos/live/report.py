@@ -47,6 +47,7 @@ DONE = {
     "upgrade": "a node was upgraded",
     "new member": "a node was added",
     "removed member": "a node was removed",
+    "overload": "bulk writers overloaded the cluster",
 }
 """Kind of fault -> a sentence."""
 
@@ -207,6 +208,12 @@ def checks(run: Run, verdict: Verdict) -> list[Fact]:
     if verdict.both_acknowledged is not None:
         both = verdict.both_acknowledged
         found.append(Fact(f"{both:,}", "writes that a cut-off leader acknowledged", not both))
+    if (fair := verdict.fairness) is not None:
+        found += [
+            Fact(f"{fair.locks_lost:,}", f"of {fair.overloads:,} overloads cost a holder its lock"),
+            Fact(f"{fair.status_answered:,}", f"of {fair.status_calls:,} status calls succeeded meanwhile"),
+            Fact(f"{fair.plain_served:,}", f"of {fair.plain_calls:,} plain gRPC calls succeeded meanwhile"),
+        ]
     return [*found, Fact("yes" if run.agree else "no", "all nodes ended with the same content", run.agree)]
 
 

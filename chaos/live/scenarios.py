@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import NamedTuple
 
 from chaos.live.stage import Stage
@@ -14,6 +15,8 @@ STEADY_S = 2.0
 """Time before the first fault and after each, in which the cluster works and its clients reach the leader."""
 FAULT_S = 6.0
 """Length of a fault, so that clients on both sides of a cut get answers."""
+SHORT_OVERLOAD_S = 3.0
+"""Length of an overload among other faults. The nodes keep all its writes, on a small disk."""
 
 LOOK_S = 0.1
 SPARE = "n4"
@@ -147,6 +150,11 @@ async def _change_members(stage: Stage, rng: random.Random) -> None:
         await stage.caught_up()
 
 
+async def _overload(stage: Stage, _rng: random.Random, seconds: float = FAULT_S) -> None:
+    await stage.overload(seconds)
+    await stage.caught_up()
+
+
 async def _everything(stage: Stage, rng: random.Random) -> None:
     """Begin and end faults at random moments, so that they overlap. There may be no majority for a while."""
     dead: set[str] = set()
@@ -182,7 +190,8 @@ async def _everything(stage: Stage, rng: random.Random) -> None:
     for name in dead:
         await stage.restart(name)
     await stage.caught_up()
-    last = [_lose_disk, _cut_power, _kill_all, _slow_links, _bridge, _change_members]
+    overload = partial(_overload, seconds=SHORT_OVERLOAD_S)
+    last: list[Round] = [_lose_disk, _cut_power, _kill_all, _slow_links, _bridge, _change_members, overload]
     await rng.choice(last)(stage, rng)
 
 
@@ -200,6 +209,7 @@ SCENARIOS = {
     "clock-jump": Scenario("let clocks jump by seconds and days", _jump_clocks, frozenset({"clocks"})),
     "rolling-upgrade": Scenario("start with released code, and upgrade", _upgrade, frozenset({"old"})),
     "new-members": Scenario("add and remove a node while another one is cut off", _change_members),
+    "overload": Scenario("write in bulk beside plain gRPC calls, a lock and status calls", _overload),
     "everything": Scenario(
         "all of these at random, several at once", _everything, frozenset({"power", "clocks"})
     ),

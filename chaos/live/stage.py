@@ -14,6 +14,7 @@ import msgspec
 from chaos.history import Recorder
 from chaos.live.clients import TIMEOUT_S, Load
 from chaos.live.observer import Observer
+from chaos.live.overload import Overload, overload
 from chaos.live.programs import Programs
 from cluster.interface import Cluster, Link, around
 from raftstate.client import AsyncClient
@@ -72,6 +73,7 @@ class Stage:
         """Kind of fault -> how often it was done, skipped, or possibly done."""
         self.skipped: dict[str, str] = {}
         """Kind of fault -> why it was skipped."""
+        self.overloads: list[Overload] = []
 
     @property
     def faults_by(self) -> str:
@@ -238,6 +240,16 @@ class Stage:
     async def shift_clock(self, name: str, seconds: float) -> None:
         """Shift a node's time of day by this many seconds from the real time."""
         await self.do("clock jump", name, lambda: self._cluster.shift_clock(name, seconds))
+
+    async def overload(self, seconds: float) -> None:
+        """Let bulk writers overload the cluster for this long."""
+        self._tell("overload")
+        async with overload(",".join(self.endpoints.values()), "rows") as seen:
+            self.counts.setdefault("overload", Counter())["installed"] += 1
+            self.faults.append(Fault("overload", "", self.now_ns()))
+            await asyncio.sleep(seconds)
+            self._over(lambda fault: fault.kind == "overload")
+        self.overloads.append(seen)
 
     async def add(self, name: str) -> None:
         """Add a node, and clients for it."""

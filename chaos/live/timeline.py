@@ -47,6 +47,7 @@ FAULTS = {
     "upgrade": "upgraded",
     "new member": "joins",
     "removed member": "removed",
+    "overload": "overloaded",
 }
 """Kind of fault -> its label, if that differs from the kind."""
 ROLES = {"pre_candidate": "candidate"}

@@ -14,6 +14,7 @@ from chaos.checker.check import Budget, check_history
 from chaos.checker.search import Outcome
 from chaos.history import Operation
 from chaos.live.observer import SILENT, Spell
+from chaos.live.overload import Overload
 from chaos.live.scenarios import EARLY_MIN, MINORITY_MIN
 from chaos.live.stage import Fault, Installed
 
@@ -26,6 +27,8 @@ an hour of history may need more than two minutes.
 
 LOOK_NS = 600_000_000
 """How old a node's reported role may be, since a busy node answers late."""
+SERVED_SHARE_MIN = 0.5
+"""Share of the plain calls that must succeed under overload. A node may refuse some, but not most."""
 
 
 class Run(msgspec.Struct, kw_only=True):
@@ -53,6 +56,37 @@ class Run(msgspec.Struct, kw_only=True):
     """All values that were ever stored, in order. A client's watch read them after all faults were undone."""
     agree: bool
     """Whether all nodes ended with the same content."""
+    overloads: list[Overload] = []
+
+
+class Fairness(msgspec.Struct):
+    """What the other clients got during all overloads of a run."""
+
+    overloads: int
+    written: int
+    """Acknowledged writes of the bulk writers."""
+    locks_lost: int
+    """Overloads that cost a living holder its lock."""
+    status_calls: int
+    """Each is made by a new client."""
+    status_answered: int
+    """Of these, those that every node answered."""
+    plain_calls: int
+    """Puts and gets of the clients that know one node."""
+    plain_served: int
+    """Of these, those that succeeded."""
+
+    def complaints(self) -> list[str]:
+        """Return how the bulk writers have harmed the others; empty: they have not."""
+        unanswered, failed = self.status_calls - self.status_answered, self.plain_calls - self.plain_served
+        harms = {
+            f"{self.locks_lost} of {self.overloads} overloads cost a holder its lock": self.locks_lost,
+            f"{unanswered} of {self.status_calls} status calls failed under overload": unanswered,
+            f"{failed:,} of {self.plain_calls:,} plain calls failed under overload": (
+                self.plain_served < SERVED_SHARE_MIN * self.plain_calls
+            ),
+        }
+        return [what for what, is_so in harms.items() if is_so]
 
 
 class Cut(msgspec.Struct):
@@ -127,15 +161,39 @@ class Verdict(msgspec.Struct, kw_only=True):
     both_acknowledged: int | None = None
     """Writes that leaders acknowledged while they were cut off."""
     cuts: list[Cut] = []
+    fairness: Fairness | None = None
+    """None: there was no overload. Only the scenario `overload` is judged by it."""
+
+
+def judge_overloads(run: Run) -> Fairness | None:
+    """Return what the other clients got beside the bulk writers; None: there were none."""
+    if not run.overloads:
+        return None
+    during = (each for fault in run.faults if fault.kind == "overload" for each in _begun_during(fault, run))
+    plain = [each for each in during if each.node != "all"]
+    return Fairness(
+        overloads=len(run.overloads),
+        written=sum(each.written for each in run.overloads),
+        locks_lost=sum(not each.lock_kept for each in run.overloads),
+        status_calls=sum(each.status_calls for each in run.overloads),
+        status_answered=sum(each.status_answered for each in run.overloads),
+        plain_calls=len(plain),
+        plain_served=sum(each.outcome == "ok" for each in plain),
+    )
+
+
+def _begun_during(fault: Fault, run: Run) -> list[Operation]:
+    return run.operations[_first_from(fault.from_ns, run) : _first_from(_until(fault, run), run)]
+
+
+def _first_from(at_ns: int, run: Run) -> int:
+    return bisect_left(run.operations, at_ns, key=lambda each: each.invoke_ns)
 
 
 def judge_cut(fault: Fault, run: Run) -> Cut:
     """Return what both sides did while the leader was cut off, and what happened afterwards."""
     begin_ns, end_ns = fault.from_ns, _until(fault, run)
-    first, last = (
-        bisect_left(run.operations, at_ns, key=lambda each: each.invoke_ns) for at_ns in (begin_ns, end_ns)
-    )
-    during = [each for each in run.operations[first:last] if each.f == "write" and each.end_ns]
+    during = [each for each in _begun_during(fault, run) if each.f == "write" and each.end_ns]
     inside = [each for each in during if each.node == fault.node]
     outside = [each for each in during if each.node != fault.node]
     # A write that was acknowledged only after the cut had a quorum.
@@ -143,7 +201,7 @@ def judge_cut(fault: Fault, run: Run) -> Cut:
     resumed = [_end(each) for each in outside if each.outcome == "ok"]
     served = (
         _end(each)
-        for each in itertools.islice(run.operations, last, None)
+        for each in itertools.islice(run.operations, _first_from(end_ns, run), None)
         if each.f == "write" and each.node == fault.node and each.outcome == "ok"
     )
     unknown = [each for each in inside if each.outcome == "info"]
@@ -240,6 +298,15 @@ def count_writes(operations: Iterable[Operation], stored: Iterable[int]) -> tupl
     return lost, sum(number - 1 for number in times.values() if number > 1)
 
 
+def refused_but_stored(operations: Iterable[Operation], stored: Iterable[int]) -> int:
+    """Return how many writes are in the store's history although their clients were told that they failed.
+
+    The checker finds such a write only if somebody has read it.
+    """
+    refused = {_value(each) for each in operations if each.f != "read" and each.outcome == "fail"}
+    return len(refused.intersection(stored))
+
+
 def revisions_given_twice(operations: Iterable[Operation]) -> int:
     """Return how many acknowledged writes have the revision of another one."""
     given = [each.revision for each in operations if each.f != "read" and each.revision is not None]
@@ -276,10 +343,11 @@ def judge(run: Run) -> Verdict:
         if fault.kind == "partition" and fault.node and leads_at(run.spells, fault.node, fault.from_ns)
     ]
     both = sum(cut.acknowledged for cut in cuts)
-    twice = revisions_given_twice(operations)
+    twice, refused = revisions_given_twice(operations), refused_but_stored(operations, run.stored)
     bad = {
         f"{lost} acknowledged writes are lost": lost,
         f"{duplicated} values were stored twice": duplicated,
+        f"{refused} writes were refused, but stored": refused,
         f"{twice} revisions were given out twice": twice,
         f"{violations} registers, counters or locks have an illegal history": violations,
         f"{both} writes were acknowledged by a leader that was cut off": both,
@@ -294,6 +362,9 @@ def judge(run: Run) -> Verdict:
         and run.scenario == "split-brain",
     }
     found, unclear = ([what for what, is_so in each.items() if is_so] for each in (bad, open_questions))
+    fairness = judge_overloads(run)
+    if fairness is not None and run.scenario == "overload":
+        found += fairness.complaints()
     verdict = Verdict(
         scenario=run.scenario,
         seed=run.seed,
@@ -313,14 +384,19 @@ def judge(run: Run) -> Verdict:
         ],
         unavailable_ms=gaps_ms(operations),
         reasons=found + unclear,
-        cuts=cuts,
+        fairness=fairness,
     )
     if cuts:
-        verdict.both_acknowledged = both
-        verdict.minority_refused_ms = max(cut.refused_ms for cut in cuts)
-        resumed = [cut.resumed_ms for cut in cuts]
-        verdict.majority_resumed_ms = None if None in resumed else max(each or 0.0 for each in resumed)
+        _add_cuts(verdict, cuts)
     return verdict
+
+
+def _add_cuts(verdict: Verdict, cuts: list[Cut]) -> None:
+    verdict.cuts = cuts
+    verdict.both_acknowledged = sum(cut.acknowledged for cut in cuts)
+    verdict.minority_refused_ms = max(cut.refused_ms for cut in cuts)
+    resumed = [cut.resumed_ms for cut in cuts]
+    verdict.majority_resumed_ms = None if None in resumed else max(each or 0.0 for each in resumed)
 
 
 def leads_at(spells: Iterable[Spell], node: str, at_ns: int) -> bool:

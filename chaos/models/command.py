@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import tempfile
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 from chaos.folder.command import WORDS, write_results
-from chaos.models.play import play
+from chaos.logs import keeping_logs
+from chaos.models.play import logs, play
 from chaos.models.verdict import Verdict, judge
 
 HELP = "kill leaders and programs that run jobs, chats, sessions and forgets on an encrypted store"
@@ -15,7 +17,10 @@ HELP = "kill leaders and programs that run jobs, chats, sessions and forgets on 
 
 def run(out: Path, *, seed: int, seconds: float, tell: Callable[[str], None]) -> int:
     """Run and judge the scenario, and write the results to the folder `out`. Return the exit code."""
-    with tempfile.TemporaryDirectory(prefix="raftstate-chaos-") as folder:
+    with (
+        tempfile.TemporaryDirectory(prefix="raftstate-chaos-") as folder,
+        keeping_logs(out, partial(logs, Path(folder))),
+    ):
         found = play(Path(folder), seed=seed, seconds=seconds, tell=tell)
     verdict = judge(found)
     notes = [*found.notes, *found.effects]

@@ -79,6 +79,13 @@ def play(folder: Path, *, seed: int, seconds: float, tell: Callable[[str], None]
     return run
 
 
+def logs(folder: Path) -> dict[str, str]:
+    """Return the log of each node that `play` ran in a folder, and that of the members."""
+    files = {file.parent.name: file for file in folder.glob("nodes/*/node.log")}
+    files |= {file.stem: file for file in folder.glob("members.log")}
+    return {name: file.read_text("utf-8", errors="replace") for name, file in files.items()}
+
+
 def _notes(folder: Path, kind: type[T]) -> list[T]:
     # The part after the last newline is empty, or was being written at a kill.
     lines = (line for file in folder.glob("*.jsonl") for line in file.read_bytes().split(b"\n")[:-1])

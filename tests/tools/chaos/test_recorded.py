@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import json
 import runpy
+from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -67,3 +68,30 @@ def test_an_aborted_run_is_recorded_too(
     assert json.loads(ledger.read_text())["scenario"] == "everything"
     page = (ROOT / "docs/evidence/chaos.md").read_text("utf-8")
     assert f"| verdict | {shown} |" in chaos_page(page, ledger)
+
+
+@pytest.mark.parametrize("error", [TimeoutError(), NoLeaderError("nobody answers"), KeyError("a defect")])
+def test_an_aborted_run_keeps_the_logs_and_says_where(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], error: Exception
+) -> None:
+    async def play(*_: object, **__: object) -> None:
+        raise error
+
+    log = tmp_path / "n1"
+    log.write_text("last words")
+    cluster = SimpleNamespace(
+        start=lambda: None,
+        close=log.unlink,
+        endpoints={"n1": "", "n4": ""},
+        logs=lambda name: (tmp_path / name).read_text(),
+    )
+    monkeypatch.setattr(command, "play", play)
+    monkeypatch.setattr(command, "_make_cluster", lambda *_: cluster)
+    parser = argparse.ArgumentParser()
+    command.add_arguments(parser)
+    with suppress(KeyError):
+        command.run(parser.parse_args(["overload", "--out", str(tmp_path / "out")]))
+    logs = tmp_path / "out" / "logs"
+    assert f"its logs are in {logs}\n" in capsys.readouterr().err
+    assert (logs / "n1.log").read_text() == "last words"
+    assert (logs / "n4.log").read_text().startswith("this log could not be read: ")

@@ -10,8 +10,9 @@ import pytest
 
 from chaos.history import Operation, Recorder
 from chaos.live.observer import Spell
+from chaos.live.overload import Overload
 from chaos.live.stage import Fault
-from chaos.live.verdict import Run, gaps_ms, judge
+from chaos.live.verdict import Fairness, Run, gaps_ms, judge
 
 S = 1_000_000_000
 CUT_NS, HEAL_NS, END_NS = 2 * S, 8 * S, 10 * S
@@ -114,6 +115,10 @@ def applied_a_write_twice(run: Run) -> None:
     run.stored.append(run.stored[0])
 
 
+def applied_a_refused_write(run: Run) -> None:
+    run.stored.append(run.operations[0].value)
+
+
 def read_an_old_value(run: Run) -> None:
     last = run.operations[-1]
     stale = Operation(5_000, "read", last.key, None, last.invoke_ns + S, last.invoke_ns + 2 * S, "ok")
@@ -149,6 +154,7 @@ def ended_with_nodes_that_differ(run: Run) -> None:
         (acknowledged_by_the_minority, "1 writes were acknowledged by a leader that was cut off"),
         (lost_a_write, "1 acknowledged writes are lost"),
         (applied_a_write_twice, "1 values were stored twice"),
+        (applied_a_refused_write, "1 writes were refused, but stored"),
         (read_an_old_value, "have an illegal history"),
         (counted_twice, "have an illegal history"),
         (had_two_holders, "have an illegal history"),
@@ -163,6 +169,45 @@ def test_each_violation_is_found(damage: Any, said: str) -> None:
     verdict = judge(run)
     assert verdict.valid is False
     assert any(said in reason for reason in verdict.reasons), verdict.reasons
+
+
+def overloaded_run(seen: Overload, refused: int) -> Run:
+    """Return a run with ten plain calls during its overload. Others are refused before and after it."""
+    plain = [write(n, "n2", CUT_NS + n, CUT_NS + S, "fail" if n <= refused else "ok") for n in range(1, 11)]
+    before, after = write(20, "n2", 0, S, "fail"), write(21, "n2", HEAL_NS + 1, END_NS, "fail")
+    by_library = write(22, "all", CUT_NS + S, HEAL_NS, "fail")
+    return msgspec.structs.replace(
+        good_run(),
+        scenario="overload",
+        operations=[before, *plain, by_library, after],
+        stored=[each.value for each in plain if each.outcome == "ok"],
+        faults=[Fault("overload", "", CUT_NS, HEAL_NS)],
+        overloads=[seen],
+    )
+
+
+def test_an_overload_that_harms_nobody_is_valid() -> None:
+    verdict = judge(overloaded_run(Overload(written=900, status_calls=4, status_answered=4), refused=5))
+    assert (verdict.valid, verdict.reasons) == (True, [])
+    assert verdict.fairness == Fairness(1, 900, 0, 4, 4, plain_calls=10, plain_served=5)
+
+
+@pytest.mark.parametrize(
+    ("seen", "refused", "said"),
+    [
+        (Overload(lock_kept=False), 0, "1 of 1 overloads cost a holder its lock"),
+        (Overload(status_calls=4, status_answered=3), 0, "1 of 4 status calls failed under overload"),
+        (Overload(), 6, "6 of 10 plain calls failed under overload"),
+    ],
+)
+def test_harm_to_other_clients_fails_only_the_scenario_overload(
+    seen: Overload, refused: int, said: str
+) -> None:
+    run = overloaded_run(seen, refused)
+    verdict = judge(run)
+    assert (verdict.valid, verdict.reasons) == (False, [said])
+    among_others = judge(msgspec.structs.replace(run, scenario="everything"))
+    assert (among_others.valid, among_others.fairness) == (True, verdict.fairness)
 
 
 def test_a_run_with_too_little_evidence_is_unknown() -> None:
