@@ -2,6 +2,7 @@
 
     python -m bench all --json bench/results.json
     python -m bench compare --workload get --concurrency 1,64 --peers etcd,redis --seconds 5 --json -
+    python -m bench compare --workload put-unary --concurrency 1,64 --peers etcd
     python -m bench write --concurrency 1,64,256,1024 --seconds 5
     python -m bench idle --peers etcd
     python -m bench agents --json -
@@ -14,6 +15,7 @@
     python -m bench folder
     python -m bench postgres --parts put,jobs
     python -m bench lag --runs 3 --peers etcd-batched,etcd,release
+    python -m bench overload --runs 3
     python -m bench failover --times 25 --peers etcd
     python -m bench growth
     python -m bench recovery --megabytes 1024
@@ -43,6 +45,7 @@ from bench import (
     keys,
     lag,
     memory,
+    overload,
     pages,
     postgres,
     recovery,
@@ -66,6 +69,7 @@ ALONE = {
     "folder": folder,
     "postgres": postgres,
     "lag": lag,
+    "overload": overload,
     "failover": failover,
     "growth": growth,
     "recovery": recovery,

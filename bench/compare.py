@@ -76,13 +76,19 @@ def run(args: argparse.Namespace) -> list[dict[str, Any]]:
 def measure(
     cases: Sequence[Case], peers: Sequence[str], keys: Keys, *, seconds: float, runs: int
 ) -> list[dict[str, Any]]:
-    """Measure raftstate and `peers` in turns, and return the figures of each case."""
+    """Measure raftstate and `peers` in turns, and return the figures of each case.
+
+    A peer is left out of the cases whose workload it lacks.
+    """
     names = [OURS, *peers]
-    results: Results = {case: {name: [] for name in names} for case in cases}
+    results: Results = {
+        case: {name: [] for name in names if case.workload in system(name).WORKLOADS} for case in cases
+    }
     settings = {}
     for number, name in in_turns(names, runs):
-        progress(f"run {number} of {runs}: {name}, {len(cases)} x {seconds:g} s")
-        settings[name], measured = uvloop.run(_measure_system(name, cases, keys, seconds))
+        its_cases = [case for case in cases if name in results[case]]
+        progress(f"run {number} of {runs}: {name}, {len(its_cases)} x {seconds:g} s")
+        settings[name], measured = uvloop.run(_measure_system(name, its_cases, keys, seconds))
         for case, measurement in measured.items():
             results[case][name].append(measurement)
     return [figures_of(case, keys, settings, of_case) for case, of_case in results.items()]

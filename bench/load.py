@@ -24,8 +24,10 @@ Put = Callable[[bytes, bytes], Awaitable[object]]
 VALUE_BYTES = 256
 WORKLOADS = {
     "put": "in the way that is fastest for the client",
-    "put-unary": "each in a separate gRPC call",
+    "put-unary": "each in a plain gRPC call, with generated code",
+    "put-pipeline": "over gRPC with generated code; puts that are issued together share a message",
     "get": "the latest value",
+    "get-unary": "the latest value, each in a plain gRPC call, with generated code",
     "get-follower": "from a follower",
     "mirror": "from a copy in the client's memory",
     "mixed": "puts and gets alternately",
@@ -33,6 +35,8 @@ WORKLOADS = {
     "watch": "a put, until a watch has delivered it",
     "checkpoint": "a workflow's state of 500 KB, of which 1 % changed",
 }
+OVER_GRPC = ("put-unary", "get-unary", "put-pipeline")
+"""The workloads that use no client library, like a program in another language."""
 YIELD_EVERY = 100
 """Requests after which a worker yields to others, since a store without a network never waits."""
 PACE_S = 0.005

@@ -1,7 +1,7 @@
-"""Measures everything that docs/evidence/performance.md shows, in one run of some 10 minutes.
+"""Measures everything that docs/evidence/performance.md shows, in one run of some 12 minutes.
 
 Run nothing else on the machine during that time. The figures come from `compare`, `idle`, `lag`, `failover`,
-`jobs` and `agents`.
+`overload`, `jobs` and `agents`.
 """
 
 from __future__ import annotations
@@ -11,9 +11,9 @@ from typing import Any
 
 from rich.console import Console
 
-from bench import agents, compare, failover, idle, jobs, lag
+from bench import agents, compare, failover, idle, jobs, lag, overload
 from bench.compare import Case
-from bench.load import Keys
+from bench.load import OVER_GRPC, Keys
 from bench.options import positive, positive_int
 from bench.systems import parse_peers
 
@@ -25,11 +25,18 @@ CASES = (
     Case("get", 1),
     Case("get", 64),
     Case("get-follower", 64),
+    Case("put-unary", 1),
+    Case("put-unary", 64),
+    Case("get-unary", 1),
+    Case("get-unary", 64),
+    Case("put-pipeline", 64),
 )
 LAG_SECONDS_PER_SECOND = 2
 """How much longer `lag` runs per load than `compare` per case: it only times 50 writes a second."""
 IDLE_SECONDS_PER_SECOND = 2
 """The same for `idle`, which runs only once."""
+OVERLOAD_SECONDS_PER_SECOND = 2.5
+"""The same for `overload`, which also runs only once. It must outlast a lock's TTL and a read's timeout."""
 AGENTS_SECONDS_PER_SECOND = 0.4
 """The same for `agents`, which has many operations and systems."""
 
@@ -56,12 +63,18 @@ def run(args: argparse.Namespace) -> dict[str, Any]:
     jobs.systems(of_jobs.peers)
     lag.systems(of_lag.peers)
     silent = argparse.Namespace(times=args.times, peers=",".join(failover.PEERS), stall_seconds=5)
+    lags = lag.run(of_lag)
+    rows = compare.measure(CASES, peers, Keys("uniform:10000"), seconds=args.seconds, runs=args.runs)
     return {
-        "lag": lag.run(of_lag),
-        "compare": compare.measure(CASES, peers, Keys("uniform:10000"), seconds=args.seconds, runs=args.runs),
+        "lag": lags,
+        "compare": [row for row in rows if row["workload"] not in OVER_GRPC],
+        "grpc": [row for row in rows if row["workload"] in OVER_GRPC],
         "idle": idle.run(argparse.Namespace(seconds=args.seconds * IDLE_SECONDS_PER_SECOND, peers="etcd")),
         "failover": failover.run(silent),
         "jobs": jobs.run(of_jobs),
+        "overload": overload.run(
+            argparse.Namespace(seconds=args.seconds * OVERLOAD_SECONDS_PER_SECOND, runs=1)
+        ),
         # Last, because LangGraph and the sync client stay in this process, and would slow the other clients.
         "agents": agents.run(of_agents),
     }
@@ -69,7 +82,8 @@ def run(args: argparse.Namespace) -> dict[str, Any]:
 
 def print_figures(console: Console, args: argparse.Namespace, figures: dict[str, Any]) -> None:
     """Print the figures for people."""
-    compare.print_figures(console, figures["compare"])
+    compare.print_figures(console, figures["compare"] + figures["grpc"])
+    overload.print_figures(console, args, figures["overload"])
     idle.print_figures(console, args, figures["idle"])
     lag.print_figures(console, args, figures["lag"])
     failover.print_figures(console, args, figures["failover"])

@@ -1,6 +1,6 @@
 """Generates the reference pages in this folder from the code that they describe.
 
-python docs/generate.py            write the reference pages, and the generated parts of those in evidence/
+python docs/generate.py            write the reference pages, the README's table, and parts of evidence/
 python docs/generate.py --check    write nothing; exit with 1 if a checked-in page is out of date
 """
 
@@ -24,6 +24,7 @@ from performance_page import measurements
 from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 from pydantic_core import PydanticUndefined
+from readme_figures import readme
 from text_blocks import GENERATED, prose, table
 
 from raftstate import errors
@@ -110,7 +111,7 @@ def main() -> None:
 def pages() -> dict[str, str]:
     """Return the text of each page, by its path in this folder."""
     chaos, performance = "evidence/chaos.md", "evidence/performance.md"
-    measured = measurements(json.loads(RESULTS.read_text("utf-8")))
+    results = json.loads(RESULTS.read_text("utf-8"))
     return {
         **api_pages(),
         "reference/cli.md": cli_page(),
@@ -118,7 +119,8 @@ def pages() -> dict[str, str]:
         "reference/metrics.md": metrics_page(),
         "reference/errors.md": errors_page(),
         chaos: chaos_page((HERE / chaos).read_text("utf-8"), LEDGER),
-        performance: _with_part((HERE / performance).read_text("utf-8"), MEASURED, measured),
+        performance: _with_part((HERE / performance).read_text("utf-8"), MEASURED, measurements(results)),
+        "../README.md": readme((HERE.parent / "README.md").read_text("utf-8"), results),
     }
 
 

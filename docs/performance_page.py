@@ -13,9 +13,26 @@ and values have 256 bytes. `get-follower` reads from a node that does not lead. 
 figure over etcd's: the median time for one request at a time (lower is better), and otherwise the requests
 per second (higher is better).
 """
+GRPC = """
+These calls go to the leader with gRPC's generated code alone, as a program in another language makes them.
+`put-unary` and `get-unary` are plain calls, one for each put or get. `put-pipeline` sends the puts that are
+issued together as one message: to raftstate over
+[`Pipeline.Write`](../../proto/raftstate/v1/README.md#the-pipeline), and to etcd as one transaction. None of
+them has a session, or uses the Python client's streams over plain TCP.
+`python -m bench compare --workload put-unary --concurrency 1,64 --peers etcd` measures one workload alone.
+"""
+OVERLOAD = """
+{writers} programs write as fast as they can, for {seconds:g} s in each run. For `rows`, each keeps 3,000 puts
+of 200 bytes under way. For `uploads`, each stores up to 80 values of 4 MB, 32 at a time. Meanwhile another
+program makes {reads_per_s} plain gRPC reads a second at the leader, with a deadline of {read_timeout_s:g} s.
+The times are those of the reads that got their value. It also holds a lock with `ttl={ttl_s:g}`, and lets new
+clients ask all nodes for their status. `python -m bench overload` measures this alone, in three longer runs.
+"""
+NOT_MEASURED = "not measured"
 CPU = """
-Microseconds of CPU time for each request in the same runs, without the warm-up: user and system time of the
-client and the three servers together, with all their threads. Processes that a server forks are not counted.
+Microseconds of CPU time for each request under "Requests", without the warm-up: user and system time of
+the client and the three servers together, with all their threads. Processes that a server forks are not
+counted.
 """
 IDLE = """
 This is what three idle nodes take together. It is measured once, from two seconds after a client has written
@@ -103,6 +120,8 @@ def measurements(results: dict[str, Any]) -> str:
         "## Requests",
         prose(REQUESTS),
         table(("workload", "at a time", *names, "over etcd"), [_requests(row, names) for row in rows]),
+        *_grpc(results.get("grpc")),
+        *_overload(results.get("overload")),
         "## CPU",
         prose(CPU),
         table(("workload", "at a time", *names, "over etcd"), [_cpu(row, names) for row in rows]),
@@ -148,6 +167,41 @@ def _requests(row: dict[str, Any], names: Iterable[str]) -> tuple[str, ...]:
         else f"{ratio['ops_per_s']:.2f} x the rate"
     )
     return (f"`{row['workload']}`", str(row["concurrency"]), *cells, over)
+
+
+def _grpc(rows: list[dict[str, Any]] | None) -> Iterator[str]:
+    yield "## Plain gRPC calls, and the pipeline"
+    yield prose(GRPC)
+    if rows is None:
+        yield f"This was {NOT_MEASURED} at that commit."
+        return
+    names = list(rows[0]["systems"])
+    yield table(
+        ("workload", "at a time", *names, "over etcd", "CPU over etcd's"),
+        [(*_requests(row, names), f"{row['ratio']['etcd']['cpu']:.2f} x") for row in rows],
+    )
+
+
+def _overload(figures: dict[str, Any] | None) -> Iterator[str]:
+    if figures is None:
+        return
+    yield "## Beside bulk writers"
+    yield prose(OVERLOAD.format(**figures))
+    reads = ("reads that got their value", "median, ms", "99 %, ms")
+    yield table(
+        ("bulk", "its writes/s", *reads, "runs that kept the lock", "status calls answered"),
+        [
+            (
+                f"`{kind}`",
+                f"{row['written_per_s']:,.0f}",
+                f"{row['served_percent']:.1f} % of {row['reads']:,}",
+                *("" if row[name] is None else f"{row[name]:,.1f}" for name in ("p50_ms", "p99_ms")),
+                f"{row['locks_kept']} of {row['runs']}",
+                f"{row['status_answered']} of {row['status_calls']}",
+            )
+            for kind, row in figures["bulk"].items()
+        ],
+    )
 
 
 def _cpu(row: dict[str, Any], names: Iterable[str]) -> tuple[str, ...]:

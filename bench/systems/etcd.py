@@ -1,6 +1,7 @@
 """etcd: three durable members as local processes, called with gRPC's asyncio interface.
 
-Requests are built by hand and answers are not parsed. No Python client of etcd could do less.
+Requests are built by hand and answers are not parsed. No Python client of etcd could do less. Only the
+workloads `put-unary` and `get-unary` use generated code, as they do on raftstate.
 """
 
 from __future__ import annotations
@@ -17,13 +18,15 @@ from pathlib import Path
 import grpc
 import grpc.aio
 
+from bench.load import OVER_GRPC
 from bench.processes import last_words, servers
 from bench.systems import UnavailableError
 from bench.systems.workloads import PREFIX, Operation, Watched, checkpoints, mixed, reading
 from raftstate import connect_async
+from raftstate.pb.etcd import rpc_pb2, rpc_pb2_grpc
 from raftstate.supervisor import free_ports
 
-WORKLOADS = ("put", "put-unary", "get", "get-follower", "mixed", "txn", "watch", "checkpoint")
+WORKLOADS = ("put", "get", "get-follower", "mixed", "txn", "watch", "checkpoint", *OVER_GRPC)
 NODES = 3
 START_TIMEOUT_S = 30.0
 BATCH_PUTS_MAX = 128
@@ -68,6 +71,7 @@ class EtcdStore:
         self._addresses = addresses
         self.address = addresses[0]
         leader, follower, *_ = channels
+        self._stub = rpc_pb2_grpc.KVStub(leader)
         self._put: _Call = leader.unary_unary("/etcdserverpb.KV/Put")
         self._txn: _Call = leader.unary_unary("/etcdserverpb.KV/Txn")
         self._watch = leader.stream_stream("/etcdserverpb.Watch/Watch")
@@ -85,8 +89,14 @@ class EtcdStore:
     async def workload(self, name: str) -> AsyncIterator[Operation]:
         """See `Store.workload`."""
         match name:
-            case "put" | "put-unary":
+            case "put":
                 yield self.put
+            case "put-unary":
+                yield lambda key, value: self._stub.Put(rpc_pb2.PutRequest(key=key, value=value))
+            case "get-unary":
+                yield lambda key, _: self._stub.Range(rpc_pb2.RangeRequest(key=key))
+            case "put-pipeline":
+                yield _Batches(self._txn).put
             case "get":
                 yield reading(self._get)
             case "get-follower":

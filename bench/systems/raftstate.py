@@ -11,9 +11,9 @@ from pathlib import Path
 import grpc.aio
 
 from bench import load
+from bench.systems.plain_grpc import pipelined_put, unary_get, unary_put
 from bench.systems.workloads import PREFIX, Operation, Watched, checkpoints, mixed, reading
 from raftstate import AsyncClient, AsyncMirror, AsyncWatch, Put, RaftstateError, connect_async, where
-from raftstate.pb.v1 import kv_pb2
 from raftstate.supervisor import SERVE_COMMAND, START_TIMEOUT_S, LocalCluster
 
 WORKLOADS = tuple(load.WORKLOADS)
@@ -47,9 +47,14 @@ class RaftstateStore:
             case "put":
                 yield client.put
             case "put-unary":
-                leader = next(node.endpoint for node in await client.status() if node.role == "leader")
-                async with grpc.aio.insecure_channel(leader) as channel:
-                    yield _unary_put(channel)
+                async with self.leader_channel() as channel:
+                    yield unary_put(channel)
+            case "get-unary":
+                async with self.leader_channel() as channel:
+                    yield unary_get(channel)
+            case "put-pipeline":
+                async with self.leader_channel() as channel, pipelined_put(channel) as put:
+                    yield put
             case "get":
                 yield reading(client.get)
             case "get-follower":
@@ -72,6 +77,14 @@ class RaftstateStore:
             case "checkpoint":
                 yield checkpoints(client)
 
+    @asynccontextmanager
+    async def leader_channel(self) -> AsyncIterator[grpc.aio.Channel]:
+        """Yield a connected gRPC channel to the leader, without TLS."""
+        leader = await asyncio.to_thread(self._cluster.wait_for_leader)
+        async with grpc.aio.insecure_channel(self._cluster.node(leader).endpoint) as channel:
+            await channel.channel_ready()
+            yield channel
+
     async def put_for_revision(self, key: bytes) -> int:
         """See `Followed.put_for_revision`."""
         return (await self._client.put(key, b"1")).revision
@@ -92,20 +105,6 @@ class RaftstateStore:
                     assert pid is not None
                     return pid
                 await asyncio.sleep(0.1)
-
-
-def _unary_put(channel: grpc.aio.Channel) -> Operation:
-    """Return a put with a unary call, as simple clients in other languages use it."""
-    call = channel.unary_unary(
-        "/raftstate.v1.KV/Put",
-        request_serializer=kv_pb2.PutRequest.SerializeToString,
-        response_deserializer=kv_pb2.PutResponse.FromString,
-    )
-
-    async def put(key: bytes, value: bytes) -> object:
-        return await call(kv_pb2.PutRequest(key=key, value=value))
-
-    return put
 
 
 async def _put_if_there(client: AsyncClient, key: bytes, value: bytes) -> object:

@@ -6,10 +6,11 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
+from bench.load import OVER_GRPC
 from bench.systems import raftstate
 from raftstate.cli.cluster import certs
 
-WORKLOADS = tuple(name for name in raftstate.WORKLOADS if name != "put-unary")  # its channel has no TLS
+WORKLOADS = tuple(name for name in raftstate.WORKLOADS if name not in OVER_GRPC)  # no TLS in their channel
 missing = raftstate.missing
 
 

@@ -19,7 +19,7 @@ from raftstate.supervisor import free_ports
 if TYPE_CHECKING:
     from redis.asyncio import Redis
 
-WORKLOADS = ("put", "put-unary", "get", "get-follower", "mixed", "txn")
+WORKLOADS = ("put", "get", "get-follower", "mixed", "txn")
 START_TIMEOUT_S = 30.0
 REPLICA_TIMEOUT_MS = 30_000
 CONNECTIONS_MAX = 4096
@@ -55,7 +55,7 @@ class RedisStore:
     async def workload(self, name: str) -> AsyncIterator[Operation]:
         """See `Store.workload`."""
         match name:
-            case "put" | "put-unary":
+            case "put":
                 yield self.put
             case "get":
                 yield reading(self._primary.get)

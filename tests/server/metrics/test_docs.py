@@ -32,6 +32,7 @@ def test_the_generated_pages_are_up_to_date() -> None:
 def test_the_check_names_stale_pages_and_a_run_replaces_them(tmp_path: Path) -> None:
     docs = tmp_path / "docs"
     shutil.copytree(ROOT / "docs", docs)
+    shutil.copy(ROOT / "README.md", tmp_path)
     stale = ("reference/api/client.md", "reference/cli.md", "reference/settings.md", "reference/metrics.md")
     for page in stale:
         (docs / page).write_text((docs / page).read_text("utf-8").replace("|", "!", 1), "utf-8")

@@ -1,0 +1,82 @@
+"""Turns the results of `make bench` into the table in the README, for generate.py."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+from performance_page import NOT_MEASURED
+from text_blocks import table
+
+_TABLE = re.compile(r"(## How fast it is\n.*?)^\|.*?\n(?!\|)", re.DOTALL | re.MULTILINE)
+NAMES = {
+    "etcd": "etcd",
+    "redis": "Redis",
+    "etcd-batched": "etcd with batched puts",
+    "procrastinate": "procrastinate",
+    "dramatiq": "dramatiq",
+    "langgraph-sqlite": "SQLite",
+    "langgraph-postgres": "PostgreSQL",
+}
+"""The peers that the README shows, and its names for them."""
+RATE = "{:,.0f}"
+UNREPLICATED = " (both unreplicated)"
+
+Figures = dict[str, float]
+"""One figure of each system."""
+
+
+def readme(text: str, results: dict[str, Any]) -> str:
+    """Return the README with its table of figures replaced."""
+    figures = table(("", "raftstate", "peers"), _rows(results))
+    return _TABLE.sub(lambda found: f"{found[1]}{figures}\n", text, count=1)
+
+
+def _rows(results: dict[str, Any]) -> list[tuple[str, ...]]:
+    def requests(workload: str, concurrency: int) -> Figures:
+        figure = "p50_ms" if concurrency == 1 else "ops_per_s"
+        for row in (*results["compare"], *results.get("grpc", ())):
+            if (row["workload"], row["concurrency"]) == (workload, concurrency):
+                return {name: its[figure] for name, its in row["systems"].items()}
+        return {}
+
+    def systems(part: str) -> Any:
+        return results[part]["systems"].items()
+
+    pipeline = requests("put-pipeline", 64)
+    if pipeline:
+        pipeline["etcd-batched"] = pipeline.pop("etcd")
+    # Plain etcd is left out, because it carries a lower load.
+    lag = {name: its["load50"]["propagation_ms"]["p99"] for name, its in systems("lag") if name != "etcd"}
+    failover = {name: its["median_ms"] for name, its in systems("failover")}
+    jobs = {name: its["done_per_s"] for name, its in systems("jobs")}
+    turn = {name: its["turn"]["p50_ms"] for name, its in systems("agents")}
+    return [
+        _row("puts a second, 64 at a time", requests("put", 64), RATE),
+        _row("gets a second, 64 at a time", requests("get", 64), RATE),
+        _row("puts a second by plain gRPC calls, 64 at a time", requests("put-unary", 64), RATE),
+        _row("gets a second by plain gRPC calls, 64 at a time", requests("get-unary", 64), RATE),
+        _row("puts a second by the gRPC pipeline, 64 at a time", pipeline, RATE),
+        _row("one put alone", requests("put", 1), "{:.2g} ms"),
+        _row("one put alone, by a plain gRPC call", requests("put-unary", 1), "{:.2g} ms"),
+        _row("until a follower shows a write, p99 at half load", lag, "{:.1f} ms"),
+        _row("failover from a silent leader", failover, "{:,.0f} ms"),
+        _row("jobs done a second", jobs, RATE, UNREPLICATED),
+        _row("a LangGraph turn", turn, "{:.2f} ms", UNREPLICATED),
+    ]
+
+
+def _row(title: str, figures: Figures, form: str, note: str = "") -> tuple[str, ...]:
+    """Return a row that marks the faster peers. `form`: `RATE`, or that of a time."""
+    if not figures:
+        return title, NOT_MEASURED, ""
+    ours = figures["raftstate"]
+    slower: list[str] = []
+    faster: list[str] = []
+    for name, its in figures.items():
+        if name in NAMES:
+            is_faster = its > ours if form == RATE else its < ours
+            (faster if is_faster else slower).append(f"{NAMES[name]} {form.format(its)}")
+    if faster:
+        faster[0] = f"**faster:** {faster[0]}"
+    return title, form.format(ours), "; ".join(slower + faster) + note
