@@ -23,7 +23,7 @@ from bench.processes import last_words, servers
 from bench.systems import UnavailableError
 from bench.systems.workloads import PREFIX, Operation, Watched, checkpoints, mixed, reading
 from raftstate import connect_async
-from raftstate.pb.etcd import rpc_pb2, rpc_pb2_grpc
+from raftstate.pb.etcd import rpc_pb2
 from raftstate.supervisor import free_ports
 
 WORKLOADS = ("put", "get", "get-follower", "mixed", "txn", "watch", "checkpoint", *OVER_GRPC)
@@ -55,6 +55,24 @@ _VERSION_0 = bytes((4 << 3, 0))
 PREFIX_END = PREFIX[:-1] + bytes((PREFIX[-1] + 1,))
 
 
+class _KVStub:
+    """What gRPC's generator would write. raftstate's copy of etcd's contract has messages, but no service."""
+
+    def __init__(self, channel: grpc.aio.Channel) -> None:
+        self.Put = channel.unary_unary(
+            "/etcdserverpb.KV/Put",
+            request_serializer=rpc_pb2.PutRequest.SerializeToString,
+            response_deserializer=rpc_pb2.PutResponse.FromString,
+            _registered_method=True,
+        )
+        self.Range = channel.unary_unary(
+            "/etcdserverpb.KV/Range",
+            request_serializer=rpc_pb2.RangeRequest.SerializeToString,
+            response_deserializer=rpc_pb2.RangeResponse.FromString,
+            _registered_method=True,
+        )
+
+
 class EtcdStore:
     """A cluster of etcd. Writes and linearizable reads use its leader, other reads a follower.
 
@@ -71,7 +89,7 @@ class EtcdStore:
         self._addresses = addresses
         self.address = addresses[0]
         leader, follower, *_ = channels
-        self._stub = rpc_pb2_grpc.KVStub(leader)
+        self._stub = _KVStub(leader)
         self._put: _Call = leader.unary_unary("/etcdserverpb.KV/Put")
         self._txn: _Call = leader.unary_unary("/etcdserverpb.KV/Txn")
         self._watch = leader.stream_stream("/etcdserverpb.Watch/Watch")
