@@ -17,7 +17,6 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import grpc.aio
-import uvloop
 from rich.box import SIMPLE_HEAD
 from rich.console import Console
 from rich.table import Table
@@ -58,7 +57,8 @@ def run(args: argparse.Namespace) -> dict[str, Any]:
     for number, kind in in_turns(list(KINDS), args.runs):
         progress(f"run {number} of {args.runs}: beside {kind}, {args.seconds:g} s")
         try:
-            runs[kind].append(uvloop.run(_measure(kind, args.seconds)))
+            # Not uvloop: it would fork this process, with gRPC's threads, to start the writers.
+            runs[kind].append(asyncio.run(_measure(kind, args.seconds)))
         except RaftstateError as error:
             raise UnavailableError(f"the run beside {kind} broke off: {error}") from None
     return {

@@ -45,7 +45,7 @@ async def overload(url: str, kind: str) -> AsyncIterator[Overload]:
         kind: what is written, one of `bulk_writer.KINDS`.
 
     Raises:
-        RaftstateError: a writer ended early, or the lock could not be taken or released.
+        RaftstateError: a writer ended early, or the lock could not be taken.
     """
     seen = Overload()
     async with connect_async(url, timeout=TIMEOUT_S) as client, AsyncExitStack() as started:
@@ -68,7 +68,7 @@ async def overload(url: str, kind: str) -> AsyncIterator[Overload]:
         seen.written = sum([int(await _read_line(writer)) for writer in writers])
         try:
             await lock.release()
-        except LockLostError:
+        except RaftstateError:  # only a release that succeeds proves that it was kept
             seen.lock_kept = False
 
 

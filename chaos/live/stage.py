@@ -6,7 +6,7 @@ import asyncio
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterable
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Literal
 
 import msgspec
@@ -244,7 +244,12 @@ class Stage:
     async def overload(self, seconds: float) -> None:
         """Let bulk writers overload the cluster for this long."""
         self._tell("overload")
-        async with overload(",".join(self.endpoints.values()), "rows") as seen:
+        async with AsyncExitStack() as started:
+            try:
+                seen = await started.enter_async_context(overload(",".join(self.endpoints.values()), "rows"))
+            except RaftstateError as error:
+                self._skip("overload", error)
+                return
             self.counts.setdefault("overload", Counter())["installed"] += 1
             self.faults.append(Fault("overload", "", self.now_ns()))
             await asyncio.sleep(seconds)
@@ -288,6 +293,11 @@ class Stage:
             if fault.to_ns is None and which(fault):
                 fault.to_ns = self.now_ns()
 
+    def _skip(self, kind: str, error: RaftstateError) -> None:
+        self.counts.setdefault(kind, Counter())["skipped"] += 1
+        self.skipped[kind] = str(error)
+        self._tell(f"  skipped: {error}")
+
     async def do(self, kind: str, node: str, act: Callable[[], None], links: Iterable[Link] = ()) -> bool:
         """Apply and record a fault. Return whether it could be applied."""
         counts = self.counts.setdefault(kind, Counter())
@@ -295,9 +305,7 @@ class Stage:
         try:
             await asyncio.to_thread(act)
         except RaftstateError as error:
-            counts["skipped"] += 1
-            self.skipped[kind] = str(error)
-            self._tell(f"  skipped: {error}")
+            self._skip(kind, error)
             return False
         except BaseException:
             counts["indeterminate"] += 1

@@ -217,4 +217,5 @@ def test_a_run_with_too_little_evidence_is_unknown() -> None:
     run = good_run()
     run.faults = []
     assert judge(run).valid is None
+    assert judge(msgspec.structs.replace(run, scenario="overload")).valid is None
     assert judge(msgspec.structs.replace(run, scenario="leader-pause")).valid is True
