@@ -6,7 +6,7 @@ import asyncio
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterable
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Literal
 
 import msgspec
@@ -14,6 +14,7 @@ import msgspec
 from chaos.history import Recorder
 from chaos.live.clients import TIMEOUT_S, Load
 from chaos.live.observer import Observer
+from chaos.live.overload import Overload, overload
 from chaos.live.programs import Programs
 from cluster.interface import Cluster, Link, around
 from raftstate.client import AsyncClient
@@ -72,6 +73,7 @@ class Stage:
         """Kind of fault -> how often it was done, skipped, or possibly done."""
         self.skipped: dict[str, str] = {}
         """Kind of fault -> why it was skipped."""
+        self.overloads: list[Overload] = []
 
     @property
     def faults_by(self) -> str:
@@ -239,6 +241,21 @@ class Stage:
         """Shift a node's time of day by this many seconds from the real time."""
         await self.do("clock jump", name, lambda: self._cluster.shift_clock(name, seconds))
 
+    async def overload(self, seconds: float) -> None:
+        """Let bulk writers overload the cluster for this long."""
+        self._tell("overload")
+        async with AsyncExitStack() as started:
+            try:
+                seen = await started.enter_async_context(overload(",".join(self.endpoints.values()), "rows"))
+            except RaftstateError as error:
+                self._skip("overload", error)
+                return
+            self.counts.setdefault("overload", Counter())["installed"] += 1
+            self.faults.append(Fault("overload", "", self.now_ns()))
+            await asyncio.sleep(seconds)
+            self._over(lambda fault: fault.kind == "overload")
+        self.overloads.append(seen)
+
     async def add(self, name: str) -> None:
         """Add a node, and clients for it."""
         if await self.do("new member", name, lambda: self._cluster.add(name)):
@@ -276,6 +293,11 @@ class Stage:
             if fault.to_ns is None and which(fault):
                 fault.to_ns = self.now_ns()
 
+    def _skip(self, kind: str, error: RaftstateError) -> None:
+        self.counts.setdefault(kind, Counter())["skipped"] += 1
+        self.skipped[kind] = str(error)
+        self._tell(f"  skipped: {error}")
+
     async def do(self, kind: str, node: str, act: Callable[[], None], links: Iterable[Link] = ()) -> bool:
         """Apply and record a fault. Return whether it could be applied."""
         counts = self.counts.setdefault(kind, Counter())
@@ -283,9 +305,7 @@ class Stage:
         try:
             await asyncio.to_thread(act)
         except RaftstateError as error:
-            counts["skipped"] += 1
-            self.skipped[kind] = str(error)
-            self._tell(f"  skipped: {error}")
+            self._skip(kind, error)
             return False
         except BaseException:
             counts["indeterminate"] += 1
