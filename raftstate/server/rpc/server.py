@@ -26,6 +26,7 @@ from raftstate.server.rpc.methods import PACKAGE, methods_of, service_names
 from raftstate.server.rpc.port.core import CoreServer
 from raftstate.server.rpc.port.public import PublicServices
 from raftstate.server.rpc.port.serving import Handlers
+from raftstate.server.rpc.port.turns import CALLS_MAX
 from raftstate.server.rpc.tcp_streams import StreamServer, listen
 
 RECEIVE_BYTES_MAX = 20 << 20
@@ -50,6 +51,9 @@ _OPTIONS = (
     ("grpc.max_send_message_length", -1),
     # Otherwise a second node on the same port would get half of the connections instead of an error.
     ("grpc.so_reuseport", 0),
+    # Beyond these, gRPC cancels calls at random before the node has seen them, also health checks.
+    ("grpc.server.max_pending_requests", 2 * CALLS_MAX),
+    ("grpc.server.max_pending_requests_hard_limit", 4 * CALLS_MAX),
     ("grpc.keepalive_time_ms", KEEPALIVE_INTERVAL_MS),
     ("grpc.keepalive_timeout_ms", KEEPALIVE_TIMEOUT_MS),
     # This ends the wait for an answer; keepalive_timeout_ms only sets TCP's part.

@@ -55,6 +55,10 @@ PROPOSED_BYTES_MAX = 16 << 20
 is as much as a leader sends ahead of its followers' answers. More would fill memory, disks and network, but
 finish no write sooner. A follower forwards as much at most, so that its clients take turns, too.
 """
+PROPOSED_BYTES_BESIDE_LEASES_MAX = 4 << 20
+"""The same limit while leases exist. A renewal can't pass what is in the log, and a slow disk takes a second
+for 16 MiB.
+"""
 PROPOSED_COMMANDS_MAX = 2_048
 """The same limit in commands. Applying so many takes some tens of milliseconds, and a read may have to wait
 for all that are committed. So in overload the writers wait, and readers and followers don't fall behind.
@@ -241,9 +245,10 @@ class Requests:
         """Remove the held requests whose turn has come, and return them. `size_bytes` and `commands` are on
         their way already. If nothing is, return at least one.
         """
+        bytes_max = PROPOSED_BYTES_BESIDE_LEASES_MAX if self._driver.applied.leases else PROPOSED_BYTES_MAX
         taken: list[Request] = []
         while (request := self.held.first()) is not None:
-            has_many_bytes = size_bytes and size_bytes + request.size_bytes > PROPOSED_BYTES_MAX
+            has_many_bytes = size_bytes and size_bytes + request.size_bytes > bytes_max
             has_many_commands = commands and commands + request.commands > self.proposed_commands_max
             # Renewals may exceed the limits, but only twofold, so that reads don't fall behind.
             may_exceed = request.client is URGENT and commands < 2 * self.proposed_commands_max

@@ -23,7 +23,7 @@ from grpc._cython import cygrpc
 from raftstate._util.threads import OwnThread
 from raftstate.errors import ConfigError, InvariantError
 
-EVENTS_A_TURN = 1_024
+EVENTS_A_TURN = 384
 """A call has four events. So many take some 20 ms; then heartbeats get their turn."""
 ACCEPTS_AHEAD = 32
 """How many calls the core may hand over before the loop has seen any of them."""
@@ -228,29 +228,35 @@ class CoreServer:
 
     def _wait_for_events(self) -> None:
         while self._go_on.get():
-            # In a list, so that this thread keeps no call alive while it waits for the next event.
-            first = [self._queue.poll()]
+            # No variable holds the event, so that this thread keeps no call alive.
             try:
-                self.loop.call_soon_threadsafe(self._take_events, first)
+                self.loop.call_soon_threadsafe(self._take_events, self._queue.poll())
             except RuntimeError:  # the loop was closed without a stop of the server
                 return
 
-    def _take_events(self, events: list[Any]) -> None:
-        """Handle these events, and all that the queue has. If there were any, look again next turn."""
-        while len(events) < EVENTS_A_TURN and (event := self._queue.poll(0)).tag is not None:
-            events.append(event)
-        self._expected -= len(events)
-        for event in events:
-            try:
-                event.tag(event)
-            except Exception as error:  # noqa: BLE001 - logged by the loop; the other calls must go on
-                self.loop.call_exception_handler({"message": "a gRPC event failed", "exception": error})
-        if events:
-            events.clear()
-            self.loop.call_soon(self._take_events, events)
+    def _take_events(self, event: Any = None) -> None:
+        """Handle this event, and those in the queue. If there were any, look again in the next turn."""
+        taken = 0
+        if event is None:
+            event = self._queue.poll(0)
+        while event.tag is not None:
+            self._handle(event)
+            taken += 1
+            if taken == EVENTS_A_TURN:
+                break
+            event = self._queue.poll(0)
+        if taken:
+            self.loop.call_soon(self._take_events)
         elif self._is_stopping and not self._expected:
             self._go_on.put(False)
             self._server.destroy()
             self._stopped.set()
         else:
             self._go_on.put(True)
+
+    def _handle(self, event: Any) -> None:
+        self._expected -= 1
+        try:
+            event.tag(event)
+        except Exception as error:  # noqa: BLE001 - logged by the loop; the other calls must go on
+            self.loop.call_exception_handler({"message": "a gRPC event failed", "exception": error})

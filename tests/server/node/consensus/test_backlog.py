@@ -93,3 +93,19 @@ def test_a_write_waits_for_its_turn_at_a_follower_longer_than_it_would_for_a_lea
     assert not bulk[-1]
     cluster.run_until(lambda: bulk[-1], 50)
     assert {type(outcomes[0]) for outcomes in bulk} == {Executed}
+
+
+def test_while_a_lease_exists_large_writes_enter_the_log_one_at_a_time():
+    cluster = SimCluster(3, 19)
+    leader = cluster.elect()
+    cluster.run_for(0.2)
+    grant = pipeline_pb2.CommandBatch()
+    grant.commands.add(serial=1).lease_grant.ttl_ms = 60_000
+    granted = submit(leader, "holder", grant)
+    cluster.run_until(lambda: granted)
+    uploads = [cluster.put(leader.id, f"k{number}", "v" * (3 << 20)) for number in range(3)]
+    most_bytes = 0
+    while not all(uploads):
+        cluster.time.step()
+        most_bytes = max(most_bytes, leader.driver.raw.raft.uncommitted_bytes)
+    assert most_bytes >> 20 == 3
