@@ -149,6 +149,9 @@ TITLES: dict[int, str] = {
     120: "an event whose commit has lost its answer is in the stream once",
     121: "once a handler has begun a step, no later try gets past the error that it has handled",
     122: "the queues of one worker take turns",
+    # Strays, stalls and overload
+    123: "a node that began alone serves nobody after the first call, also if the caller has no birth",
+    124: "repeated stalls or elections don't keep a dead holder's lease for ever",
     125: "plain puts that share a batch keep their own users' rights",
     126: "a small write or a renewal does not wait behind bulk writes",
     127: "a node that is busy with bulk writes goes on accepting gRPC calls",

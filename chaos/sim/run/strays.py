@@ -1,9 +1,8 @@
 """A node begins alone under the id of the simulated cluster, and founds another one, because its settings
 name no other member. The simulated nodes go on calling it.
 
-A cluster that an earlier release founded gets its birth when all members are upgraded. Until then, its calls
-look like those of a member that was removed before its first start. So they are not reason enough to refuse
-clients.
+The first call comes at any moment of its start, and the caller may have no birth yet. A client writes to the
+node after each call. None of these writes may be acknowledged.
 """
 
 from __future__ import annotations
@@ -12,13 +11,14 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from chaos.sim.world.members import MemberCluster
+from raftstate.server.node.peers.messages import Executed, Outcome
 
 if TYPE_CHECKING:
     from chaos.sim.run.simulation import Simulation
 
 CALL_S = 0.2
-NOTICED_S = 1.5
-"""A node that begins alone refuses clients when it has led and been called for so long."""
+START_S = 0.05
+"""The node has been elected, and has its birth, within this time."""
 
 
 def begin_alone(sim: Simulation, id: int, for_s: float, then: Callable[[], None]) -> None:
@@ -34,18 +34,15 @@ def begin_alone(sim: Simulation, id: int, for_s: float, then: Callable[[], None]
     began_ns = sim.now_ns
     alone = MemberCluster(1, cluster.seed + id, first_id=id, time=cluster.time)
     node = alone.nodes[id]
-    called_ns = 0
+    writes: list[list[Outcome]] = []
 
     def call() -> None:
-        nonlocal called_ns
         others = [other for other in cluster.nodes.values() if other.running and other.id != id]
         for caller in [other for other in others if not other.paused]:
             if cluster.connects(caller, node):
                 sim.violated("births", f"n{id}, which has begun alone, admits n{caller.id}")
-            if caller.membership.peer_access.identity.own is not None:
-                called_ns = called_ns or sim.now_ns
-        is_noticed = called_ns and sim.now_ns - called_ns > NOTICED_S * 1e9
-        if is_noticed and node.driver.health.may_write:
+            writes.append(alone.put(id, "stray"))
+        if any(isinstance(outcome, Executed) for outcomes in writes for outcome in outcomes):
             sim.violated("births", f"n{id}, which has begun alone, takes writes although others call it")
         if not node.running:
             sim.violated("births", f"n{id}, which has begun alone, ends: {node.failures}")
@@ -56,4 +53,4 @@ def begin_alone(sim: Simulation, id: int, for_s: float, then: Callable[[], None]
             sim.tell(f"n{id}, which had begun alone, ends")
             then()
 
-    sim.later(CALL_S, call)
+    sim.later(START_S * alone.random.random() ** 3, call)  # most of the start happens at its beginning

@@ -36,7 +36,15 @@ class MemberNode(SimNode):
     def start(self) -> None:
         super().start()
         others = frozenset(self.cluster.ids) - {self.id}
-        own = OwnMember(CLUSTER_ID, self.id, self.incarnation, f"n{self.id}", *self.addresses, others=others)
+        own = OwnMember(
+            CLUSTER_ID,
+            self.id,
+            self.incarnation,
+            f"n{self.id}",
+            *self.addresses,
+            others=others,
+            lowest_id=min(self.cluster.ids),
+        )
         self.membership = Membership(self.driver, own, self._changed)
 
     def _changed(self) -> None:

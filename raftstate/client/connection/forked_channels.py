@@ -18,12 +18,29 @@ from grpclib.client import Channel
 from grpclib.config import Configuration
 from grpclib.const import Cardinality
 from grpclib.exceptions import GRPCError, ProtocolError, StreamTerminatedError
+from grpclib.protocol import H2Protocol
 from h2.exceptions import H2Error
 
 from raftstate._util.address import split_address
 from raftstate.client.connection.errors import TRAILER, RpcFailure
 from raftstate.client.connection.transport import LazyStream, Metadata, Method, Request, Response, Stream
 from raftstate.pb.v1 import common_pb2
+
+
+class _AbortingChannel(Channel):
+    """Ends a connection at once. An orderly close waits for unsent data, and for the other end of TLS."""
+
+    async def _create_connection(self) -> H2Protocol:
+        protocol = await super()._create_connection()
+        transport, close = protocol.connection._transport, protocol.connection.close
+
+        def abort() -> None:
+            transport.abort()
+            close()
+            protocol.handler.close()  # so the next call connects again
+
+        protocol.connection.close = abort  # type: ignore[method-assign]
+        return protocol
 
 
 class ForkedChannel:
@@ -38,8 +55,14 @@ class ForkedChannel:
     def __init__(self, address: str, context: SSLContext | None, keepalive_s: tuple[float, float]) -> None:
         self._address = address
         host, port = split_address(address.rpartition("://")[2])
-        config = Configuration(_keepalive_time=keepalive_s[0], _keepalive_timeout=keepalive_s[1])
-        self._channel = Channel(host, port, ssl=context, config=config)
+        interval_s, timeout_s = keepalive_s
+        config = Configuration(
+            # grpclib pings only if a call is open at the moment when it looks, so it must look often.
+            _keepalive_time=interval_s / 20,
+            _http2_min_sent_ping_interval_without_data=interval_s,
+            _keepalive_timeout=timeout_s,
+        )
+        self._channel = _AbortingChannel(host, port, ssl=context, config=config)
 
     async def unary(
         self, method: Method[Request, Response], request: Request, timeout_s: float, metadata: Metadata

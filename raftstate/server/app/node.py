@@ -34,7 +34,7 @@ from raftstate.server.node.files.erase_files import NodeFiles
 from raftstate.server.node.files.state_swap import StateRebuilder
 from raftstate.server.node.local_service import LocalService
 from raftstate.server.node.members.founding import read_founding
-from raftstate.server.node.members.member_cache import note_members, noted_birth, noted_members
+from raftstate.server.node.members.member_cache import note_members, noted_birth, noted_caller, noted_members
 from raftstate.server.node.members.membership import Membership
 from raftstate.server.node.members.peer_access import OwnMember
 from raftstate.server.node.members.wiped_peers import WipedPeers
@@ -101,6 +101,8 @@ class Node(DriverPart):
         self._clock = LoopClock(loop)
         opens_ports = listen_clients or listen_peers or settings.listen_metrics is not None
         self._security = port_security(settings) if opens_ports else NO_PORTS
+        self._founding = read_founding(stores.directory.path)
+        self._called_by = noted_caller(stores.directory.path, stores.directory.identity.cluster_id)
         # Each step uses the results of the ones before.
         self._make_writers(loop)
         self._make_driver(random.Random(secrets.randbits(64)))
@@ -127,6 +129,10 @@ class Node(DriverPart):
         """See `DriverPart.health_changed`."""
         if self._rpc is not None:
             self._rpc.health_changed()
+        called_by = self.membership.peer_access.identity.called_by
+        if called_by != self._called_by:
+            self._called_by = called_by
+            self._note_members(self.driver.applied.members)
 
     # -- wiring
 
@@ -225,13 +231,17 @@ class Node(DriverPart):
             alone=not self._listen_peers,
             birth=self._noted_birth(),
             others=frozenset(peer_addresses(settings, self._noted_members())),
+            lowest_id=1 if self._founding is None else min(self._founding.members),
         )
         self.membership = Membership(self.driver, own, self._members_changed)
+        if self._called_by != NONE and self._listen_peers:
+            # Its next call may take two seconds, and writes until then would be lost.
+            self.membership.peer_access.identity.refuse_clients(self._called_by)
 
     def _make_repair(self) -> None:
         """Create the parts that find and repair damage, here and on peers."""
         stores = self._stores
-        WipedPeers(self.driver, self._links, self.membership, read_founding(self._stores.directory.path))
+        WipedPeers(self.driver, self._links, self.membership, self._founding)
         Refill(
             self.driver,
             durable_index=lambda: stores.state.durable_applied_index,
@@ -477,7 +487,7 @@ class Node(DriverPart):
             name_nodes({member.id: member.name for member in members})
             identity = self._stores.directory.identity
             birth = self.driver.applied.birth
-            note_members(self._stores.directory.path, identity.cluster_id, members, birth)
+            note_members(self._stores.directory.path, identity.cluster_id, members, birth, self._called_by)
         if len(members) > 1 and self._settings.begins_alone:
             # While the other nodes are down, nobody could stop it, and data that only this node had
             # acknowledged would be lost.

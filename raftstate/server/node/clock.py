@@ -45,9 +45,9 @@ class LeaseClock:
     A leader stamps entries with it, and the stamps never decrease. Each step adds at most 500 ms. So a leader
     that was paused for a minute does not expire leases whose renewals are still in its sockets.
 
-    A follower's clock continues from its leader's last stamp, whether that is higher or lower than its own,
-    and time without a leader does not count. So it is never ahead of the leader's by more than the leader has
-    missed since. A new leader starts with its own clock, unless its log has a higher stamp.
+    A follower's clock continues from its leader's last stamp, whether that is higher or lower than its own.
+    So it is never ahead of the leader's by more than the leader has missed since. A new leader starts with
+    its own clock, unless its log has a higher stamp.
     """
 
     STEP_MS_MAX = 500

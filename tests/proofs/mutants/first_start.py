@@ -40,8 +40,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "a cluster of one goes on serving clients while nodes of another cluster with its id call it",
         Edit(
             "raftstate/server/node/members/cluster_identity.py",
-            "                self._refuse_clients(hello.from_id)\n",
-            "",
+            "self.refuse_clients(hello.from_id)",
+            "pass",
         ),
         caught_by="test_a_node_that_begins_alone_ends_no_other",
     ),

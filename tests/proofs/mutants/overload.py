@@ -1,10 +1,26 @@
-"""Mutants of the cases 125 to 127: plain calls that share their work, and clients that take turns."""
+"""Mutants of the cases 123 to 127: strays, stalls, shared work, and clients that take turns."""
 
 from __future__ import annotations
 
 from tests.proofs.mutants.mutant import Edit, Mutant
 
 MUTANTS = (
+    Mutant(
+        123,
+        "a node that began alone takes callers with lower ids for removed members",
+        Edit(
+            "raftstate/server/node/members/cluster_identity.py",
+            "not self._lowest_id <= hello.from_id",
+            "not 0 <= hello.from_id",
+        ),
+        caught_by="test_a_node_that_begins_alone_serves_nobody_after_a_call_at_any_moment",
+    ),
+    Mutant(
+        124,
+        "each stall begins the grace for leases again, without a bound",
+        Edit("raftstate/server/node/consensus/upkeep.py", "self._led_ticks_ms[0] - waited_ms", "0"),
+        caught_by="test_repeated_stalls_and_elections_keep_only_a_renewed_lease",
+    ),
     Mutant(
         125,
         "puts of different users share a batch",

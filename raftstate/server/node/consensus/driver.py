@@ -421,7 +421,7 @@ class Driver:
         if not self.running:
             return
         self.ticked_ns = self._clock.monotonic_ns()
-        self.lease_clock.step(self.ticked_ns)
+        self.upkeep.ticked(self.ticked_ns)
         self.check_log_damage()
         if not self.world.applier.is_busy:
             self.upkeep.note_revision(self.ticked_ns)

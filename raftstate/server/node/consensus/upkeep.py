@@ -21,16 +21,20 @@ from raftstate.server.machine.types import (
     Expire,
     ExpireLease,
     GiveBirth,
-    Item,
     MoveTo,
 )
+from raftstate.server.raft.types import NONE
 
 if TYPE_CHECKING:
     from raftstate.server.node.consensus.driver import Driver
 
 GRACE_NS = 2_000_000_000
 """Nothing expires for this long after an election or a stall, because renewals may still be waiting in the
-sockets. The only exception is in `Upkeep._expiry_clock_ms`.
+sockets. The exceptions are in `Upkeep._expiry_clock_ms`.
+"""
+GRACE_MS_MAX = 4_000
+"""All the grace that one lease gets, so that repeated stalls or elections don't keep it for ever. Only ticks
+with a leader count, because nobody can renew during a stall or an outage.
 """
 CHECK_NS = 250_000_000
 """The interval between checks for expired leases. It is short compared to a second, the unit of leases'
@@ -103,9 +107,17 @@ class Upkeep:
         self._ages = RevisionAges(retention_ns) if retention_ns else None
         self._versions: dict[int, int] = {}
         """Connected member -> the newest machine version that its code supports."""
+        self._led_ticks_ms = deque([0], maxlen=GRACE_MS_MAX // driver.timing.heartbeat_ms + 2)
+        """The lease clock at the latest ticks with a leader. They span `GRACE_MS_MAX`."""
         self.began_to_lead(0)
 
     # -- on every node
+
+    def ticked(self, now_ns: int) -> None:
+        """Advance the lease clock."""
+        clock_ms = self._lease_clock.step(now_ns)
+        if self._raw.raft.lead != NONE:
+            self._led_ticks_ms.append(clock_ms)
 
     def note_revision(self, now_ns: int) -> None:
         """Note the time of the latest revision, if the next sample is due."""
@@ -171,8 +183,6 @@ class Upkeep:
     def _end_leases(self, now_ns: int) -> None:
         self._leases_index = 0
         clock_ms = self._expiry_clock_ms(now_ns)
-        if clock_ms is None:
-            return
         due = deque(self._machine.expired_leases(clock_ms))
         for _ in range(LEASE_ENTRIES_MAX):
             if not due:
@@ -193,25 +203,24 @@ class Upkeep:
             taken.append(due.popleft())
         return taken
 
-    def _expiry_clock_ms(self, now_ns: int) -> int | None:
-        """Return the time up to which leases and sessions may end now; None: none may."""
+    def _expiry_clock_ms(self, now_ns: int) -> int:
+        """Return the time up to which leases and sessions may end now."""
         clock_ms = self._lease_clock.step(now_ns)  # this also notices a stall
         # An end would pass the requests that wait for their turn, and a timely renewal may be among them.
-        clock_ms = max(0, clock_ms - self._longest_wait_ns(now_ns) // 1_000_000)
+        waited_ms = self._longest_wait_ns(now_ns) // 1_000_000
+        clock_ms = max(0, clock_ms - waited_ms)
         if now_ns >= max(self._leads_since_ns, self._lease_clock.stalled_ns) + GRACE_NS:
             return clock_ms
         if self._others() or self._lease_clock.stalled_ns > self._leads_since_ns:
-            return None
+            return max(0, min(clock_ms, self._led_ticks_ms[0] - waited_ms))
         # The processes of a folder may take turns faster than the grace. So it counts over all their turns.
         return max(0, clock_ms - GRACE_NS // 1_000_000)
 
     def _propose_tick(self, now_ns: int) -> None:
         # The last tick must be applied before this. Otherwise the same sessions would expire again.
-        items: list[Item] = []
-        if (clock_ms := self._expiry_clock_ms(now_ns)) is not None:
-            due = self._machine.expired_sessions(clock_ms)[:BATCH_COMMANDS_MAX]
-            items = [Expire(session, clock_ms) for session in due]
-        self._tick_index = self._propose(items) or 0
+        clock_ms = self._expiry_clock_ms(now_ns)
+        due = self._machine.expired_sessions(clock_ms)[:BATCH_COMMANDS_MAX]
+        self._tick_index = self._propose([Expire(session, clock_ms) for session in due]) or 0
 
     def _propose_compaction(self, now_ns: int) -> None:
         revision = self._ages.revision_before(now_ns) if self._ages is not None else None

@@ -17,7 +17,9 @@ member, founds another cluster, with another birth. Both go on calling each othe
 If nobody can tell, a removal counts once a majority of the voters has reported it.
 
 A node that is alone in its cluster and is called by a running member of another one is probably the one that
-began by mistake. So it refuses clients for as long as it is called.
+began by mistake. So it refuses clients for as long as it is called, also across a restart. The caller may
+have no birth, because a new cluster gets one only when all its members are connected. Then its id tells: this
+node's cluster has never had it.
 """
 
 from __future__ import annotations
@@ -31,6 +33,7 @@ from raftstate.server.node.peers.frames import Hello, Welcome
 from raftstate.server.node.peers.removal import is_over
 from raftstate.server.raft.quorum import is_majority
 from raftstate.server.raft.roles import Role
+from raftstate.server.raft.types import NONE
 
 log = get_logger("raftstate.node.members.cluster_identity")
 
@@ -66,15 +69,23 @@ class ClusterIdentity:
         name: this node's name.
         noted: the birth of its cluster, as noted at its last run.
         others: the other members, as known without a state.
+        lowest_id: no member of its cluster has ever had a lower id.
     """
 
-    def __init__(self, driver: Driver, name: str, noted: Birth | None, others: Collection[int]) -> None:
+    def __init__(
+        self, driver: Driver, name: str, noted: Birth | None, others: Collection[int], lowest_id: int
+    ) -> None:
         self._driver = driver
         self._name = name
         self._noted = noted
         self._others = others
-        self._called_ns = 0
-        """When a node of another cluster last called this one, which is alone in its own; 0: not lately."""
+        self._lowest_id = lowest_id
+        self.called_by = NONE
+        """The node of another cluster because of which this one refuses clients."""
+        self._quiet_ns = 0
+        """The time since the last such call. It is counted in ticks, because a paused node hears no calls."""
+        self._early_calls: dict[int, tuple[Hello, bool]] = {}
+        """Caller -> the arguments of `is_foreign`, for calls that came before the log was applied."""
         self._turned_away_ns: dict[int, int] = {}
         """Peer -> when it last said that this node was removed or replaced, if nobody can tell whether it is
         of the same cluster.
@@ -124,21 +135,32 @@ class ClusterIdentity:
         is_other = self.is_same(hello.birth) is False
         if not hello.wiped and self._is_alone():
             # The log of a cluster of one names whoever was added to it.
-            is_unknown = hello.from_id > self._driver.applied.last_member_id
+            is_unknown = not self._lowest_id <= hello.from_id <= self._driver.applied.last_member_id
             if is_other or is_unknown or (was_removed and not self.may_judge(hello)):
-                self._refuse_clients(hello.from_id)
+                if self._has_applied_log():
+                    self.refuse_clients(hello.from_id)
+                else:  # the log may still tell who the caller is
+                    self._early_calls[hello.from_id] = hello, was_removed
                 return True
         return is_other
 
     def _is_alone(self) -> bool:
         return [member.id for member in self._driver.applied.members] == [self._driver.raw.raft.id]
 
-    def _refuse_clients(self, caller: int) -> None:
+    def _has_applied_log(self) -> bool:
         raft = self._driver.raw.raft
         raft_log = raft.raft_log
         leads = raft.state is Role.LEADER and raft_log.term_or_zero(raft_log.applied) == raft.term
-        if not leads and raft_log.applied < raft_log.last_index():
-            return  # right after a restart, the log may still tell who the caller is
+        return leads or raft_log.applied == raft_log.last_index()
+
+    def applied(self) -> None:
+        """Judge the early calls again. Call this before the applied entries' requests are answered."""
+        calls, self._early_calls = self._early_calls, {}
+        for hello, was_removed in calls.values():
+            self.is_foreign(hello, was_removed=was_removed)
+
+    def refuse_clients(self, caller: int) -> None:
+        """Refuse clients for a while, because a node of another cluster has called."""
         name = self._name
         reason = (
             f"{name} is alone in its cluster, and node {caller} of another one with the same id looks for it:"
@@ -150,13 +172,17 @@ class ClusterIdentity:
             " data: `raftstate recover DIR`. The directory that you moved still has what was written only to"
             f" {name}. To read it, run `raftstate recover` on that directory, too"
         )
-        if not self._called_ns:
+        self._quiet_ns = 0
+        if self.called_by == NONE:
+            self.called_by = caller
             log.warning("this node is in the wrong cluster", node=name, reason=reason)
             self._driver.health.limit(_LIMIT, reason, may_read=False, may_write=False)
-        self._called_ns = self._driver.ticked_ns
 
     def ticked(self) -> None:
         """Serve clients again if no node of another cluster has called for a while."""
-        if self._called_ns and self._driver.ticked_ns - self._called_ns > CALLS_NS:
-            self._called_ns = 0
+        if self.called_by == NONE:
+            return
+        self._quiet_ns += self._driver.timing.heartbeat_ms * 1_000_000
+        if self._quiet_ns > CALLS_NS:
+            self.called_by = NONE
             self._driver.health.lift(_LIMIT)

@@ -16,6 +16,7 @@ import xxhash
 from raftstate._util.logs import get_logger
 from raftstate.errors import StorageError
 from raftstate.server.machine.types import Birth, Member
+from raftstate.server.raft.types import NONE
 from raftstate.server.storage.files import durable_write
 
 log = get_logger("raftstate.node.members.known")
@@ -27,17 +28,23 @@ class _Known(msgspec.Struct, array_like=True):
     cluster_id: int
     members: list[Member]
     birth: Birth | None = None
+    called_by: int = NONE
+    """See `ClusterIdentity.called_by`."""
 
 
 _decode = msgspec.msgpack.Decoder(_Known).decode
 
 
 def note_members(
-    data_directory: Path, cluster_id: int, members: Sequence[Member], birth: Birth | None = None
+    data_directory: Path,
+    cluster_id: int,
+    members: Sequence[Member],
+    birth: Birth | None = None,
+    called_by: int = NONE,
 ) -> None:
     """Store the members. `birth`: None keeps the stored one. If the disk fails, the node continues."""
     birth = birth or noted_birth(data_directory, cluster_id)
-    content = msgspec.msgpack.encode(_Known(cluster_id, list(members), birth))
+    content = msgspec.msgpack.encode(_Known(cluster_id, list(members), birth, called_by))
     content += xxhash.xxh3_64_digest(content)
     path = data_directory / FILE
     try:
@@ -57,6 +64,12 @@ def noted_birth(data_directory: Path, cluster_id: int) -> Birth | None:
     """Return the stored birth of a cluster; None: it is unknown."""
     known = _read(data_directory, cluster_id)
     return None if known is None else known.birth
+
+
+def noted_caller(data_directory: Path, cluster_id: int) -> int:
+    """Return the node of another cluster because of which this one refused clients when it last ran."""
+    known = _read(data_directory, cluster_id)
+    return NONE if known is None else known.called_by
 
 
 def _read(data_directory: Path, cluster_id: int) -> _Known | None:

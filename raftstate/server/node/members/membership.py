@@ -17,12 +17,12 @@ The leader also promotes learners that have caught up. A node that was removed o
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import count
 
 from raftstate._util.logs import get_logger
-from raftstate.server.machine.types import Code, Fault, exhausted, failed_precondition
+from raftstate.server.machine.types import Code, EntryResult, Fault, exhausted, failed_precondition
 from raftstate.server.node.applied import AppliedState
 from raftstate.server.node.consensus.driver import Driver
 from raftstate.server.node.consensus.driver_part import DriverPart
@@ -321,6 +321,10 @@ class Membership(DriverPart):
                 asking.answer(unknown("the change was appended to the log, but not committed in time"))
 
     # -- notifications from the driver
+
+    def applied(self, results: Sequence[EntryResult]) -> None:
+        """See `DriverPart.applied`."""
+        self.peer_access.identity.applied()
 
     def ticked(self) -> None:
         """See `DriverPart.ticked`."""

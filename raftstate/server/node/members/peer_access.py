@@ -49,6 +49,8 @@ class OwnMember(NamedTuple):
     """The birth of its cluster, as noted at its last run."""
     others: frozenset[int] = frozenset()
     """The other members, as known without a state."""
+    lowest_id: int = 1
+    """The lowest id among its cluster's founders, if it knows them. Later members have higher ones."""
 
 
 class PeerAccess:
@@ -74,7 +76,7 @@ class PeerAccess:
         self._own = own
         self._leave = leave
         self._reached_at = reached_at
-        self.identity = ClusterIdentity(driver, own.name, own.birth, own.others)
+        self.identity = ClusterIdentity(driver, own.name, own.birth, own.others, own.lowest_id)
         self._incarnations = {member.id: member.incarnation for member in driver.applied.members}
         """According to all committed entries, applied or not."""
         gone = self.why_gone()

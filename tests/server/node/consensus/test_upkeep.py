@@ -24,7 +24,13 @@ from raftstate.server.machine.types import (
     MoveTo,
 )
 from raftstate.server.node.consensus import upkeep
-from raftstate.server.node.consensus.upkeep import GRACE_NS, LEASE_KEYS_AT_ONCE_MAX, SAMPLES_MAX, RevisionAges
+from raftstate.server.node.consensus.upkeep import (
+    GRACE_MS_MAX,
+    GRACE_NS,
+    LEASE_KEYS_AT_ONCE_MAX,
+    SAMPLES_MAX,
+    RevisionAges,
+)
 from raftstate.server.node.peers.messages import Executed, LeaseStamp, Outcome
 from raftstate.server.raft.types import EntryType
 from tests.support.seeds import seeds
@@ -271,6 +277,40 @@ def test_after_a_stall_a_renewal_within_the_grace_period_is_in_time() -> None:
     cluster.run_for(1.9)
     assert has_lease(node)
     done(cluster, cluster.renew(1, LEASE))
+
+
+def test_an_outage_does_not_use_up_the_grace() -> None:
+    cluster = SimCluster(3, 5)
+    granted(cluster, cluster.elect().id, 2_000)
+    cluster.run_for(1.9)
+    for id in cluster.nodes:
+        cluster.isolate(id)
+    cluster.run_for(20)
+    cluster.cut.clear()
+    new = cluster.elect()
+    cluster.run_for(1.8)
+    assert has_lease(new)
+
+
+@pytest.mark.case(124)
+@pytest.mark.parametrize(("size", "trouble"), [(1, "stall"), (3, "stall"), (3, "election")])
+def test_repeated_stalls_and_elections_keep_only_a_renewed_lease(size: int, trouble: str) -> None:
+    cluster = SimCluster(size, 1)
+    asked_ms = granted(cluster, cluster.elect().id, 2_000, ids=[LEASE, LEASE + 1])
+    while has_lease(cluster.elect()):
+        assert cluster.time.now_ns // MS - asked_ms < 2_000 + 2 * GRACE_MS_MAX
+        if trouble == "election":
+            cluster.elect().driver.transfer_leader(cluster.elect().id % size + 1)
+        else:
+            for node in cluster.nodes.values():
+                node.pause()
+            cluster.run_for(0.6)
+            for node in cluster.nodes.values():
+                node.resume()
+        cluster.run_for(1.2)
+        done(cluster, cluster.renew(cluster.elect().id, LEASE + 1))
+    assert cluster.time.now_ns // MS >= asked_ms + 2_000 + GRACE_MS_MAX
+    assert cluster.elect().machine.lease_count == 1
 
 
 @pytest.mark.case(69)

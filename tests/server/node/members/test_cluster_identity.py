@@ -114,6 +114,34 @@ def test_a_node_that_begins_alone_ends_no_other(id: int, machine_version: int) -
     assert node.driver.health.alarms == ()
 
 
+@pytest.mark.case(123)
+@pytest.mark.parametrize("birth", [None, Birth(7, 3, was_older=True)])
+@pytest.mark.parametrize("caller", [1, 3])
+def test_a_node_that_begins_alone_serves_nobody_after_a_call_at_any_moment(
+    caller: int, birth: Birth | None
+) -> None:
+    hello = Hello(CLUSTER_ID, caller, 1, 2, Channel.CONTROL, MACHINE_VERSION, birth=birth)
+    for after_s in (0, *(0.000_1 * 1.3**step for step in range(30))):
+        alone = MemberCluster(1, 1, first_id=2)
+        alone.run_for(after_s)
+        assert alone.nodes[2].membership.peer_access.admit(hello).reason is Reason.WRONG_CLUSTER
+        outcomes = alone.put(2, "k")
+        alone.run_for(0.3)
+        assert [type(each) for each in outcomes] == [Rejected], after_s
+        assert not alone.nodes[2].driver.health.may_read
+
+
+def test_a_pause_does_not_make_a_node_that_began_alone_forget_the_calls() -> None:
+    cluster = MemberCluster(2, 1)
+    node = stray(cluster, 3)
+    calls(cluster, node)
+    node.pause()
+    node.cluster.run_for(CALLS_NS / 1e9 + 1)
+    node.resume()
+    node.cluster.run_for(2)
+    assert not node.driver.health.may_write
+
+
 @pytest.mark.case(93)
 def test_a_node_that_begins_alone_does_not_end_one_that_waits_for_its_data() -> None:
     cluster = MemberCluster(3, 11)
@@ -122,7 +150,9 @@ def test_a_node_that_begins_alone_does_not_end_one_that_waits_for_its_data() -> 
     blank = cluster.join(cluster.first_members()[0])
     assert blank.driver.applied.is_blank
     assert not cluster.connects(blank, stray(cluster, 3))
-    assert cluster.refusals == [(1, "node 1 was removed from the cluster")]
+    assert cluster.refusals == [
+        (1, "node 3 is of another cluster with the same id, and does not know the caller")
+    ]
     cluster.run_for(1)
     assert blank.running
 
