@@ -1,5 +1,5 @@
-"""A program in another language: it makes plain puts without a session, several at once, so that they share
-a batch. Some are invalid, have little time, or are cancelled. None is sent twice.
+"""A program in another language: it makes plain puts and gets, several at once, so that they share their
+work. Some puts are invalid, have little time, or are cancelled. None is sent twice.
 """
 
 from __future__ import annotations
@@ -13,11 +13,13 @@ from chaos.sim.run.wire import SimWire
 from raftstate.client.connection.errors import RpcFailure
 from raftstate.client.connection.transport import Method
 from raftstate.pb.v1 import common_pb2, kv_pb2
+from raftstate.server.rpc.call_groups import BUSY_CALLS_MIN
 
 if TYPE_CHECKING:
     from chaos.sim.run.simulation import Simulation
 
 PUT = Method("KV/Put", kv_pb2.PutRequest, kv_pb2.PutResponse)
+GET = Method("KV/Get", kv_pb2.GetRequest, kv_pb2.GetResponse)
 PAUSE_S = 1.0
 """The mean time between two rounds. Puts with unknown outcomes make the history hard to check."""
 TIMEOUT_S = (0.01, 0.5, 2.0, 2.0, 2.0, 2.0)
@@ -34,7 +36,7 @@ class PlainCaller:
         self.is_busy = False
 
     async def work(self) -> None:
-        """Make rounds of puts until the faults end."""
+        """Make rounds of calls until the faults end."""
         while True:
             await asyncio.sleep(self._random.expovariate(1 / PAUSE_S))
             if self._sim.healing:
@@ -43,8 +45,21 @@ class PlainCaller:
             self.is_busy = True
             with self._wire.in_one_packet():
                 puts = [self._put(address, key) for key in self._random.sample(KEYS, 3)]
-                await asyncio.gather(*puts)
+                # The first gets are enough to make the later ones wait for them.
+                gets = [self._get(address, 0) for _ in range(BUSY_CALLS_MIN)]
+                gets += [self._get(address, self._random.uniform(0, 0.005)) for _ in range(2)]
+                await asyncio.gather(*puts, *gets)
             self.is_busy = False
+
+    async def _get(self, address: str, after_s: float) -> None:
+        await asyncio.sleep(after_s)
+        sim, invoke_ns, key = self._sim, self._sim.now_ns, self._random.choice(KEYS)
+        try:
+            response = await self._wire.unary(address, GET, kv_pb2.GetRequest(key=key), 2.0)
+        except RpcFailure:
+            return  # a read may fail
+        value = response.kv.value if response.HasField("kv") else None
+        sim.ended(Event(BURST_PROCESS, "read", key, value, invoke_ns, sim.now_ns, "ok"))
 
     async def _put(self, address: str, key: bytes) -> None:
         sim, invoke_ns, value = self._sim, self._sim.now_ns, self._sim.new_value()

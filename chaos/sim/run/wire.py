@@ -17,6 +17,7 @@ from google.protobuf.message import Message
 
 from raftstate.client.connection.errors import RpcFailure
 from raftstate.client.connection.transport import Method, Request, Response, Stream
+from raftstate.server.rpc.access import Caller, Gate
 from raftstate.server.rpc.methods import StreamMethod, UnaryMethod, call, serve
 from raftstate.server.rpc.refusals import RefusedError, status_text
 
@@ -75,7 +76,7 @@ class SimWire:
 
         async def work(serving: Serving) -> None:
             known = cast(UnaryMethod, serving.methods[method.name])
-            response = await call(known, raw, timeout_s * ANSWER_PART)
+            response = await call(known, raw, timeout_s * ANSWER_PART, Caller(Gate(serving.service)))
             one.tell(lambda: answer(response))
 
         one.begin(work, answer)

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from raftstate.errors import InvalidArgumentError
 from raftstate.pb.v1 import common_pb2, kv_pb2, pipeline_pb2, txn_pb2
-from raftstate.server.machine.types import covers
+from raftstate.server.machine.types import KeyValue, covers
 from raftstate.server.node.local_service import LocalService
 from raftstate.server.node.service import STALENESS_MS_DEFAULT
+from raftstate.server.rpc.access import asking
+from raftstate.server.rpc.call_groups import CallGroups
 from raftstate.server.rpc.conversion import fill_kv, fill_kvs, fill_txn, open_reader, pair_count, read_header
 from raftstate.server.rpc.pace import Pace
 from raftstate.server.rpc.plain_writes import PlainWrites
@@ -30,6 +32,13 @@ def confirm_s(request: kv_pb2.GetRequest | kv_pb2.RangeRequest, timeout_s: float
     return min(timeout_s, (request.max_staleness_ms or STALENESS_MS_DEFAULT) / 1_000)
 
 
+def _get_response(head: common_pb2.ResponseHeader, kv: KeyValue | None) -> kv_pb2.GetResponse:
+    response = kv_pb2.GetResponse(header=head)
+    if kv is not None:
+        fill_kv(response.kv, kv)
+    return response
+
+
 class KVHandlers:
     """Answers for one node."""
 
@@ -37,23 +46,7 @@ class KVHandlers:
         self._service = service
         self._writes = writes
         self._pace = pace
-
-    async def put(self, request: kv_pb2.PutRequest, timeout_s: float) -> kv_pb2.PutResponse:
-        """Store a value under a key."""
-        command = pipeline_pb2.Command(
-            put=txn_pb2.PutCommand(
-                key=request.key,
-                value=request.value,
-                prev_kv=request.prev_kv,
-                lease=request.lease,
-                needs=request.needs,
-            )
-        )
-        head, answer = await self._writes.apply(command, request.context, timeout_s)
-        response = kv_pb2.PutResponse(header=head)
-        if answer.prev_kvs:
-            fill_kv(response.prev_kv, answer.prev_kvs[0])
-        return response
+        self._gets = CallGroups(self._get_together, write=False)
 
     async def delete(self, request: kv_pb2.DeleteRequest, timeout_s: float) -> kv_pb2.DeleteResponse:
         """Delete a key, or a range of them."""
@@ -118,10 +111,24 @@ class KVHandlers:
         async with open_reader(self._service, request, confirm_s(request, timeout_s)) as reader:
             kv = reader.get(request.key, revision=request.revision)
             head = read_header(self._service, reader, of_past=request.revision > 0)
-        response = kv_pb2.GetResponse(header=head)
-        if kv is not None:
-            fill_kv(response.kv, kv)
-        return response
+        return _get_response(head, kv)
+
+    async def plain_get(self, request: kv_pb2.GetRequest, timeout_s: float) -> kv_pb2.GetResponse:
+        """Do the same as `get`. Linearizable gets that arrive together share a read transaction."""
+        is_usual = not (request.consistency or request.revision or request.min_applied_index)
+        if not is_usual or asking.get().is_program:  # an embedded node answers without any wait
+            return await self.get(request, timeout_s)
+        check_get(request)
+        return await self._gets.call(None, request, 0, timeout_s)
+
+    async def _get_together(
+        self, _key: None, requests: list[kv_pb2.GetRequest], timeout_s: float
+    ) -> list[kv_pb2.GetResponse | Exception]:
+        # Only damage fails such a get, and then the node serves no read at all.
+        async with open_reader(self._service, requests[0], timeout_s) as reader:
+            pairs = [reader.get(request.key) for request in requests]
+            head = read_header(self._service, reader)
+        return [_get_response(head, kv) for kv in pairs]
 
     async def range(self, request: kv_pb2.RangeRequest, timeout_s: float) -> kv_pb2.RangeResponse:
         """Return the pairs of a range, in the requested order."""

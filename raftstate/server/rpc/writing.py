@@ -109,8 +109,8 @@ async def apply_as(
 
 async def checked_batch(
     service: LocalService, command: pipeline_pb2.Command, context: kv_pb2.WriteContext, timeout_s: float
-) -> tuple[bytes, pipeline_pb2.CommandBatch]:
-    """Check a call's command, and return a batch of it: serialized, and parsed. See `PlainWrites.apply`."""
+) -> bytes:
+    """Check a call's command, and return a serialized batch of it. See `PlainWrites.apply`."""
     raw = _batch_of_one(service, command, context).SerializeToString()
     # The same check runs on every node that applies the command. So oversized commands are also refused
     # before they reach the log.
@@ -121,7 +121,7 @@ async def checked_batch(
     fault = check.fault or check.faults.get(0) or (await refuse_too_new(service, batch, timeout_s)).get(0)
     if fault is not None:
         raise RefusedError(refusal_of_fault(fault))
-    return raw, batch
+    return raw
 
 
 async def refuse_too_new(

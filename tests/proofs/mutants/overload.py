@@ -25,9 +25,9 @@ MUTANTS = (
         125,
         "puts of different users share a batch",
         Edit(
-            "raftstate/server/rpc/plain_writes.py",
-            "self._open.setdefault(author, [])",
-            "self._open.setdefault(next(iter(self._open), author), [])",
+            "raftstate/server/rpc/call_groups.py",
+            "self._open.setdefault(key, [])",
+            "self._open.setdefault(next(iter(self._open), key), [])",
         ),
         caught_by="test_puts_of_two_users_share_no_batch",
     ),

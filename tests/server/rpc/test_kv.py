@@ -281,7 +281,7 @@ async def test_each_kind_of_request_passes_on_its_deadline(served: Served) -> No
     given, read, without = served.node.timeouts_s
     assert 2 < given < 2.9
     assert 2 < read < 2.9
-    assert without == 5.0
+    assert 4 < without <= 5
 
 
 async def test_a_cancelled_call_ends_only_its_own_waiting(served: Served) -> None:

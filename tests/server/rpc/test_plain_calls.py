@@ -1,4 +1,4 @@
-"""Plain puts that arrive together share a batch, and nothing else."""
+"""Plain calls that arrive together share their work, and nothing else."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from raftstate.errors import NoLeaderError
 from raftstate.pb.v1 import common_pb2, kv_pb2, pipeline_pb2
 from raftstate.server.machine.rows.user_records import PutRole, Right
 from raftstate.server.machine.types import plain
-from raftstate.server.rpc import access
+from raftstate.server.rpc import access, call_groups
 from raftstate.server.rpc.methods import call, methods_of
 from raftstate.server.rpc.refusals import RefusedError
 from tests.server.rpc.fake_node import FakeNode, Gate, take
@@ -85,15 +85,16 @@ async def test_a_put_that_waits_for_its_batch_does_not_outlive_its_right(guarded
     assert guarded.node.revision == 1
 
 
-async def test_a_slow_batch_holds_up_no_later_put():
+@pytest.mark.parametrize("count", [1, call_groups.BUSY_CALLS_MIN])
+async def test_a_slow_batch_holds_up_no_later_put(count):
     node, gate = FakeNode(), Gate()
     put, node.on_write = putter(node), gate
-    slow = put(b"slow")
+    slow = asyncio.gather(*(put(b"slow") for _ in range(count)))
     await take(gate.entered, 1)
     node.on_write = None
     assert (await put(b"quick")).header.revision == 2
     gate.open()
-    assert (await slow).header.revision == 3
+    assert (await slow)[0].header.revision == 3
 
 
 async def test_a_batch_is_given_up_only_when_all_its_callers_have_gone():
@@ -117,3 +118,54 @@ async def test_every_put_of_a_refused_batch_is_told_so():
     node = FakeNode()
     put, node.on_write = putter(node), no_leader
     assert await statuses(put(b"a"), put(b"b")) == [grpc.StatusCode.UNAVAILABLE.name] * 2
+
+
+async def test_puts_gather_while_many_are_under_way(monkeypatch):
+    monkeypatch.setattr(call_groups, "LINGER_S_MAX", 60)
+    node, gate = FakeNode(), Gate()
+    put, node.on_write = putter(node), gate
+    calls = [put(b"a") for _ in range(call_groups.BUSY_CALLS_MIN)]
+    await take(gate.entered, 1)
+    for key in (b"b", b"c"):
+        calls.append(put(key, timeout_s=600))
+        await asyncio.sleep(0.002)
+    gate.open()
+    await asyncio.gather(*calls)
+    assert batches(node.items)[1:] == [[b"b", b"c"]]
+
+
+def getter(node):
+    method, gate = methods_of(node)["KV/Get"], access.Gate(node)
+
+    def get(key, *, user=None, **fields):
+        caller = access.Caller(gate, access.Proof(token_of(user) if user else ""))
+        return asyncio.ensure_future(call(method, kv_pb2.GetRequest(key=key, **fields), 60, caller))
+
+    return get
+
+
+async def test_gets_share_a_reader_but_no_value_or_error():
+    node = FakeNode()
+    await putter(node)(b"a", value=b"1")
+    get = getter(node)
+    calls = get(b"a"), get(b"b"), get(b""), get(b"a", revision=9)
+    assert await statuses(*calls) == ["OK", "OK", "INVALID_ARGUMENT", "OUT_OF_RANGE"]
+    assert (calls[0].result().kv.value, calls[1].result().HasField("kv")) == (b"1", False)
+    assert len(node.min_applied) == 2
+
+
+async def test_a_get_joins_no_read_that_has_begun():
+    node, gate = FakeNode(), Gate()
+    get, node.on_read = getter(node), lambda *_: gate(None)
+    first = get(b"a")
+    await take(gate.entered, 1)
+    second = get(b"a")
+    await take(gate.entered, 1)
+    gate.open()
+    assert await statuses(first, second) == ["OK", "OK"]
+    assert len(node.min_applied) == 2
+
+
+async def test_a_get_has_only_its_own_rights(guarded):
+    get = getter(guarded.node)
+    assert await statuses(get(b"a/1", user="r a/"), get(b"a/1", user="w b/")) == ["OK", "PERMISSION_DENIED"]

@@ -1,0 +1,127 @@
+"""Lets plain calls that arrive together share one piece of work, such as a batch or a read transaction.
+
+A group starts in the next turn of the loop, so a lone call waits for nothing. Only while many calls are under
+way does the next group wait a little for them, because each round costs as much as a dozen calls.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Hashable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Generic, TypeVar
+
+from raftstate.server.machine.limits import BATCH_COMMANDS_MAX
+from raftstate.server.rpc.refusals import RefusedError, refusal_of_error
+
+GROUP_BYTES_MAX = 64 << 10
+DEADLINE_PART = 0.9
+"""A call keeps at least this part of its time if it shares a group with one whose deadline is earlier."""
+BUSY_CALLS_MIN = 8
+LINGER_S_MAX = 0.015
+"""While `BUSY_CALLS_MIN` calls are under way, a group waits for at most this long, and gathers more calls."""
+
+Key = TypeVar("Key", bound=Hashable)
+Request = TypeVar("Request")
+Result = TypeVar("Result")
+
+
+@dataclass(slots=True)
+class _Group(Generic[Request, Result]):
+    earliest_s: float
+    latest_s: float
+    """The range of the calls' deadlines, on the loop's clock."""
+    size_bytes: int = 0
+    calls: list[tuple[Request, asyncio.Future[Result]]] = field(default_factory=list)
+    task: asyncio.Task[None] = field(init=False)
+
+    def takes(self, size_bytes: int, now_s: float, deadline_s: float) -> bool:
+        earliest_s, latest_s = min(self.earliest_s, deadline_s), max(self.latest_s, deadline_s)
+        has_room = self.size_bytes + size_bytes <= GROUP_BYTES_MAX and len(self.calls) < BATCH_COMMANDS_MAX
+        return has_room and earliest_s - now_s >= (latest_s - now_s) * DEADLINE_PART
+
+
+class CallGroups(Generic[Key, Request, Result]):
+    """Groups the calls that have the same key, and about the same deadline.
+
+    Args:
+        serve: takes a group's key, its requests and its timeout in seconds. It returns a result or an error
+            for each request. If it raises, every call is refused.
+        write: whether the calls may change something.
+    """
+
+    def __init__(
+        self,
+        serve: Callable[[Key, list[Request], float], Awaitable[Sequence[Result | Exception]]],
+        *,
+        write: bool,
+    ) -> None:
+        self._serve = serve
+        self._write = write
+        self._open: dict[Key, list[_Group[Request, Result]]] = {}
+        self._under_way: dict[asyncio.Task[None], int] = {}
+        """The task of each group that has started -> the number of its calls."""
+
+    async def call(self, key: Key, request: Request, size_bytes: int, timeout_s: float) -> Result:
+        """Add a request to a group that has not started yet, and wait for its result."""
+        loop = asyncio.get_running_loop()
+        now_s, groups = loop.time(), self._open.setdefault(key, [])
+        deadline_s = now_s + timeout_s
+        for group in groups:
+            if group.takes(size_bytes, now_s, deadline_s):
+                break
+        else:
+            group = _Group(deadline_s, deadline_s)
+            group.task = loop.create_task(self._run(key, group), name="raftstate-group")
+            group.task.add_done_callback(partial(self._ended, key, group))
+            groups.append(group)
+        answered: asyncio.Future[Result] = loop.create_future()
+        group.calls.append((request, answered))
+        group.size_bytes += size_bytes
+        group.earliest_s = min(group.earliest_s, deadline_s)
+        group.latest_s = max(group.latest_s, deadline_s)
+        try:
+            return await answered
+        except asyncio.CancelledError:
+            if all(future.done() for _, future in group.calls):
+                self._close(key, group)
+                group.task.cancel()  # so the node drops the work if it still waits for its turn
+            raise
+
+    async def _run(self, key: Key, group: _Group[Request, Result]) -> None:
+        now = asyncio.get_running_loop().time
+        if sum(self._under_way.values()) >= BUSY_CALLS_MIN:
+            spare_s = (group.earliest_s - now()) * (1 - DEADLINE_PART)
+            await asyncio.wait([next(reversed(self._under_way))], timeout=min(LINGER_S_MAX, spare_s))
+        self._close(key, group)
+        calls = [(request, answered) for request, answered in group.calls if not answered.done()]
+        if not calls:  # all callers have gone
+            return
+        self._under_way[group.task] = len(calls)
+        requests = [request for request, _ in calls]
+        try:
+            results = await self._serve(key, requests, max(0.0, group.earliest_s - now()))
+        except Exception as error:  # noqa: BLE001 - every call gets it, and unexpected errors are logged
+            refusal = refusal_of_error(error, write=self._write)
+            results = [RefusedError(refusal) for _ in calls]
+        for (_, answered), result in zip(calls, results, strict=True):
+            if answered.done():
+                continue
+            if isinstance(result, Exception):
+                answered.set_exception(result)
+            else:
+                answered.set_result(result)
+
+    def _close(self, key: Key, group: _Group[Request, Result]) -> None:
+        """Let no more calls join a group."""
+        others = [each for each in self._open.pop(key, ()) if each is not group]
+        if others:
+            self._open[key] = others
+
+    def _ended(self, key: Key, group: _Group[Request, Result], task: asyncio.Task[None]) -> None:
+        """Leave no caller waiting if the task was cancelled, as at the end of the event loop."""
+        self._close(key, group)
+        self._under_way.pop(task, None)
+        for _, answered in group.calls:
+            answered.cancel()
