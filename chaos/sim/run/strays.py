@@ -39,7 +39,7 @@ def begin_alone(sim: Simulation, id: int, for_s: float, then: Callable[[], None]
     def call() -> None:
         others = [other for other in cluster.nodes.values() if other.running and other.id != id]
         for caller in [other for other in others if not other.paused]:
-            if cluster.connects(caller, node):
+            if alone.connects(caller, node):  # the cluster remembers connections to the node before it
                 sim.violated("births", f"n{id}, which has begun alone, admits n{caller.id}")
             writes.append(alone.put(id, "stray"))
         if any(isinstance(outcome, Executed) for outcomes in writes for outcome in outcomes):
