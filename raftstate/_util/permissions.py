@@ -65,6 +65,33 @@ def _shut_out_others(path: Path) -> None:
             path.chmod(wanted)
 
 
+def inherit_owner(*paths: Path | str) -> None:
+    """Give each of root's new files or folders in a data directory to the owner of the folder above it.
+    Otherwise one command with sudo would keep that user's node from starting.
+
+    Raises OSError.
+    """
+    if os.geteuid() != 0:
+        return
+    for path in paths:
+        own, above = os.lstat(path), Path(path).parent.stat()
+        is_linked = own.st_nlink > 1 and not stat.S_ISDIR(own.st_mode)  # it may be any file of root's
+        if own.st_uid == 0 and above.st_uid != 0 and not is_linked:
+            with suppress(PermissionError):  # in a container, root may lack this right
+                os.chown(path, above.st_uid, above.st_gid, follow_symlinks=False)
+
+
+def data_opener(path: Path | str, flags: int) -> int:
+    """Do the same as `opener`, for a file in a data directory; see `inherit_owner`."""
+    descriptor = os.open(path, flags, FILE_MODE)
+    try:
+        inherit_owner(path)
+    except OSError:
+        os.close(descriptor)
+        raise
+    return descriptor
+
+
 def leave_to_owner(folder: Path, beside: Iterable[Path] = ()) -> None:
     """Give everything in a folder to the folder's owner, as far as this user may. If root works on a node's
     data, the node must still be able to open the files.

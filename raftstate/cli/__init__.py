@@ -9,6 +9,7 @@ import os
 import sys
 import warnings
 
+from raftstate._util.passwords import without_passwords
 from raftstate.errors import (
     ConfigError,
     IndefiniteError,
@@ -100,4 +101,4 @@ def _discard_output() -> None:
 
 
 def _print(message: str) -> None:
-    sys.stderr.write(f"raftstate: {message}\n")
+    sys.stderr.write(f"raftstate: {without_passwords(message)}\n")

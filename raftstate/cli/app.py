@@ -14,6 +14,7 @@ import typer
 from typer.core import TyperGroup
 
 import raftstate
+from raftstate._util.passwords import without_passwords
 from raftstate.cli._shared.dashes import Command
 
 
@@ -80,6 +81,15 @@ class _Commands(TyperGroup):
         super().__init__(**settings)
         # Typer lists these names, and suggests them for a mistyped one. `get_command` loads the commands.
         self.commands: Any = _COMMANDS
+
+    def invoke(self, ctx: Any) -> Any:
+        """Run a command. An error about its usage may quote a URL that lacks its --url."""
+        try:
+            return super().invoke(ctx)
+        except Exception as error:
+            if hasattr(error, "format_message") and hasattr(error, "message"):
+                error.message = without_passwords(error.message)
+            raise
 
     def get_command(self, ctx: Any, cmd_name: str) -> Any:
         """Load a command; None: there is no such command."""

@@ -56,6 +56,7 @@ def settings_alone(
     folder: Path,
     arguments: Mapping[str, object],
     check: Callable[[NodeSettings], None] = lambda settings: None,
+    skipped: Collection[str] = (),
 ) -> NodeSettings:
     """Return the settings of the node in a folder.
 
@@ -66,6 +67,7 @@ def settings_alone(
         folder: the node's folder.
         arguments: settings that override those in the file.
         check: called with the settings of a new cluster before anything is written. If it raises, nothing is.
+        skipped: the settings whose environment variables don't count.
 
     Raises:
         FailedPreconditionError: the folder contains other files, or this user may not use it; or the data
@@ -80,12 +82,12 @@ def settings_alone(
         raise ConfigError(f"{folder} is a file, not the folder of a node; give a directory", field="data")
     try:
         begins = not os.path.exists(file)
-        if begins and _cluster_in_environment():
-            settings = _settings_without_file(folder, arguments)
+        if begins and "cluster" not in skipped and _cluster_in_environment():
+            settings = _settings_without_file(folder, arguments, skipped)
         else:
             if begins:
-                _begin_alone(folder, arguments, check)
-            settings = settings_of(file, arguments)
+                _begin_alone(folder, arguments, check, skipped)
+            settings = settings_of(file, arguments, skipped)
         if settings.require_data and settings.bootstrap and settings.data_path.parent == folder.absolute():
             # The folder exists, so its disk is mounted. Code that opens the data then creates no directory.
             make_folder(settings.data_path)
@@ -94,14 +96,14 @@ def settings_alone(
     return settings
 
 
-def settings_of(file: Path, arguments: Mapping[str, object]) -> NodeSettings:
+def settings_of(file: Path, arguments: Mapping[str, object], skipped: Collection[str] = ()) -> NodeSettings:
     """Return the settings in a file. A marker next to it allows the node to start empty.
 
     Raises ConfigError if they are unreadable or invalid.
     """
     if os.path.exists(file.parent / "new"):  # False if it can't be seen; reading the file reports that
         arguments = {**arguments, "bootstrap": True}
-    return load_settings(file, arguments)
+    return load_settings(file, arguments, skipped=skipped)
 
 
 def require_directory(path: Path) -> None:
@@ -291,7 +293,9 @@ def _cluster_in_environment() -> bool:
     return bool(members) and ("cluster_id" in cluster or len(members) > 1)
 
 
-def _settings_without_file(folder: Path, arguments: Mapping[str, object]) -> NodeSettings:
+def _settings_without_file(
+    folder: Path, arguments: Mapping[str, object], skipped: Collection[str]
+) -> NodeSettings:
     """Return the settings from the environment, for data in a folder.
 
     The data is in FOLDER/data, as for other nodes, unless the environment names another place or FOLDER
@@ -303,6 +307,7 @@ def _settings_without_file(folder: Path, arguments: Mapping[str, object]) -> Nod
         None,
         {**arguments, "data_dir": data, "bootstrap": True},
         unwritten={"name": NAME_DEFAULT, "cluster": {}},
+        skipped=skipped,
     )
     _check_place(folder, data, settings)
     if data == folder.absolute() / "data" and not data.exists():
@@ -323,12 +328,15 @@ def _check_place(folder: Path, data: Path, settings: NodeSettings) -> None:
 
 
 def _begin_alone(
-    folder: Path, arguments: Mapping[str, object], check: Callable[[NodeSettings], None]
+    folder: Path,
+    arguments: Mapping[str, object],
+    check: Callable[[NodeSettings], None],
+    skipped: Collection[str],
 ) -> None:
     """Write the node.toml of a new single-node cluster. If the settings are refused, nothing is written."""
     config = _alone_at(None, None)
     unwritten = {"name": config.members[0].name, "data_dir": "data", "cluster": config.model_dump()}
-    settings = load_settings(None, arguments, unwritten=unwritten)
+    settings = load_settings(None, arguments, unwritten=unwritten, skipped=skipped)
     _check_place(folder, (folder / settings.data_dir).absolute(), settings)
     check(settings)
     make_folder(folder)

@@ -11,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from raftstate._util.logs import get_logger
-from raftstate._util.permissions import opener
+from raftstate._util.permissions import data_opener
 from raftstate.errors import FailedPreconditionError
 
 log = get_logger("raftstate.owner")
@@ -27,7 +27,7 @@ def owner_token(data: Path) -> str:
     """
     path = data / NAME
     try:
-        with suppress(FileExistsError), open(path, "x", encoding="ascii", opener=opener) as file:
+        with suppress(FileExistsError), open(path, "x", encoding="ascii", opener=data_opener) as file:
             file.write(secrets.token_urlsafe(_BYTES) + "\n")
         found = path.read_text("utf-8", "replace").strip()
         if len(found) < _BYTES or not found.isascii():  # truncated by a crash or a full disk, or damaged

@@ -11,7 +11,7 @@ from __future__ import annotations
 import difflib
 import json
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any, get_origin
 
@@ -38,6 +38,7 @@ def load_settings(
     *,
     unwritten: Mapping[str, Any] | None = None,
     use_environment: bool = True,
+    skipped: Collection[str] = (),
 ) -> NodeSettings:
     """Read and check the settings of a node.
 
@@ -46,6 +47,7 @@ def load_settings(
         arguments: fields given on the command line. None values are ignored.
         unwritten: the contents of a file that is not written yet. Only without `config_file`.
         use_environment: False for the settings of a node that runs without this process's variables.
+        skipped: the settings whose variables don't count.
 
     Raises:
         ConfigError: the file can't be read, or a setting is unknown, missing or invalid. `field` is the
@@ -58,7 +60,7 @@ def load_settings(
         written = read_toml(config_file)
     try:
         if use_environment:
-            written = _merged(written, environment())
+            written = _merged(written, environment(skipped))
         return NodeSettings.model_validate(_merged(written, given))
     except ValidationError as error:
         raise _config_error(error, config_file, given) from None
@@ -73,8 +75,8 @@ def _merged(settings: Mapping[str, Any], overriding: Mapping[str, Any]) -> dict[
     return merged
 
 
-def environment() -> dict[str, Any]:
-    """Return the settings given as environment variables, unchecked.
+def environment(skipped: Collection[str] = ()) -> dict[str, Any]:
+    """Return the settings given as environment variables, unchecked, except for `skipped`.
 
     Raises ConfigError if a variable for several settings is not JSON.
     """
@@ -84,7 +86,7 @@ def environment() -> dict[str, Any]:
             continue
         name, _, key = variable[len(ENV_PREFIX) :].lower().partition("__")
         field = NodeSettings.model_fields.get(name)
-        if field is None or (key and not _holds_several(field)):
+        if field is None or name in skipped or (key and not _holds_several(field)):
             continue
         if key:
             field = ClusterConfig.model_fields.get(key) if name == "cluster" else None

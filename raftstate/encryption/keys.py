@@ -141,6 +141,8 @@ class Keys:
         self.keyring = keyring
         self.cache: KeyCache | None = None
         """It may be outdated; see `trusted` and `fresh`."""
+        self.may_begin = True
+        """Whether an empty store gets its first keys. Otherwise it is read with keys that are not stored."""
         self._renew_ns = self._trusted_ns = 0
         self._progress = 0, 0
         """The highest `Root.progress` that this client has seen."""
@@ -185,10 +187,15 @@ class Keys:
         return self.cache
 
     async def refresh(self, timeout: float | None) -> KeyCache:
-        """Read the root row. An empty store gets one."""
+        """Read the root row. An empty store gets one, if `may_begin`."""
         asked_ns = now_ns()
         while (row := await self.raw.get(ROOT, timeout=timeout)) is None:
-            await self._begin_empty_store(timeout)
+            if not await self._can_begin(timeout):
+                continue
+            if not self.may_begin:
+                self.cache = self.cache or _unstored_keys(self.keyring.name)
+                return self.cache  # it is not trusted, so the next call asks again
+            await self.begin("encrypted", timeout)
         cache = self.cache
         if cache is None or row.mod_revision > cache.revision:
             cache = await self._read_root(row, timeout)
@@ -218,7 +225,12 @@ class Keys:
     def _check_not_older(self, root: Root) -> None:
         """Raise `DataLossError` if a root row would make this client take or write values in clear again."""
         known = self.cache
-        if known is not None and known.root.phase != "announced" and root.phase != "encrypted":
+        if (
+            known is not None
+            and known.revision
+            and known.root.phase != "announced"
+            and root.phase != "encrypted"
+        ):
             is_other = root.store_key_id != known.root.store_key_id
             if is_other or root.phase == "announced" or root.progress < self._progress:
                 raise DataLossError(
@@ -227,17 +239,17 @@ class Keys:
                 )
         self._progress = max(self._progress, root.progress)
 
-    async def _begin_empty_store(self, timeout: float | None) -> None:
+    async def _can_begin(self, timeout: float | None) -> bool:
+        """Return whether the store is empty. False: it has got a root row meanwhile."""
         is_empty = False
         with suppress(PermissionDeniedError):  # then the advice below is the right one
             is_empty = await self.is_empty(timeout)
-        if is_empty:
-            await self.begin("encrypted", timeout)
-        elif await self.raw.get(ROOT, timeout=timeout) is None:
+        if not is_empty and await self.raw.get(ROOT, timeout=timeout) is None:
             raise FailedPreconditionError(
                 f"this client has master keys from {self.keyring.source}, but the store is not encrypted, or"
                 " the root row of its keys was deleted. `raftstate keys init` prepares a store"
             )
+        return is_empty
 
     async def is_empty(self, timeout: float | None) -> bool:
         """Return whether the store has no row."""
@@ -275,7 +287,7 @@ class Keys:
 
         Raises `NeededKeyMissingError` for an `Owner` who was forgotten.
         """
-        if not owner:
+        if not owner or not cache.revision:
             return cache.store_key
         if not isinstance(owner := bound(owner), Owner):
             return cache.by_name.get(owner) or await self._found_or_made(cache, owner, timeout)
@@ -406,6 +418,13 @@ class Keys:
         """See `Encryption.has_forgotten`."""
         cache = self.cache
         return cache is not None and (cache.root.forgets > 0 or None in cache.by_id.values())
+
+
+def _unstored_keys(master: str) -> KeyCache:
+    """Return keys for reading an empty store. Their revision is 0. Nodes refuse a value that they seal."""
+    root = Root(token_bytes(KEY_BYTES), token_bytes(ID_BYTES), "encrypted")
+    key = OwnerKey(Owner("", root.store_key_id), KEYS + root.store_key_id, (token_bytes(KEY_BYTES),))
+    return KeyCache(root, master, 0, key)
 
 
 def check_phase(cache: KeyCache, owner: str) -> None:

@@ -19,6 +19,7 @@ from starlette.routing import BaseRoute, Mount, Route
 from starlette.staticfiles import StaticFiles
 from starlette.types import Message, Receive, Scope, Send
 
+from raftstate.admin.looking import allow_making
 from raftstate.errors import (
     DeadlineError,
     IndefiniteError,
@@ -147,6 +148,7 @@ class Site:
     async def _do(self, kind: type[Action], request: Request) -> Response:
         visitor, typed = await self._guard.visitor(request), await in_form(request)
         self._guard.check_change(request, typed.pop("page_token", ""))
+        allow_making(visitor.client, True)
         given = in_query(request)
         asked = checked(given | {name: typed[name] for name in kind.__struct_fields__ if name in typed}, kind)
         step = checked(given | await asked.arguments_in(visitor, typed), kind)
@@ -215,6 +217,7 @@ class Site:
     async def _writer(self, request: Request) -> Visitor:
         visitor = await self._guard.visitor(request)
         self._guard.check_change(request, request.headers.get(TOKEN_HEADER, ""))
+        allow_making(visitor.client, True)
         return visitor
 
     async def _follow(self, follow: Function, request: Request) -> Response:

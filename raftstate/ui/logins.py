@@ -15,6 +15,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple
 
 from raftstate._connect import certificates_for, connect_async
+from raftstate.admin.looking import allow_making
 from raftstate.client import AsyncClient
 from raftstate.client.connection.url import parse_url
 from raftstate.errors import UnauthenticatedError
@@ -106,6 +107,7 @@ class Visitors:
         """Return the visitor with a token. All clients of the server are made here."""
         if token not in self._by_token:
             client = connect_async(self._url, timeout=self._timeout_s, token=token)
+            allow_making(client, False)
             self._by_token[token] = Visitor(client, self._url)
             task = asyncio.create_task(self._serve(token))
             self._tasks.add(task)

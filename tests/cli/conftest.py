@@ -21,4 +21,5 @@ def client(monkeypatch: pytest.MonkeyPatch) -> FakeClient:
 
     monkeypatch.delenv("RAFTSTATE_URL", raising=False)
     monkeypatch.setattr(ClusterOptions, "client", client)
+    monkeypatch.setattr(ClusterOptions, "reader", lambda options, **_: client(options))
     return fake

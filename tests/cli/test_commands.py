@@ -37,7 +37,7 @@ def test_get_returns_exactly_the_bytes_that_were_put(run: Run, client: FakeClien
 def test_a_new_embedded_store_in_an_empty_folder_is_reported(run: Run, tmp_path: Path) -> None:
     folder = tmp_path / "store"
     url = ("--url", f"embedded:{folder}")
-    assert run("get", "k", *url).err.startswith(f"{folder} was empty, so a new store begins there\n")
+    assert run("put", "k", "v", *url).err.startswith(f"{folder} was empty, so a new store begins there\n")
     assert run("put", "k", "v", *url).err == ""
     assert run("get", "k", *url).out == b"v"
 

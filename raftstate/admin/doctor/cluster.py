@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
 from raftstate._connect import connect
 from raftstate.admin.doctor import access, jobs, postgres
 from raftstate.admin.doctor.finding import Finding, all_of, failed, note, ok, warning
+from raftstate.admin.looking import missing_store
 from raftstate.client import Client, KeyValue, NodeStatus
+from raftstate.client.connection.engine import engine_of
 from raftstate.client.connection.url import parse_url
 from raftstate.errors import NoLeaderError, RaftstateError
 from raftstate.protocol.backup_note import (
@@ -52,7 +55,14 @@ def diagnose(
                 yield _backup(client)
             yield from jobs.diagnose(url, timeout_s, tls)
         return
+    if place := missing_store(url):
+        yield failed("cluster", f"there is no store in {place}", "check the URL and the working directory")
+        return
     with connect(url, timeout=timeout_s, tls=tls, keys=False) as client:
+        if engine_of(client.endpoints).has("folder"):
+            # Its node may have just started. A read waits for its election.
+            with suppress(RaftstateError):  # the findings below say more
+                client.get(LAST_KEY)
         try:
             looked = ask(client, lambda: time.time_ns() // 1_000_000)
         except NoLeaderError as error:

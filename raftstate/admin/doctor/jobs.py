@@ -8,6 +8,7 @@ from pathlib import Path
 
 from raftstate._connect import connect
 from raftstate.admin.doctor.finding import Finding, note, ok, warning
+from raftstate.admin.looking import allow_making
 from raftstate.errors import RaftstateError
 from raftstate.models.base.store import Store
 from raftstate.models.queue.diagnosis.hints import Hint, distinct, hints_for_queue
@@ -20,10 +21,9 @@ _QUEUES_MAX, _SAMPLE, _FINDINGS_MAX = 200, 50, 20
 def diagnose(url: str | None, timeout_s: float, tls: Path | None) -> list[Finding]:
     """Return findings about the queues. There are none without queues, or without the right to read them."""
     # Whoever runs a node may lack the keys or the rights of its programs. The other checks report an outage.
-    with suppress(RaftstateError), connect(url, timeout=timeout_s, tls=tls, keys=False) as raw:
-        if next(iter(raw.queues()), None) is not None:  # a client with keys would encrypt an empty store
-            with connect(url, timeout=timeout_s, tls=tls) as client:
-                return client._run(_findings(client._async, timeout_s))
+    with suppress(RaftstateError), connect(url, timeout=timeout_s, tls=tls) as client:
+        allow_making(client._async, False)
+        return client._run(_findings(client._async, timeout_s))
     return []
 
 

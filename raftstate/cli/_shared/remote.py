@@ -2,22 +2,27 @@
 
 from __future__ import annotations
 
-import os
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
+from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from raftstate._connect import connect
-from raftstate._util.permissions import entries
+from raftstate.admin.looking import allow_making, missing_store
 from raftstate.cli._shared.common import JsonOption, print_json, print_table, print_text
 from raftstate.client import Client
 from raftstate.client.connection.engine import engine_of
-from raftstate.client.connection.url import endpoints_of, folder_of
+from raftstate.client.connection.url import endpoints_of
 from raftstate.protocol.limits import TIMEOUT_S_DEFAULT, TIMEOUT_S_MAX
 
 if TYPE_CHECKING:
     from rich.table import Table
+
+_POLL_S = 1.0
 
 UrlOption = Annotated[
     str | None,
@@ -49,14 +54,40 @@ class ClusterOptions:
 
     def client(self) -> Client:
         """Return a client of the cluster, to be used in `with`."""
-        endpoints = endpoints_of(self.url)
-        folder, _ = folder_of(endpoints[0])
-        begins = engine_of(endpoints).has("folder") and not (os.path.isdir(folder) and entries(folder))
+        folder = engine_of(endpoints_of(self.url)).has("folder") and missing_store(self.url)
         client = connect(self.url, timeout=self.timeout)
-        if begins:
+        if folder:
             # Say it on stderr: otherwise a mistyped directory looks like a store without the requested key.
             typer.echo(f"{folder} was empty, so a new store begins there", err=True)
         return client
+
+    @contextmanager
+    def reader(self, *, waits: bool = False) -> Iterator[Client]:
+        """Yield a client for a command that only reads. It makes no folder, schema or encryption keys.
+
+        If there is no store yet, an empty one stands in for it. `waits`: the command runs until it is
+        interrupted, so wait for the real one.
+        """
+        if waits:
+            self.wait_for_store()
+        elif place := missing_store(self.url):
+            typer.echo(f"{place} has no store yet, so this shows an empty one", err=True)
+            with TemporaryDirectory() as empty, connect(f"embedded:{empty}", timeout=self.timeout) as client:
+                allow_making(client._async, False)
+                yield client
+            return
+        with self.client() as client:
+            allow_making(client._async, False)
+            yield client
+
+    def wait_for_store(self) -> bool:
+        """Wait until a program has made the store. Return whether that was necessary."""
+        place = missing_store(self.url)
+        if place:
+            typer.echo(f"{place} has no store yet; waiting for a program to make it", err=True)
+            while missing_store(self.url):
+                time.sleep(_POLL_S)
+        return bool(place)
 
     def report(self, fields: object, readable: str | Table) -> None:
         """Print a result: `fields` with --json, else the readable form."""

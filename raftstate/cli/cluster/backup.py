@@ -20,6 +20,7 @@ from raftstate.admin.backup.locations import Files, NoRoomError, open_place
 from raftstate.admin.backup.reader import time_text, verify
 from raftstate.admin.backup.status_notes import note_failure
 from raftstate.admin.backup.writer import STORE_S, PlaceInUseError, Progress, begin_backup
+from raftstate.admin.looking import require_store
 from raftstate.cli import EXIT_INTERRUPTED
 from raftstate.cli._shared.common import (
     interrupted_once,
@@ -80,6 +81,7 @@ def backup(
                 f" ./{to}"
             )
         every_s = _seconds(every) if every else EVERY_S_DEFAULT if follow else None
+        require_store(options.url)
         # One event loop for both: gRPC prints a traceback if it meets a call of a loop that is closed.
         with asyncio.Runner() as runner, _failure_noted(to, options, runner):
             files = open_place(to, machine_identity=machine_identity)

@@ -58,9 +58,9 @@ _STILL_HOLDS = {
 
 
 @contextmanager
-def _with_keys(options: ClusterOptions) -> Iterator[tuple[Client, EncryptingClient]]:
+def _with_keys(options: ClusterOptions, *, reads: bool = False) -> Iterator[tuple[Client, EncryptingClient]]:
     Keyring.from_env()  # raises if there are none
-    with options.client() as client:
+    with options.reader() if reads else options.client() as client:
         assert isinstance(client._async, EncryptingClient)
         yield client, client._async
 
@@ -196,7 +196,7 @@ def list_keys(
         owner: Show only this owner's keys. This also tells whether the owner was forgotten, and when.
     """
     table = new_table("owner", "id", "master key", "secrets", "made or forgotten (UTC)", right=["secrets"])
-    with _with_keys(options) as (client, inner):
+    with _with_keys(options, reads=True) as (client, inner):
         for key in SyncIterator(managing.listed(inner.encryption, owner), client._run):
             at = datetime.fromtimestamp(key.at_ms / 1_000, UTC)
             if options.json:

@@ -66,7 +66,7 @@ _PEER_PORT_HELP = f"the host of --address, and its port + {PEER_PORT_OFFSET}"
 @app.command("list")
 def list_members(options: ClusterOptions) -> None:
     """Show the members: id, name, role, addresses, and how many log entries each is behind."""
-    with options.client() as client:
+    with options.reader() as client:
         members = client.members()
     rows = [_row(members, member) for member in members]
     headings = ("id", "name", "role", "incarnation", "clients", "peers", "lag", "state")

@@ -54,7 +54,7 @@ def status(
         watch: Refresh until SIGINT or SIGTERM. With --json, print a line each time.
         interval: Seconds between refreshes.
     """
-    with options.client() as client:
+    with options.reader(waits=watch) as client:
 
         def look() -> list[NodeStatus]:
             nodes = client.status()

@@ -75,7 +75,7 @@ def get(
     Args:
         key: 1 to 480 bytes.
     """
-    with options.client() as client:
+    with options.reader() as client:
         pair = client.get(
             raw_argument(key),
             revision=revision,
@@ -179,7 +179,7 @@ def range_(
             if_stale=if_stale,
         )
 
-    with options.client() as client:
+    with options.reader() as client:
         pages = _pages(read, client, interval_start, limit)
         if options.json:
             _print_range_json(list(pages), keys_only=keys_only)

@@ -72,7 +72,7 @@ def ttl(
     Args:
         keys: Also list the attached keys.
     """
-    with options.client() as client:
+    with options.reader() as client:
         status = client.lease(id=id).time_to_live(keys=keys)
     if options.json:
         named = {"keys": [bytes_field("key", key) for key in status.keys]} if keys else {}
@@ -86,7 +86,7 @@ def ttl(
 @app.command("list")
 def list_(options: ClusterOptions) -> None:
     """List all leases."""
-    with options.client() as client:
+    with options.reader() as client:
         leases = client.leases()
     headings = ("lease", "ttl", "left", "keys")
     table = new_table(*headings, right=headings)

@@ -117,7 +117,7 @@ def scan(
         keys_only: Don't fetch the values.
     """
     interval_start, interval_end, stem = interval_arguments(start, end, prefix)
-    with options.client() as client:
+    with options.reader() as client:
         pairs = client.scan(
             interval_start,
             interval_end,

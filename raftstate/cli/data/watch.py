@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import ExitStack
 from typing import Annotated
 
 import typer
@@ -45,7 +46,10 @@ def watch(
     """
     name = raw_argument(prefix)
     try:
-        with interrupted_once(), options.client() as client:
+        with interrupted_once(), ExitStack() as stack:
+            if options.wait_for_store():
+                revision = revision or 1  # all its changes are new
+            client = stack.enter_context(options.reader())
             asked = client.watch(
                 name if exact else None,
                 prefix=None if exact else name,

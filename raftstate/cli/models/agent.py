@@ -66,7 +66,7 @@ def list_agents(
             f"--idle takes an age such as 90m, 2h or 7d; got {idle!r:.80}", field="idle"
         )
     table = new_table("agent", "state", "idle", "owner", "conversation", "data", right=["idle"])
-    with options.client() as client:
+    with options.reader() as client:
         for agent in islice(client.agents(state=state, idle=seconds, owner=owner), limit):
             status = agent.listed
             assert status is not None
@@ -83,7 +83,7 @@ def list_agents(
 @app.command()
 def show(options: ClusterOptions, name: NameArgument) -> None:
     """Show an agent's state, its data, and the events that it allows now. --json also has its table."""
-    with options.client() as client:
+    with options.reader() as client:
         fields = _fields(_status(client, name))
     if options.json:
         print_json(fields)
@@ -107,7 +107,7 @@ def history(
         limit: Maximum number of events.
         before: Show only events before this position.
     """
-    with options.client() as client:
+    with options.reader() as client:
         _status(client, name)
         agent = client.agent(name)
         events = agent.latest(limit) if before is None else agent.history(before=before, limit=limit)
@@ -197,7 +197,7 @@ def draw(options: ClusterOptions, name: NameArgument, svg: bool = False) -> None
     Args:
         svg: Print an SVG image instead.
     """
-    with options.client() as client:
+    with options.reader() as client:
         status = _status(client, name)
     if not status.states:
         raise FailedPreconditionError(f"no program has declared agent {name!r} yet, so it has no table")
@@ -212,7 +212,7 @@ def stats(
     owner: OwnerOption = None,
 ) -> None:
     """Show how long agents were in each state, how often they made each transition, and what they refused."""
-    with options.client() as client:
+    with options.reader() as client:
         if name is not None:
             _status(client, name)
         found = client.agent_stats(owner=owner) if name is None else client.agent(name, owner=owner).stats()

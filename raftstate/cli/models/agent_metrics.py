@@ -48,5 +48,5 @@ def metrics(options: ClusterOptions, listen: ListenOption = None) -> None:
     """Print the figures of all agents for Prometheus, or serve them."""
     if options.json:
         raise typer.BadParameter("`raftstate agent stats --json` has these figures as JSON")
-    with options.client() as client:
+    with options.reader(waits=listen is not None) as client:
         export(_Agents(client), listen)

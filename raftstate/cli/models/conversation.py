@@ -43,7 +43,7 @@ def list_conversations(
     if newest is not None and (owner is None or pending):
         raise InvalidArgumentError("--newest needs --owner, and does not go with --pending", field="newest")
     table = new_table("conversation", "owner", "messages", "pending", "last", "title")
-    with options.client() as client:
+    with options.reader() as client:
         names: Iterable[str] = client.conversations(owner=owner, pending=pending)
         if owner is not None and newest is not None:
             recent = client.recent_conversations(owner, newest, since=period.since, until=period.until)
@@ -80,7 +80,7 @@ def show(
         limit: Maximum number of messages.
         before: Show only messages before this position.
     """
-    with options.client() as client:
+    with options.reader() as client:
         chat = client.conversation(name)
         if not chat.length():
             raise OutOfRangeError(_unknown(name))

@@ -28,6 +28,7 @@ from raftstate.admin.export.lines import Thing, Wanted, text_of
 from raftstate.admin.export.memories import MemoriesLine
 from raftstate.admin.export.sessions import SessionLine
 from raftstate.admin.export.workflows import WorkflowLine
+from raftstate.admin.looking import require_store
 from raftstate.cli._shared.common import interrupted_once, new_table, print_json, without_controls, write_out
 from raftstate.cli._shared.periods import SinceOption, period_of
 from raftstate.cli._shared.remote import ClusterOptions
@@ -102,7 +103,8 @@ def export(
         if not counts and (name or job) is not None:
             raise OutOfRangeError(f"nothing was exported: there is no {job or name!r:.80}")
 
-    with interrupted_once(), _output(file, overwrite) as write, options.client() as client:
+    require_store(options.url)
+    with interrupted_once(), _output(file, overwrite) as write, options.reader() as client:
         client._run(run(write))
     told = ", ".join(f"{kind}: {count:,}" for kind, count in counts.items()) or "nothing"
     if file == "-":

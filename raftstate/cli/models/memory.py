@@ -44,7 +44,7 @@ KeepOption = Annotated[
 def list_owners(options: ClusterOptions) -> None:
     """List the owners that have memories. With --json, one object per line."""
     table = new_table("owner", "memories", right=["memories"])
-    with options.client() as client:
+    with options.reader() as client:
         for owner in client.memories():
             count = client.memory(owner).count()
             if options.json:
@@ -66,7 +66,7 @@ def show(
 ) -> None:
     """Print an owner's newest memories. With --json, one object per line."""
     period = period_of(since, until)
-    with options.client() as client:
+    with options.reader() as client:
         _print(options, client.memory(owner).recent(limit, kind=kind, since=period.since, until=period.until))
 
 
@@ -85,7 +85,8 @@ def search(
     Args:
         query: A question, or some words.
     """
-    with _opened(options, owner, embed) as memory:
+    with options.reader() as client, redirect_stdout(sys.stderr):
+        memory = client.memory(owner, embed=embed_function(embed))
         found = memory.search(query, limit, kind=kind, renew=False)
     _print(options, found)
 
@@ -93,7 +94,7 @@ def search(
 @app.command()
 def history(options: ClusterOptions, owner: OwnerArgument, id: IdArgument) -> None:
     """Print all versions of a memory, the oldest first. With --json, one object per line."""
-    with options.client() as client:
+    with options.reader() as client:
         versions = _one(client.memory(owner), id).history()
     table = new_table("since (UTC)", "text", "because", "outcome", "score")
     for each in versions:

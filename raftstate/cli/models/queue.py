@@ -47,7 +47,7 @@ _OwnerOption = Annotated[str | None, typer.Option(show_default="all")]
 def list_queues(options: ClusterOptions) -> None:
     """List the queues with their figures. With --json, one object per line."""
     table = new_table("queue", *_COUNTS, "oldest", "mean time", right=[*_COUNTS, "oldest", "mean time"])
-    with options.client() as client:
+    with options.reader() as client:
         for name in client.queues():
             stats = client.queue(name).stats()
             if options.json:
@@ -83,7 +83,7 @@ def show(
         limit: Maximum number of jobs.
         after: List the next page. The last one has named its cursor.
     """
-    with options.client() as client:
+    with options.reader() as client:
         queue = client.queue(name)
         if id is not None:
             _show_job(options, _job(queue, id))
@@ -148,7 +148,7 @@ def _wait(wait: Wait) -> str:
 def timeline(options: ClusterOptions, name: QueueArgument, id: _IdArgument) -> None:
     """Show the tries, steps, failed attempts, waits and children of a job. With --json, one per line."""
     table, after = new_table("began (UTC)", "what", "name", "status", ""), None
-    with options.client() as client:
+    with options.reader() as client:
         job = _job(client.queue(name), id)
         while page := job.timeline(after=after):
             after = page[-1].id
@@ -346,10 +346,11 @@ def limits(
         fair: Let keys and owners take turns.
         clear: Remove the limits that are not given.
     """
-    with options.client() as client:
+    changes = limit or rate or limit_per_key or rate_per_key or fair or clear
+    with options.client() if changes else options.reader() as client:
         queue = client.queue(name)
         old = QueueLimits() if clear else queue.limits()
-        if limit or rate or limit_per_key or rate_per_key or fair or clear:
+        if changes:
             queue.set_limits(
                 limit=limit or old.limit,
                 rate=_rate(rate) or old.rate,

@@ -44,5 +44,5 @@ def metrics(options: ClusterOptions, listen: ListenOption = None) -> None:
     """Print the figures of all queues for Prometheus, or serve them."""
     if options.json:
         raise typer.BadParameter("`raftstate queue list --json` has these figures as JSON")
-    with options.client() as client:
+    with options.reader(waits=listen is not None) as client:
         export(_Queues(client), listen)

@@ -27,7 +27,7 @@ def list_sessions(options: ClusterOptions, owner: OwnerOption = None) -> None:
         owner: Show only this owner's sessions.
     """
     table = new_table("session", "owner", "created (UTC)", "used", "expires")
-    with options.client() as client:
+    with options.reader() as client:
         rows = SessionRows(client._async, None)
         for record in SyncIterator(rows.living(owner), client._run):
             times = {

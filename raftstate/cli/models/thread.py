@@ -30,7 +30,7 @@ def list_threads(options: ClusterOptions) -> None:
     async def listed() -> list[ThreadSummary]:
         return [each async for each in Reader(client._async).summaries()]
 
-    with options.client() as client:
+    with options.reader() as client:
         found = client._run(listed())
     table = new_table("thread", "updated")
     for each in found:
@@ -54,7 +54,7 @@ def show(
     Args:
         checkpoint: As of this checkpoint.
     """
-    with options.client() as client:
+    with options.reader() as client:
         state = client._run(state_of(client._async, id, namespace, checkpoint))
     if options.json:
         print_json(plain(state))
@@ -87,7 +87,7 @@ def history(
     Args:
         limit: Maximum number of checkpoints.
     """
-    with options.client() as client:
+    with options.reader() as client:
         found = client._run(checkpoints_of(client._async, id, namespace, limit=limit))
         if not found:
             client._run(state_of(client._async, id, namespace))  # this says what is missing

@@ -78,7 +78,7 @@ def list_workflows(
     """
     filters: dict[str, Any] = {"status": status, "tag": tag, **_filters(metadata, since, until)}
     filters |= {"outcome": outcome, "owner": owner, "newest_first": newest_first}
-    with options.client() as client:
+    with options.reader() as client:
         for name in client.workflows(**filters):
             options.report(name, printable(name.encode()))
 
@@ -98,7 +98,7 @@ def recent(
         limit: Maximum number of workflows.
     """
     filters: dict[str, Any] = {"outcome": outcome, "owner": owner, **period_of(since, until)._asdict()}
-    with options.client() as client:
+    with options.reader() as client:
         found = client.recent_workflows(limit, **filters)
     table = new_table("workflow", "last active", "outcome", "error")
     for each in found:
@@ -130,7 +130,7 @@ def show(
         limit: Maximum number of checkpoints.
     """
     filters = _filters(metadata, since, until)
-    with options.client() as client:
+    with options.reader() as client:
         workflow = _open(client, name)
         owner, steps, checkpoints = (
             workflow.owner(),
@@ -187,7 +187,7 @@ def events(
         correlation_id: Only events with this correlation id.
     """
     period = period_of(since, until)
-    with options.client() as client:
+    with options.reader() as client:
         found = _open(client, name).events.list(
             before=OPEN,
             limit=limit,
@@ -218,7 +218,7 @@ def timeline(
     Args:
         limit: Maximum number of checkpoints.
     """
-    with options.client() as client:
+    with options.reader() as client:
         workflow = client.workflow(name)
         if not _exists(workflow):
             _print_thread(client, name, limit, options.json)
@@ -274,7 +274,7 @@ def diff(
         old: The id or tag of a checkpoint.
         new: The id or tag of another checkpoint.
     """
-    with options.client() as client:
+    with options.reader() as client:
         found = client.workflow(name).diff(old, new)
     for each in found:
         options.report(plain(each), str(each))
@@ -293,7 +293,7 @@ def restore(
     Args:
         save: Save it again as the newest checkpoint, so that the next worker continues from it.
     """
-    with options.client() as client:
+    with options.reader() as client:
         workflow = _open(client, name)
         restored = workflow.restore(id, tag=tag)
         if restored is None:
@@ -328,7 +328,7 @@ def fork(
 @app.command()
 def verify(options: ClusterOptions, name: NameArgument) -> None:
     """Read every checkpoint and show those that can't be restored. If there are any, the exit code is 1."""
-    with options.client() as client:
+    with options.reader() as client:
         damaged = _open(client, name).verify()
     for each in damaged:
         options.report(plain(each), printable(each.reason.encode()))

@@ -9,6 +9,7 @@ from typing import Annotated
 
 import typer
 
+from raftstate.admin.looking import require_store_of_others
 from raftstate.cli._shared.common import interrupted_once
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.errors import FailedPreconditionError
@@ -44,6 +45,8 @@ def ui(
             f"the pages need raftstate's extra `ui`, which is not installed: pip install {' '.join(missing)}"
         )
     from raftstate.ui.server import Settings, serve
+
+    require_store_of_others(options.url)
 
     def announce(address: str) -> None:
         options.report({"url": address}, f"open {address} in a browser; interrupt to stop")

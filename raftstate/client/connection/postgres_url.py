@@ -6,6 +6,7 @@ import re
 from dataclasses import dataclass, field
 from urllib.parse import unquote
 
+from raftstate._util.passwords import NAMED_SECRET
 from raftstate.client.connection.engine import POSTGRES
 from raftstate.errors import ConfigError
 
@@ -53,6 +54,9 @@ def parse_postgres_url(url: str, source: str) -> PostgresUrl:
         ":" in hosts and not login and "@" in re.sub("(^|&)(user|password)=[^&]*", "", query)
     )
     is_garbled = not all(re.fullmatch("[a-z_]+", name) and equals for name, equals, _ in pairs)
+    # After a wrong separator, a password would pass for a part of another value.
+    shown = [hosts, database, *(value for name, _, value in pairs if not name.endswith("password"))]
+    is_garbled = is_garbled or any(map(NAMED_SECRET.search, shown))
     if is_cut or is_garbled or "\0" in unquote(url) or not _HOSTS.fullmatch(hosts):
         raise ConfigError(
             f"{source} is not {_FORM}. In a password, write / as %2F, ? as %3F, & as %26 and % as %25",

@@ -13,6 +13,7 @@ from typing import NamedTuple
 from urllib.parse import unquote
 
 from raftstate._util.address import split_address
+from raftstate._util.passwords import NAMED_SECRET
 from raftstate.client.connection import postgres_url
 from raftstate.client.connection.engine import EMBEDDED, ETCD
 from raftstate.client.connection.postgres_url import PostgresUrl
@@ -35,7 +36,7 @@ _HEXADECIMAL = re.compile(r"0[xX][0-9a-fA-F]{1,16}|[0-9a-fA-F]{16}")
 """The form of `raftstate status`, and that of nodes' messages."""
 _DECIMAL = re.compile(r"[0-9]{1,15}|[0-9]{17,19}")
 """The form of node.toml. 16 digits count as hexadecimal."""
-_SECRET = re.compile(r"[?&](token|password|secret)=|raftstate_[A-Za-z0-9_-]{20}", re.IGNORECASE)
+_TOKEN = re.compile(r"raftstate_[A-Za-z0-9_-]{20}", re.IGNORECASE)
 _CLUSTER_FORM = "a cluster's id is 16 hexadecimal digits, as `raftstate status` shows it"
 
 
@@ -117,10 +118,13 @@ def _postgres(url: PostgresUrl, given_id: int, source: str) -> StoreUrl:
 
 def _refuse_secret(url: str, source: str) -> None:
     """Raise `ConfigError` for a URL that seems to hold a token, without repeating it."""
-    if not url.startswith(EMBEDDED.scheme) and ("@" in url or _SECRET.search(url)):
+    if url.startswith(EMBEDDED.scheme):
+        url = url.partition("?")[2]  # a folder may have any name
+    if "@" in url or NAMED_SECRET.search(url) or _TOKEN.search(url):
         raise ConfigError(
             f"{source} holds a token or password; URLs end up in logs, so leave it out, and give it by"
-            " RAFTSTATE_TOKEN, RAFTSTATE_TOKEN_FILE or connect(token=...)",
+            " RAFTSTATE_TOKEN, RAFTSTATE_TOKEN_FILE or connect(token=...). For PostgreSQL, write"
+            " postgresql://user@host/database, and set PGPASSWORD",
             field="url",
         )
 

@@ -20,7 +20,7 @@ from raftstate._util.threads import OwnThread
 from raftstate.client.connection.engine import EMBEDDED
 from raftstate.client.connection.url import endpoints_of, folder_of
 from raftstate.client.runtime import fork
-from raftstate.config.folder import settings_alone
+from raftstate.config.embedded import embedded_settings
 from raftstate.config.settings import NodeSettings
 from raftstate.engines.embedded.helper_process import HelperProcess
 from raftstate.errors import ClosedError, FailedPreconditionError, RaftstateError, StorageError
@@ -296,7 +296,7 @@ class EmbeddedNode:
             await self._helper.stop()
 
     def _read_settings(self) -> NodeSettings:
-        settings = settings_alone(self.folder, {"listen_client": self.listen})
+        settings = embedded_settings(self.folder, self.listen)
         if len(settings.cluster.members) > 1:
             raise _of_several(self.folder, len(settings.cluster.members))
         self.socket = settings.data_path / SOCKET

@@ -60,6 +60,7 @@ class Database:
         self.url = url
         self.seen = Seen()
         self.store_id = 0
+        self.may_make_store = True
         self._is_prepared = False
         self._is_lost = False
 
@@ -84,6 +85,10 @@ class Database:
             raise self._not_connected(_one_line(error)) from None
         try:
             if prepares and not self._is_prepared:
+                if not self.may_make_store and not schema.version_of(connection, self.url.schema):
+                    raise FailedPreconditionError(
+                        f"{self.url.endpoint} has no store yet; a program's first call makes it"
+                    )
                 schema.prepare(connection, self.url.schema)
                 self._is_prepared = True
         except BaseException as error:
@@ -92,6 +97,16 @@ class Database:
                 raise self.error_of(error.sqlstate or "", _one_line(error)) from None
             raise
         return connection
+
+    def lacks_store(self) -> bool:
+        """Return whether it is certain that the store was not made yet. This blocks."""
+        import psycopg
+
+        try:
+            with self.connect(prepares=False) as connection:
+                return not schema.version_of(connection, self.url.schema)
+        except (RpcFailure, psycopg.Error):  # a client retries these, and explains them
+            return False
 
     def check(self) -> None:
         """Raise `WrongClusterError` if the database has ever lacked something that this client had seen."""

@@ -34,7 +34,7 @@ def prepare(connection: Any, schema: str) -> None:
     if connection.info.server_version < _SERVER_VERSION_MIN:
         found = connection.info.server_version // 10_000
         raise FailedPreconditionError(f"raftstate needs PostgreSQL 14 or newer; this server has {found}")
-    if _version(connection, schema) == len(UPGRADES):
+    if version_of(connection, schema) == len(UPGRADES):
         return
     with connection.transaction():
         connection.execute("set transaction isolation level read committed")
@@ -45,7 +45,7 @@ def prepare(connection: Any, schema: str) -> None:
         if not connection.execute("select from pg_namespace where nspname = %s", [schema]).rowcount:
             connection.execute(f'create schema "{schema}"')
         try:
-            for names in UPGRADES[_version(connection, schema) :]:
+            for names in UPGRADES[version_of(connection, schema) :]:
                 for name in names:
                     connection.execute(sql_of(name, schema))
         except (errors.DuplicateTable, errors.DuplicateObject, errors.DuplicateFunction) as error:
@@ -57,7 +57,7 @@ def prepare(connection: Any, schema: str) -> None:
         connection.execute(f'update "{schema}".meta set version = {len(UPGRADES)}')
 
 
-def _version(connection: Any, schema: str) -> int:
+def version_of(connection: Any, schema: str) -> int:
     """Return the version of a schema; 0: it has no tables yet."""
     has_meta = (  # an application may have a table of that name, too
         "select from pg_attribute join pg_class c on c.oid = attrelid"

@@ -47,19 +47,19 @@ class PostgresStore:
     """
 
     def __init__(self, url: PostgresUrl) -> None:
-        self._database = Database(url)
+        self.database = Database(url)
 
     def __call__(self) -> PostgresTransport:
         """Return a transport for the running event loop."""
-        return PostgresTransport(self._database)
+        return PostgresTransport(self.database)
 
     def join(self, connection: object) -> Joined:
         """See `together.Joinable.join`."""
-        return Joined(self._database, connection)
+        return Joined(self.database, connection)
 
     def join_async(self, connection: object) -> AsyncJoined:
         """See `together.Joinable.join_async`."""
-        return AsyncJoined(self._database, connection)
+        return AsyncJoined(self.database, connection)
 
 
 class PostgresTransport:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from raftstate._util.address import split_address
 from raftstate._util.logs import get_logger, name_nodes
 from raftstate.config.settings import NodeSettings
-from raftstate.errors import FailedPreconditionError, StorageError
+from raftstate.errors import FailedPreconditionError, ListenError, StorageError
 from raftstate.server.app.parameters import peer_addresses
 from raftstate.server.app.ports import client_server, open_metrics, open_streams
 from raftstate.server.app.security import NO_PORTS, port_security
@@ -376,9 +376,15 @@ class Node(DriverPart):
             meter=self._rpc.meter if self._rpc is not None else None,
             certificates=self._security.certificates,
         )
-        opened = await open_metrics(
-            settings, listener, parts, self._clock.monotonic_ns, self._security.metrics
-        )
+        try:
+            opened = await open_metrics(
+                settings, listener, parts, self._clock.monotonic_ns, self._security.metrics
+            )
+        except ListenError as error:
+            if self._listen_peers:
+                raise
+            log.warning("no metrics", reason=str(error))  # a server with the same environment has the port
+            return
         if opened is not None:
             self._ops, self.service.metrics_address = opened
 

@@ -14,7 +14,7 @@ from collections.abc import Coroutine, Mapping, Sequence, Set
 
 from raftstate._util.address import split_address
 from raftstate._util.logs import get_logger
-from raftstate._util.permissions import opener
+from raftstate._util.permissions import data_opener
 from raftstate._util.threads import Workers
 from raftstate.config.settings import NodeSettings
 from raftstate.errors import FailedPreconditionError
@@ -81,7 +81,7 @@ def note_crashes(directory: DataDirectory) -> bool:
     try:
         last = path.read_bytes() if path.exists() else b""
         # It stays open for the life of the process, because the signal handler writes to it.
-        faulthandler.enable(open(path, "wb", opener=opener))  # noqa: SIM115
+        faulthandler.enable(open(path, "wb", opener=data_opener))  # noqa: SIM115
     except OSError as error:
         raise disk_failure("noting crashes", path, error) from error
     if last:

@@ -31,7 +31,15 @@ import xxhash
 from raftstate._util import unix_socket
 from raftstate._util.inherited import leave_to_parent
 from raftstate._util.mounts import is_remote
-from raftstate._util.permissions import FILE_MODE, entries, make_folder, require_access, shut_out_others
+from raftstate._util.permissions import (
+    FILE_MODE,
+    data_opener,
+    entries,
+    inherit_owner,
+    make_folder,
+    require_access,
+    shut_out_others,
+)
 from raftstate.errors import DataLossError, FailedPreconditionError, WrongClusterError
 from raftstate.server.storage.files import (
     check_held,
@@ -202,8 +210,7 @@ class DataDirectory:
                 self.listener = unix_socket.listen(self.path / SOCKET)
                 leave_to_parent(self.listener)
             (self.path / SOCKET).chmod(FILE_MODE)
-            if os.geteuid() == 0:  # the directory's owner must get in, too
-                os.chown(self.path / SOCKET, self.path.stat().st_uid, -1, follow_symlinks=False)
+            inherit_owner(self.path / SOCKET)
 
     def close(self) -> None:
         """Unlock the directory. Closing twice does nothing."""
@@ -307,7 +314,7 @@ def _clear(path: Path) -> None:
 
 def _take_lock(path: Path) -> _Lock:
     with _not_forking:
-        lock = _Lock(os.open(path / _LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, FILE_MODE))
+        lock = _Lock(data_opener(path / _LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC))
         _locks.add(lock)
     try:
         fcntl.flock(lock.descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -12,11 +12,12 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import Any
 
 import lmdb
 
 from raftstate._util.fsync import sync_file, sync_folder
-from raftstate._util.permissions import FILE_MODE, opener
+from raftstate._util.permissions import FILE_MODE, data_opener, inherit_owner
 from raftstate.errors import DataLossError, StorageError
 
 _COPY_BYTES = 16 << 20
@@ -117,7 +118,7 @@ def durable_write(path: Path, content: bytes) -> None:
     fresh = path.with_name(path.name + ".new")
     with disk_errors("writing a file", path):
         check_held(path)
-        with open(fresh, "wb", opener=opener) as file:
+        with open(fresh, "wb", opener=data_opener) as file:
             file.write(content)
             file.flush()
             sync_file(file.fileno())
@@ -136,7 +137,19 @@ def marked_anyway(marker: Path) -> Iterator[None]:
     except StorageError:
         with suppress(OSError):
             marker.touch(FILE_MODE)
+            inherit_owner(marker)
         raise
+
+
+def open_lmdb(path: Path, **options: Any) -> lmdb.Environment:
+    """Call `lmdb.open`, and leave the files that it makes to the data directory's owner."""
+    environment = lmdb.open(str(path), **options)
+    try:
+        inherit_owner(path, path / "data.mdb", path / "lock.mdb")
+    except OSError:
+        environment.close()
+        raise
+    return environment
 
 
 def read_if_there(path: Path) -> bytes | None:
@@ -211,7 +224,7 @@ def copy_file(
     try:
         with (
             open(source, "rb", buffering=0) as reading,
-            open(target, "xb", buffering=0, opener=opener) as writing,
+            open(target, "xb", buffering=0, opener=data_opener) as writing,
         ):
             _copy_bytes(reading.fileno(), writing.fileno(), source.stat().st_size if size is None else size)
             change(writing.fileno())

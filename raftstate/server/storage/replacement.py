@@ -22,7 +22,7 @@ from pathlib import Path
 
 import msgspec
 
-from raftstate._util.permissions import entries, make_folder
+from raftstate._util.permissions import entries, inherit_owner, make_folder
 from raftstate.server.storage.directory import DataDirectory, decode_identity, encode_identity
 from raftstate.server.storage.files import disk_errors, durable_remove, durable_write, fsync_directory, remove
 
@@ -74,6 +74,7 @@ def finish(directory: DataDirectory, populate: Callable[[Path], None]) -> bool:
     with disk_errors("replacing a node's data", path):
         if replacing.exists():
             make_folder(aside)
+            inherit_owner(aside)
             for entry in _data(path, kept=_KEPT):
                 os.replace(entry, aside / entry.name)
             fsync_directory(aside)

@@ -13,7 +13,7 @@ import sys
 import threading
 from pathlib import Path
 
-from raftstate._util.permissions import FILE_MODE
+from raftstate._util.permissions import data_opener
 from raftstate.server.storage.files import FULL, disk_failure
 
 RESERVE_NAME = "reserve"
@@ -57,7 +57,7 @@ class Reserve:
                 if not self.size_bytes:
                     self._path.unlink(missing_ok=True)
                     return False
-                descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, FILE_MODE)
+                descriptor = data_opener(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC)
                 try:
                     os.ftruncate(descriptor, self.size_bytes)
                     _allocate(descriptor, self.size_bytes)

@@ -12,7 +12,7 @@ import lmdb
 from raftstate._util.permissions import FOLDER_MODE
 from raftstate.errors import DataLossError, FailedPreconditionError, StorageError
 from raftstate.server.raft.types import HardState
-from raftstate.server.storage.files import FULL, disk_errors, disk_failure, fsync_directory
+from raftstate.server.storage.files import FULL, disk_errors, disk_failure, fsync_directory, open_lmdb
 from raftstate.server.storage.log import format
 from raftstate.server.storage.log.format import EMPTY, HARD_STATE_KEY, META_KEY, page_checksum
 from raftstate.server.storage.pages.meta_page import LMDB_VERSION, read_meta_pages
@@ -49,7 +49,7 @@ def open_environment(path: Path, map_bytes: int, *, create: bool = False) -> lmd
     """Open the environment. `create`: create it first. Raises LMDB's errors."""
     # The durability flags are deliberately LMDB's defaults: when a commit returns, it is on disk. LMDB gives
     # its files the folder's mode without the right to execute.
-    return lmdb.open(str(path), map_size=map_bytes, create=create, mode=FOLDER_MODE, lib_version=LMDB_VERSION)
+    return open_lmdb(path, map_size=map_bytes, create=create, mode=FOLDER_MODE, lib_version=LMDB_VERSION)
 
 
 def allocate(path: Path, size_bytes: int) -> bool:

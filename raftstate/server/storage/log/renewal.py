@@ -15,7 +15,7 @@ import errno
 import os
 from pathlib import Path
 
-from raftstate._util.permissions import FOLDER_MODE
+from raftstate._util.permissions import FOLDER_MODE, inherit_owner
 from raftstate.errors import DataLossError, StorageError
 from raftstate.server.storage.directory import clear_eio, read_eio
 from raftstate.server.storage.files import copy_file, disk_errors, fsync_directory, remove
@@ -59,6 +59,7 @@ def renew_log(path: Path, *, map_bytes: int) -> None:
             raise DataLossError(f"the log's data file {source} is missing")
         _check_room(source)
         copy.mkdir(FOLDER_MODE)
+        inherit_owner(copy)
         copy_file(source, target)
         # This raises if the file is not a log. Damaged records don't matter here, because the next opening
         # finds them again.

@@ -16,7 +16,7 @@ import re
 from dataclasses import dataclass
 from pathlib import Path
 
-from raftstate._util.permissions import FOLDER_MODE
+from raftstate._util.permissions import FOLDER_MODE, inherit_owner
 from raftstate.errors import DataLossError, StorageError
 from raftstate.server.storage.files import (
     disk_errors,
@@ -78,6 +78,7 @@ class Generation:
         """Create the directory. The caller syncs."""
         with disk_errors("creating a generation of the state", self.path):
             self.path.mkdir(FOLDER_MODE)
+            inherit_owner(self.path)
 
     def make_current(self) -> None:
         """Make CURRENT name this generation. Everything in it must be durable.

@@ -21,7 +21,7 @@ from pathlib import Path
 
 import lmdb
 
-from raftstate._util.permissions import opener
+from raftstate._util.permissions import data_opener
 from raftstate.errors import DataLossError, InvariantError, WrongClusterError
 from raftstate.server.machine.rows.hot_rows import Meta
 from raftstate.server.machine.rows.tables import ReadTables, Table
@@ -97,7 +97,7 @@ def write_snapshot(tables: ReadTables, meta: SnapshotMeta, path: Path, pause: Ca
         StorageError: the disk is full or failed, or LMDB did.
     """
     try:
-        with open(path, "wb", opener=opener) as file:
+        with open(path, "wb", opener=data_opener) as file:
             feed_state(tables, meta, file.write, pause)
             return file.tell()
     except BaseException as error:

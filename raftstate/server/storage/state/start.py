@@ -33,6 +33,7 @@ from raftstate.server.storage.files import (
     disk_failure,
     durable_remove,
     durable_write,
+    open_lmdb,
     read_if_there,
     remove,
 )
@@ -55,8 +56,8 @@ def open_environment(generation: Generation, map_bytes: int, *, create: bool = F
     `sync=False` is intended; see raftstate.server.storage.state.checkpoint. Readahead is off, because the
     keys of a batch are scattered over the file.
     """
-    return lmdb.open(
-        str(generation.path),
+    return open_lmdb(
+        generation.path,
         map_size=map_bytes,
         max_dbs=len(Table),
         max_readers=MAX_READERS,
