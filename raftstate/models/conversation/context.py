@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
+from itertools import dropwhile
 from typing import Any, NamedTuple
 
 from raftstate.models.base.log.log import Log
 from raftstate.models.base.log.rows import LogHead
 from raftstate.models.codec.migrations import Migrations
+from raftstate.models.conversation.formats import field_of, has_results, user_message
 from raftstate.models.conversation.items import (
     are_items,
     as_input,
@@ -18,7 +20,7 @@ from raftstate.models.conversation.items import (
 )
 from raftstate.models.conversation.messages import Message, message_of
 from raftstate.models.conversation.notes import Summary
-from raftstate.models.conversation.tool_calls import field_of, is_answer, is_instruction, repair
+from raftstate.models.conversation.tool_calls import is_answer, is_instruction, repair
 
 SUMMARY_BEGINS = "A summary of our conversation so far:\n\n"
 
@@ -52,7 +54,7 @@ class Context(NamedTuple):
         """Return the contents for a model. Raises ConflictError if the conversation was erased meanwhile."""
         begin = await self._instructions()
         if summary is not None:
-            told = {"role": "user", "content": SUMMARY_BEGINS + summary.text}
+            told = user_message(SUMMARY_BEGINS + summary.text, like=await self._last())
             context = await self._after([*begin, told], max(len(begin), summary.upto))
             # The last message counts for more than a summary that leaves no room for it.
             if context and (context[-1] != told or summary.upto == self.head.length):
@@ -81,11 +83,14 @@ class Context(NamedTuple):
             chosen.sort(key=lambda message: message.id in self.waiting)
         contents = [message.content for message in chosen]
         is_whole = left_tokens >= 0
+        is_summarized = not all(map(is_instruction, begin))
         as_items = self.as_items or are_items([*begin, before, *contents])
         if not as_items:
             contents = [*map(without_items, contents)]
         repaired = as_input if as_items else repair
         while is_whole or contents:
+            if not as_items and (not is_whole or is_summarized):
+                contents = [*dropwhile(has_results, contents)]  # their calls are cut off
             # The Responses API refuses an item without the reasoning that came before it.
             if not (as_items and field_of(before, "type") and is_from_model(before) and _has_id(contents[0])):
                 rest = repaired(contents)
@@ -110,6 +115,11 @@ class Context(NamedTuple):
         for entry in sorted(found, key=lambda each: -each.position):
             if not is_instruction((message := message_of(entry, self.migrations)).content):
                 yield message
+
+    async def _last(self) -> Any:
+        """Return the content of the last message; None: its owner was forgotten."""
+        entries = await self.log.read(self.head, self.head.length, self.head.length, self.timeout)
+        return message_of(entries[0], self.migrations).content if entries else None
 
     async def _instructions(self) -> list[Any]:
         """Return the contents of the system messages at the beginning."""

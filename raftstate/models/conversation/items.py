@@ -10,11 +10,11 @@ from __future__ import annotations
 from typing import Any
 
 from raftstate.models.base.streams.responses import ITEMS
+from raftstate.models.conversation.formats import field_of
 from raftstate.models.conversation.tool_calls import (
     LEFT_OUT,
     NO_RESULT,
     blocks_in,
-    field_of,
     valid_arguments,
     without_empty,
 )
@@ -89,7 +89,9 @@ def as_input(messages: list[Any]) -> list[Any]:
             turns[-1][0].append(item)
             is_same_turn = is_from_model(item)
             if (id := _call_id(item)) is not None and not _has_run(item, items):
-                unanswered += [open_calls[id]] if id in open_calls else []
+                # Any other item with this id may be a result in an unknown format.
+                if id in open_calls and item["type"] in tuple(_INTERRUPTED):
+                    unanswered.append(open_calls[id])
                 open_calls[id] = item, len(turns) - 1
     for item, turn in [*unanswered, *open_calls.values()]:
         if (output := _INTERRUPTED.get(kind := item["type"])) is not None:
@@ -136,7 +138,7 @@ def _has_run(call: dict[str, Any], response: list[Any]) -> bool:
 
 
 def _items_of(message: Any) -> list[Any]:
-    if not isinstance(message, dict):
+    if not isinstance(message, dict) or ("parts" in message and "content" not in message):
         return [message]
     if message.get(ITEMS):
         items = message[ITEMS]

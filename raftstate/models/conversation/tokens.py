@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 
 from raftstate.models.base.streams.responses import ITEMS
-from raftstate.models.conversation.tool_calls import field_of
+from raftstate.models.conversation.formats import field_of
 
 _CHARACTERS_PER_TOKEN = 4
 _IMAGE_TOKENS = 1_600

@@ -3,17 +3,31 @@
 A provider refuses the whole list if a tool call has no result, if something stands between the two, or if a
 result has no call. All of these happen: a worker dies while a tool runs, a user writes meanwhile, or the call
 is too old for the context. Many also refuse an empty answer, which remains if a stream breaks at its start.
-Two formats are known; other messages stay unchanged:
+Three formats are repaired:
 
     OpenAI's      "tool_calls" of the assistant's message, each answered by a message of the role "tool"
                   (chat completions; `items` repairs those of the Responses API)
     Anthropic's   blocks "tool_use" of the assistant, answered by blocks "tool_result" of the user
+    LangChain's   "tool_calls" of a message of the type "ai", each answered by one of the type "tool"
+
+Other formats often resemble these on one side only. So a call counts as interrupted, and a result as stray,
+only if no message of another format may be its other half.
 """
 
 from __future__ import annotations
 
 import json
-from typing import Any, NamedTuple
+from typing import Any
+
+from raftstate.models.conversation.formats import (
+    field_of,
+    has_calls,
+    has_results,
+    ids_in,
+    is_repairable,
+    role_of,
+    user_message,
+)
 
 NO_RESULT = "There is no result: the call was interrupted."
 LEFT_OUT = "Earlier messages, if there were any, are left out."
@@ -21,6 +35,7 @@ _THOUGHTS = ("reasoning", "reasoning_content", "reasoning_details", "thinking", 
 """Fields and blocks that are no answer by themselves."""
 _OF_LITELLM = ("thinking_blocks", "provider_specific_fields")
 _SERVER_CALLS = ("server_tool_use", "mcp_tool_use")
+_LANGCHAIN_FAILURE = {"type": "tool", "status": "error"}
 
 
 class _Calls:
@@ -29,27 +44,87 @@ class _Calls:
     """
 
     def __init__(self, message: Any) -> None:
+        self.message = message
+        self.is_langchain = field_of(message, "role") is None
         calls = field_of(message, "tool_calls")
-        self.are_blocks = not isinstance(calls, list) or not calls
-        calls = blocks_in(message, "tool_use") if self.are_blocks else calls
-        self.open = [id for call in calls if isinstance(id := field_of(call, "id"), str)]
+        calls = calls if isinstance(calls, list) else []
+        self.are_blocks = not calls and not self.is_langchain
+        if role_of(message) != "assistant" or not is_repairable(message):
+            calls = []
+        elif self.are_blocks:
+            calls = blocks_in(message, "tool_use")
+        self.ids = [id for call in calls if isinstance(id := field_of(call, "id"), str)]
+        self.open = [*self.ids]
         self.results: list[Any] = []
+
+    def has_unknown_call(self, id: str) -> bool:
+        """Return whether the message may make the call with this id in a format that is not repaired."""
+        if id in self.ids or role_of(self.message) == "user":
+            return False
+        return id in ids_in(self.message) or (not self.ids and has_calls(self.message))
 
     def close(self) -> list[Any]:
         """Return a result for each call."""
         if self.are_blocks:
             failed = {"type": "tool_result", "content": NO_RESULT, "is_error": True}
             return self.results + [{**failed, "tool_use_id": id} for id in self.open]
-        return self.results + [{"role": "tool", "tool_call_id": id, "content": NO_RESULT} for id in self.open]
+        form = _LANGCHAIN_FAILURE if self.is_langchain else {"role": "tool"}
+        return self.results + [{**form, "tool_call_id": id, "content": NO_RESULT} for id in self.open]
 
 
-class _Parts(NamedTuple):
-    """A message without its tool results, if anything else is in it, and these results with their call
-    ids.
-    """
+class _Pairing:
+    """Takes messages in order, and moves each result to its call. `kept`: the remaining messages."""
 
-    rest: list[Any]
-    results: list[tuple[Any, Any]]
+    def __init__(self) -> None:
+        self.kept: list[_Calls] = []
+        self._waiting: dict[str, _Calls] = {}
+        self._caller = _Calls(None)
+        """The last message that may have made calls."""
+
+    def add(self, message: Any) -> None:
+        """Take the next message."""
+        id = field_of(message, "tool_call_id")
+        if role_of(message) == "tool" and self._take_result(id, message, is_block=False):
+            return
+        if field_of(message, "role") == "user" and (results := blocks_in(message, "tool_result")):
+            others = [
+                block
+                for block in message["content"]
+                if block not in results
+                or not self._take_result(block.get("tool_use_id"), block, is_block=True)
+            ]
+            if not others:
+                return
+            message = {**message, "content": others}
+        calls = _Calls(message)
+        if role_of(message) != "assistant":
+            self._note_unknown_results(message)
+        if role_of(message) != "user" and not has_results(message):
+            self._caller = calls
+        self._waiting |= dict.fromkeys(calls.open, calls)
+        self.kept.append(calls)
+
+    def _take_result(self, id: Any, result: Any, *, is_block: bool) -> bool:
+        """Move a result to its call, or drop it if it has none. Return False if it must stay in its place."""
+        if not isinstance(id, str):
+            return False
+        calls = self._waiting.get(id)
+        if calls is None or id not in calls.open:
+            return not self._caller.has_unknown_call(id)
+        if calls.are_blocks != is_block:
+            return False
+        calls.open.remove(id)
+        calls.results.append(result)
+        return True
+
+    def _note_unknown_results(self, message: Any) -> None:
+        """Count the calls as answered that a message may answer in a format that is not repaired."""
+        ids = [*ids_in(message, ("callid", "useid"))]
+        if not ids and (has_results(message) or blocks_in(message, "tool_result")):
+            self._caller.open.clear()
+        for id in ids:
+            if id in self._waiting and id in self._waiting[id].open:
+                self._waiting[id].open.remove(id)
 
 
 def repair(messages: list[Any]) -> list[Any]:
@@ -59,22 +134,13 @@ def repair(messages: list[Any]) -> list[Any]:
     If the assistant would speak first, a short user message is added at the beginning, because some providers
     require that.
     """
-    messages = _with_whole_server_calls(messages)
-    parts = [_take_apart(_with_valid_calls(kept)) for each in messages for kept in without_empty(each)]
-    kept: list[tuple[Any, _Calls]] = []
-    waiting: dict[str, _Calls] = {}
-    for rest, results in parts:
-        for id, result in results:
-            if isinstance(id, str) and (calls := waiting.get(id)) and id in calls.open:
-                calls.open.remove(id)
-                calls.results.append(result)
-        for message in rest:
-            calls = _Calls(message)
-            waiting |= dict.fromkeys(calls.open, calls)
-            kept.append((message, calls))
-    repaired = _put_together(kept)
-    if repaired and field_of(repaired[0], "role") == "assistant":
-        repaired.insert(0, {"role": "user", "content": LEFT_OUT})
+    pairing = _Pairing()
+    for message in _with_whole_server_calls(messages):
+        for kept in without_empty(message):
+            pairing.add(_with_valid_calls(kept))
+    repaired = _put_together(pairing.kept)
+    if repaired and role_of(repaired[0]) == "assistant":
+        repaired.insert(0, user_message(LEFT_OUT, like=repaired[0]))
     return repaired
 
 
@@ -86,7 +152,7 @@ def _with_whole_server_calls(messages: list[Any]) -> list[Any]:
     results: set[str] = set()
     last_turn: set[str] = set()
     for message in messages:
-        if field_of(message, "role") == "user" and not blocks_in(message, "tool_result"):
+        if role_of(message) == "user" and not blocks_in(message, "tool_result"):
             last_turn = set()
         for block in _as_blocks(field_of(message, "content")):
             if (id := _server_call_of(block)) is not None:
@@ -111,18 +177,18 @@ def _server_call_of(block: Any) -> str | None:
 
 def is_instruction(message: Any) -> bool:
     """Return whether a message tells the model how to behave: a system message, or a developer's."""
-    return field_of(message, "role") in ("system", "developer")
+    return role_of(message) in ("system", "developer")
 
 
 def is_answer(message: Any) -> bool:
     """Return whether a message is a final answer of the assistant, without tool calls."""
-    return field_of(message, "role") == "assistant" and not _Calls(message).open
+    return role_of(message) == "assistant" and not has_calls(message)
 
 
 def without_empty(message: Any) -> list[Any]:
     """Return a list with the message without its empty blocks; an empty list if it then says nothing."""
     role = field_of(message, "role")
-    if role is None:
+    if role is None or (role == "tool" and "tool_call_id" not in message):
         return [message]
     message = _without_empty_blocks(message)
     content = message.get("content")
@@ -151,6 +217,7 @@ def _without_empty_blocks(holder: dict[str, Any]) -> dict[str, Any]:
         if field_of(block, "type") not in ("text", "input_text", "output_text")
         or str(block.get("text") or "").strip()
         or block.get("extras")  # LangChain has Gemini's signature there
+        or ("text" not in block and len(block) > 1)  # another format, with its text in another field
     ]
     return {**holder, "content": kept}
 
@@ -188,22 +255,12 @@ def _valid_call(call: Any) -> Any:
     return {**call, "function": {**function, "arguments": valid_arguments(function["arguments"])}}
 
 
-def _take_apart(message: Any) -> _Parts:
-    if field_of(message, "role") == "tool":
-        return _Parts([], [(field_of(message, "tool_call_id"), message)])
-    results = blocks_in(message, "tool_result")
-    if not results:
-        return _Parts([message], [])
-    others = [block for block in message["content"] if block not in results]
-    rest = [{**message, "content": others}] if others else []
-    return _Parts(rest, [(field_of(block, "tool_use_id"), block) for block in results])
-
-
-def _put_together(kept: list[tuple[Any, _Calls]]) -> list[Any]:
+def _put_together(kept: list[_Calls]) -> list[Any]:
     messages: list[Any] = []
     blocks: list[Any] = []
     """Results for the last message's calls. The next user message begins with them."""
-    for message, calls in kept:
+    for calls in kept:
+        message = calls.message
         if blocks and field_of(message, "role") == "user":
             messages[-1] = {**message, "content": blocks + _as_blocks(message.get("content"))}
         else:
@@ -212,11 +269,6 @@ def _put_together(kept: list[tuple[Any, _Calls]]) -> list[Any]:
         blocks = results if calls.are_blocks else []
         messages += [{"role": "user", "content": blocks}] if blocks else results
     return messages
-
-
-def field_of(message: Any, field: str) -> Any:
-    """Return a field of a message or a block, which may be any plain data; None: it has none."""
-    return message.get(field) if isinstance(message, dict) else None
 
 
 def blocks_in(message: Any, kind: str) -> list[Any]:

@@ -17,9 +17,10 @@ from msgspec.structs import replace
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.base.records import ListRow, id_component
 from raftstate.models.codec.codec import decode_row
+from raftstate.models.conversation.formats import field_of
 from raftstate.models.conversation.items import without_items
 from raftstate.models.conversation.messages import Message
-from raftstate.models.conversation.tool_calls import field_of, is_instruction
+from raftstate.models.conversation.tool_calls import is_instruction
 from raftstate.models.memory.extraction import EXAMPLE, ExtractedFact, facts_in
 from raftstate.models.memory.item import FACT, Opened, record_of
 from raftstate.models.memory.rows import MemoryRecord, MemoryRows
