@@ -130,7 +130,7 @@ class SessionMiddleware:
         # A site that does not use `log_in` may also log out by deleting its only key.
         is_emptied = had_values and not session and session.owner is None
         if session.stored and (session._was_cleared or is_emptied):
-            session._request.change_id()
+            session._request.change_id(is_emptied=not session._was_cleared)
         elif session.stored and self._renews and self._max_age_ms is not None:
             # Most requests need not write.
             session._request.is_reissued = _age_ms(session) >= min(self._max_age_ms // 100, _RENEWAL_MS_MAX)

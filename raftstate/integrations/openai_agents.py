@@ -4,15 +4,21 @@
 
 Positions count down from -1, so that the newest items come first. They have no gaps: a transaction checks
 which row is the newest, and stores the next one beside it.
+
+Every change writes or deletes the newest row. So a compaction compares the newest row that it has read, and
+is skipped if another worker has changed the session while the model wrote the summary.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Sequence
-from itertools import islice
-from typing import Any
+import logging
+import sys
+from collections.abc import Awaitable, Callable, Sequence
+from contextvars import ContextVar
+from itertools import dropwhile, islice, takewhile
+from typing import Any, NamedTuple
 
 try:
     from agents.memory import (
@@ -26,7 +32,7 @@ except ModuleNotFoundError as error:
     raise ModuleNotFoundError("the OpenAI Agents SDK is missing: pip install openai-agents") from error
 
 import raftstate
-from raftstate.errors import DataLossError, InvalidArgumentError
+from raftstate.errors import DataLossError, InvalidArgumentError, OutOfRangeError
 from raftstate.integrations._shared.batches import parts
 from raftstate.integrations._shared.clients import for_threads
 from raftstate.integrations._shared.retry import RetryingStore, retry_s
@@ -38,6 +44,20 @@ from raftstate.models.base.tuples import pack, prefix_range, unpack
 
 _NAME_BYTES_MAX = 200
 """A longer id is hashed. So it fits a key, even if it consists of zero bytes, which take two bytes each."""
+_STORAGE_METHODS = ("get_items", "add_items", "pop_item", "clear_session")
+
+log = logging.getLogger(__name__)
+
+_compacting: ContextVar[tuple[RaftSession, Row | None]] = ContextVar("raftstate_compacting")
+"""The session that this task has last read for a compaction, and its newest row at that time."""
+
+
+class _Snapshot(NamedTuple):
+    """What the SDK compacts after a turn: the last items, whether they are all, and how to replace some."""
+
+    items: list[Any]
+    complete: bool
+    replace_suffix: Callable[[int, list[Any]], Awaitable[bool]]
 
 
 class RaftSession:
@@ -75,7 +95,7 @@ class RaftSession:
 
     async def get_items(self, limit: int | None = None) -> list[Any]:
         """Return the last items in their order: up to `limit`, or the number in the settings."""
-        return await asyncio.to_thread(self._get, resolve_session_limit(limit, self.session_settings))
+        return (await asyncio.to_thread(self._get, resolve_session_limit(limit, self.session_settings)))[0]
 
     async def add_items(self, items: list[Any]) -> None:
         """Append items. Up to 8 MB (in an etcd, 1.5 MB) are stored atomically, and more in several steps.
@@ -94,30 +114,106 @@ class RaftSession:
         """Delete all items."""
         await await_session_mutation(asyncio.to_thread(self._clear))
 
-    async def _atomic_replace_items(self, items: list[Any]) -> bool:
-        """Replace all items in one step. The SDK looks for this method when it has compacted a session.
+    # ---- compaction: the SDK looks for the next three names
 
-        Return False if the items are too large for one step, or if this is a subclass, which may store items
-        in another way. Then the SDK clears the session and adds the items. A crash in between loses them.
+    async def _get_compaction_snapshot(
+        self, limit: int, *, prune_prefix: Callable[[Any], bool] | None = None
+    ) -> _Snapshot | None:
+        """Read for an automatic compaction. `prune_prefix` tells which of the oldest items have expired."""
+        if self._is_customized():
+            return None
+        items, rows = await asyncio.to_thread(self._get, limit + 1)
+
+        async def replace_suffix(start: int, output: list[Any]) -> bool:
+            count = min(len(items), limit) - start
+            return count > 0 and await asyncio.to_thread(
+                self._replace_last, rows, count, output, prune_prefix
+            )
+
+        return _Snapshot(items[-limit:], len(items) <= limit, replace_suffix)
+
+    @property
+    def _read_compaction_items(self) -> Callable[[int | None], Awaitable[tuple[list[Any], bool]]] | None:
+        """The reader for `run_compaction`. Without it, the SDK summarizes its own, stale cache."""
+        # A wrapper that forwards unknown names may filter or decrypt, so the SDK must use its `get_items`.
+        is_forwarded = sys._getframe(1).f_code.co_name == "__getattr__"
+        return None if is_forwarded or self._is_customized() else self._read_for_compaction
+
+    async def _atomic_replace_items(self, items: list[Any]) -> bool:
+        """Replace all items in one step for `run_compaction`, unless they have changed since it read them.
+
+        Return False if the items are too large for one step, or if a subclass stores them in its own way.
+        Then the SDK clears the session and adds the items. A crash in between loses them.
         """
-        if not items or type(self) is not RaftSession:
-            return False
+        return not self._is_customized() and await asyncio.to_thread(self._replace_all, items)
+
+    async def _read_for_compaction(self, limit: int | None) -> tuple[list[Any], bool]:
+        limit = resolve_session_limit(limit, self.session_settings)
+        items, rows = await asyncio.to_thread(self._get, limit)
+        _compacting.set((self, rows[0] if rows else None))
+        return items, limit is None or len(items) < limit
+
+    def _is_customized(self) -> bool:
+        return any(getattr(type(self), name) is not getattr(RaftSession, name) for name in _STORAGE_METHODS)
+
+    def _replace_all(self, items: list[Any]) -> bool:
+        session, newest = _compacting.get((None, None))
+        if session is not self:  # the SDK has read through a wrapper
+            newest = self._newest(keys_only=True)
+        operations = _puts(self._next(newest), items)
+        if newest is not None:
+            operations.append(raftstate.Delete(newest.key, range_end=prefix_range(self._prefix)[1]))
         try:
-            await asyncio.to_thread(self._append, _encode(items), replace=True)
+            if self._commit(newest, operations):
+                return True
         except InvalidArgumentError:
-            return False
+            if self._commit(newest, ()):
+                return False
+        log.warning("session %.80r was not compacted, because it has changed meanwhile", self.session_id)
         return True
 
-    def _get(self, limit: int | None) -> list[Any]:
-        if limit is not None and limit < 1:
-            return []
-        rows = self._client._run(self._rows(limit))
+    def _replace_last(
+        self, rows: list[Row], count: int, items: list[Any], is_expired: Callable[[Any], bool] | None
+    ) -> bool:
+        """Replace the last `count` items of these newest rows. Return False if the session has changed."""
+        for oldest in rows:
+            stored = self._decode(oldest)
+            if count <= len(stored):
+                break
+            count -= len(stored)
+        kept = stored[:-count]
+        deletes = [] if oldest is rows[0] else [raftstate.Delete(rows[0].key, range_end=oldest.key)]
+        if is_expired is not None:
+            earlier = [row for row in self._client._run(self._rows(None)) if row.key > oldest.key]
+            expired = [*takewhile(lambda row: all(map(is_expired, self._decode(row))), reversed(earlier))]
+            if expired:
+                deletes.append(raftstate.Delete(expired[-1].key, range_end=prefix_range(self._prefix)[1]))
+            if len(expired) == len(earlier):
+                kept = [*dropwhile(is_expired, kept)]
+        rewrite = _puts(oldest.key, kept + items) or [raftstate.Delete(oldest.key)]
+        try:
+            return self._commit(rows[0], [*rewrite, *deletes])
+        except InvalidArgumentError as error:  # too large for one step, which must not fail the finished turn
+            log.warning("session %.80r was not compacted: %s", self.session_id, error)
+            return False
+
+    # ---- rows
+
+    def _get(self, limit: int | None) -> tuple[list[Any], list[Row]]:
+        """Return the last items, and the rows that were read for them: at least the newest."""
+        limit = limit and max(limit, 0)
+        rows = self._client._run(self._rows(1 if limit == 0 else limit))
         newest_first = (item for row in rows for item in reversed(self._decode(row)))
-        return list(islice(newest_first, limit))[::-1]
+        return list(islice(newest_first, limit))[::-1], rows
 
     async def _rows(self, limit: int | None) -> list[Row]:
-        """Return the newest rows, the last one first."""
-        return [row async for row in scan(self._store, *prefix_range(self._prefix), limit=limit)]
+        """Return the newest rows at one revision, the last one first."""
+        start, end = prefix_range(self._prefix)
+        while True:
+            try:
+                return [row async for row in scan(self._store, start, end, limit=limit, at_once=True)]
+            except OutOfRangeError:
+                continue  # the store has dropped the first page's revision meanwhile
 
     def _add(self, items: list[bytes]) -> None:
         several = parts(items, len)
@@ -127,15 +223,11 @@ class RaftSession:
             for part in several:
                 self._append(part)
 
-    def _append(self, items: list[bytes], *, replace: bool = False) -> None:
+    def _append(self, items: list[bytes]) -> None:
         row = b"[" + b",".join(items) + b"]"
         while True:
             newest = self._newest(keys_only=True)
-            operations: list[raftstate.Put | raftstate.Delete] = [raftstate.Put(self._next(newest), row)]
-            if replace and newest is not None:
-                _, end = prefix_range(self._prefix)
-                operations.append(raftstate.Delete(newest.key, range_end=end))
-            if self._commit(newest, operations):
+            if self._commit(newest, [raftstate.Put(self._next(newest), row)]):
                 return
 
     def _pop(self) -> Any:
@@ -143,8 +235,7 @@ class RaftSession:
             *others, item = self._decode(newest)
             # Split the row in half. Otherwise each pop would write all other items again.
             half = (len(others) + 1) // 2
-            rows = (newest.key, others[:half]), (self._next(newest), others[half:])
-            puts = [raftstate.Put(key, json.dumps(items).encode()) for key, items in rows if items]
+            puts = _puts(newest.key, others[:half]) + _puts(self._next(newest), others[half:])
             if self._commit(newest, puts or [raftstate.Delete(newest.key)]):
                 return item
         return None
@@ -181,6 +272,11 @@ class RaftSession:
                 f"items of session {self.session_id!r:.80} are not readable: {error}"
             ) from error
         return items if isinstance(items, list) else [items]
+
+
+def _puts(key: bytes, items: list[Any]) -> list[raftstate.Put | raftstate.Delete]:
+    """Return the operation that stores items in one row, if there are any."""
+    return [raftstate.Put(key, json.dumps(items).encode())] if items else []
 
 
 def _encode(items: list[Any]) -> list[bytes]:

@@ -15,7 +15,9 @@ from raftstate.errors import InvalidArgumentError
 
 pytest.importorskip("agents", reason="pip install '.[openai-agents]'")
 
+from agents import Agent, RunConfig, Runner
 from agents.memory import OpenAIResponsesCompactionSession
+from agents.testing import ScriptedModel, assistant_message
 
 from raftstate.integrations.openai_agents import RaftSession
 from raftstate.models.base.tuples import pack
@@ -96,6 +98,88 @@ async def test_a_session_is_compacted_atomically(store: raftstate.Client) -> Non
     assert store.range(prefix="").revision == before + 1
     await session.add_items(messages("d"))
     assert await session.get_items() == messages("all", "d")
+
+
+def compacting(session: Any, meanwhile: Any = None) -> Any:
+    """Wrap a session. The summary joins what the user has said."""
+
+    async def compact(input: list[Any], **_: Any) -> Any:
+        if meanwhile is not None:
+            await meanwhile()
+        summary = "+".join(item["content"] for item in input if item["role"] == "user")
+        return SimpleNamespace(output=messages(summary), usage=None)
+
+    openai: Any = SimpleNamespace(responses=SimpleNamespace(compact=compact))
+    return OpenAIResponsesCompactionSession(
+        "s", session, client=openai, compaction_mode="input", should_trigger_compaction=lambda _: True
+    )
+
+
+class Subclass(RaftSession):
+    pass
+
+
+@pytest.mark.parametrize("kind", [RaftSession, Subclass])
+@pytest.mark.parametrize("is_automatic", [True, False])
+@pytest.mark.parametrize("call", ["add_items", "pop_item", "clear_session", "get_items"])
+async def test_a_compaction_never_undoes_another_workers_change(
+    store: raftstate.Client, kind: Any, is_automatic: bool, call: str
+) -> None:
+    other, changed = RaftSession("s", store), []
+
+    async def meanwhile() -> None:
+        await (other.add_items(messages("c")) if call == "add_items" else getattr(other, call)())
+        changed.append(await other.get_items())
+
+    await other.add_items(messages("a"))
+    session = compacting(kind("s", store), meanwhile)
+    if is_automatic:
+        agent = Agent("helper", model=ScriptedModel([[assistant_message("Yes.")]]))
+        await Runner.run(agent, "b", session=session, run_config=RunConfig(tracing_disabled=True))
+    else:
+        await session.add_items(messages("b"))
+        await session.run_compaction()
+    assert await other.get_items() == (messages("a+b") if call == "get_items" else changed[0])
+
+
+async def test_a_second_compaction_reads_what_others_have_added(store: raftstate.Client) -> None:
+    session = compacting(RaftSession("s", store))
+    for text in "ab":
+        await RaftSession("s", store).add_items(messages(text))
+        await session.run_compaction()
+    assert await session.get_items() == messages("a+b")
+
+
+async def test_a_compaction_does_not_bypass_a_wrappers_filter(store: raftstate.Client) -> None:
+    session = RaftSession("s", store)
+
+    class Filter:
+        def __getattr__(self, name: str) -> Any:
+            return getattr(session, name)
+
+        async def get_items(self, limit: int | None = None) -> list[Any]:
+            return [item for item in await session.get_items(limit) if item["content"] != "secret"]
+
+    await session.add_items(messages("a", "secret", "b"))
+    await compacting(Filter()).run_compaction()
+    assert await session.get_items() == messages("a+b")
+
+
+@pytest.mark.parametrize(
+    ("start", "output", "expired", "left"),
+    [(0, "S", "", "abS"), (1, "S", "c", "abcS"), (2, "", "ab", "cd"), (1, "S", "abc", "S")],
+)
+async def test_a_compaction_of_the_last_items_keeps_earlier_ones_unless_they_have_expired(
+    store: raftstate.Client, start: int, output: str, expired: str, left: str
+) -> None:
+    session = RaftSession("s", store)
+    for texts in ("ab", "cd", "ef"):
+        await session.add_items(messages(*texts))
+    snapshot = await session._get_compaction_snapshot(4, prune_prefix=lambda item: item["content"] in expired)
+    assert (snapshot.items, snapshot.complete) == (messages(*"cdef"), False)
+    assert await snapshot.replace_suffix(start, messages(*output))
+    await session.add_items(messages("z"))
+    assert await session.get_items() == messages(*left, "z")
 
 
 async def test_each_item_is_popped_by_only_one_worker(store: raftstate.Client) -> None:

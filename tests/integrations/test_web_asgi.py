@@ -173,6 +173,68 @@ async def test_a_cookie_from_before_a_logout_opens_nothing(store: Any, log_out: 
     assert id_in((await ask(store, buy, old))[0]) not in (old, new)
 
 
+async def flash(session: AsyncWebSession) -> None:
+    session["flash"] = "Thanks"
+
+
+async def show(session: AsyncWebSession) -> None:
+    del session["flash"]
+
+
+async def clear(session: AsyncWebSession) -> None:
+    session.clear()
+
+
+async def bring_back(session: AsyncWebSession) -> None:
+    session["flash"] = "This key may have been a login."
+    await buy(session)
+    await session.save()
+    session["flash"] = "again"
+
+
+@pytest.mark.parametrize(
+    ("others", "slow", "left"),
+    [
+        ([show], buy, {"cart": ["book"]}),
+        ([show, buy], buy, {"cart": ["book", "book"]}),
+        ([show, flash, show], buy, {"cart": ["book"]}),
+        ([show], bring_back, {"cart": ["book"]}),
+        ([show, buy], show, {"cart": ["book"]}),
+        ([log_in], show, {"flash": "Thanks"}),
+        ([clear], buy, {}),
+        ([show, clear], buy, {}),
+        ([show, log_in], buy, {}),
+    ],
+)
+async def test_a_slow_request_outlives_a_flash_message_but_no_logout_and_leaves_the_cookie_alone(
+    store: Any, monkeypatch: Any, others: list[View], slow: View, left: dict[str, Any]
+) -> None:
+    ids = [id_in((await ask(store, flash))[0])]
+    renewal_ms = records.now_ms() + 7_200_000
+    monkeypatch.setattr(records, "now_ms", lambda: renewal_ms)
+
+    async def overtaken(session: AsyncWebSession) -> None:
+        for view in others:
+            cookie, _ = await ask(store, view, ids[-1])
+            ids.append(id_in(cookie) if cookie else ids[-1])
+        await slow(session)
+
+    assert await ask(store, overtaken, ids[0], renew=True) == (None, [left])
+    async with store.session(ids[0]) as old, store.session(ids[-1]) as new:
+        assert (old.stored, new.stored) == (False, True)
+
+
+async def test_a_late_login_does_not_take_over_an_emptied_session(store: Any) -> None:
+    old = id_in((await ask(store, flash))[0])
+    async with store.session(old) as late:
+        new = id_in((await ask(store, show, old))[0])
+        await buy(late)
+        assert await late.save()
+        late.log_in("ann")
+    async with store.session(new) as session:
+        assert (session.stored, session.owner, late.stored) == (True, None, True)
+
+
 @pytest.mark.parametrize("renew", [False, True])
 async def test_the_server_enforces_max_age(store: Any, monkeypatch: Any, renew: bool) -> None:
     now_ms, stored = records.now_ms(), []

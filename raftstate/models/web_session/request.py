@@ -56,6 +56,10 @@ class SessionRequest:
         self._seen: dict[str, Row] = {}
         """The rows of the values, as far as they are known. A save that finds others tries again."""
         self._has_new_secret = False
+        self._is_emptied = False
+        """Whether that is the only reason for the new secret."""
+        self._removed: set[str] | None = None
+        """The keys that another request has removed by emptying the session; None: none has."""
         self.is_reissued = False
         """Whether the visitor gets the cookie again, which the next save notes."""
         self._abandoned = ""
@@ -73,6 +77,7 @@ class SessionRequest:
         """Use a session that was read. Raises FailedPreconditionError if a later program has saved it."""
         contents._fill(self._migrated(found))
         self.record, self._seen = found
+        self._removed = None
         self.handle, self.owner, self._has_new_secret = found.record.id, found.record.owner, False
 
     def begin(self, contents: Contents) -> None:
@@ -84,6 +89,7 @@ class SessionRequest:
     def _take_new_id(self) -> None:
         self.handle, self.secret = random_token(HANDLE_LENGTH), random_token(SECRET_LENGTH)
         self.record, self._seen, self._has_new_secret = None, {}, False
+        self._removed = None
 
     def _opens(self, record: SessionRecord) -> bool:
         return not self.secret or compare_digest(record.secret_hash, hashed(self.secret))
@@ -96,8 +102,13 @@ class SessionRequest:
         self.owner = owner
         self.change_id()
 
-    def change_id(self) -> None:
-        """Change the id, as of the next save."""
+    def change_id(self, *, is_emptied: bool = False) -> None:
+        """Change the id, as of the next save.
+
+        `is_emptied`: the last key was removed, which may be a logout or just a flash message. Then requests
+        that are under way can still save, but neither bring the removed keys back nor learn the new id.
+        """
+        self._is_emptied = is_emptied
         self.secret, self._has_new_secret = random_token(SECRET_LENGTH), True
 
     async def end(self, contents: Contents) -> bool:
@@ -125,23 +136,32 @@ class SessionRequest:
             await self.rows.clear_some()
         elif writes and self.record.schema < len(self.migrations or ()):
             await commit(self.rows.store, self._prepare_migration, timeout=self.rows.timeout)
-        if await self._write(writes):
+        if await self._write(writes, contents._saved):
             contents._note_saved(writes)
             return True
-        if not self._has_new_secret or (self.record is not None and self.record.owner is not None):
+        if (
+            not self._has_new_secret
+            or self._is_emptied
+            or (self.record is not None and self.record.owner is not None)
+        ):
             return False
         # A form that was sent twice: the other request has logged in first. This one has the right, too.
         self._take_new_id()
         contents._forget_saved()
         return await self.save(contents, even_empty=even_empty)
 
-    async def _write(self, writes: dict[str, Write]) -> bool:
+    async def _write(self, writes: dict[str, Write], known: Collection[str]) -> bool:
         key = self.rows.key_of(self.handle)
         keys = {name: key + pack((name,)) for name in writes}
         merged = [name for name, write in writes.items() if write.start is not None]
         changes_owner = self.record is None or self.owner != self.record.owner
         while True:
             old = self.record
+            if self._removed is not None:
+                if self._has_new_secret or changes_owner:
+                    return False
+                self.is_reissued = False  # the old cookie would replace the new one
+                writes = {name: write for name, write in writes.items() if name not in self._removed}
             if writes and old is not None:
                 self._check_schema(old, len(self.migrations or ()))
             new = self._next_record(old, changes_owner)
@@ -150,10 +170,9 @@ class SessionRequest:
             if old is not None and old.has_expired and not new.has_expired:
                 # Lists leave it out, so a logout everywhere may have passed it by. It must not come back.
                 fresh = await self.rows.get(self.handle, timeout=self.rows.timeout)
-                if fresh is None or fresh.secret_hash != old.secret_hash:
+                if not self._catch_up(old, fresh, known):
                     return False
-                self.record = fresh  # other requests have kept it alive
-                continue
+                continue  # other requests have kept it alive
             if old is not None and new is old:
                 change = Change((where(key).mod_revision == old.revision,))
             else:
@@ -179,11 +198,21 @@ class SessionRequest:
                 raise FailedPreconditionError(
                     "an earlier save of this new session was done, though it failed; open the session again"
                 )
-            if old is None or fresh is None or fresh.secret_hash != old.secret_hash:
+            if old is None or not self._catch_up(old, fresh, known):
                 return False
-            self.record = fresh
             self._seen = {name: row for name, row in self._seen.items() if name not in merged}
             self._seen |= {name: row for name, row in zip(merged, rows, strict=True) if row is not None}
+
+    def _catch_up(self, old: SessionRecord, fresh: SessionRecord | None, known: Collection[str]) -> bool:
+        """Go on with a newer record, unless it shows a logout or a login. `known`: the keys seen so far."""
+        if fresh is None:
+            return False
+        if fresh.secret_hash != old.secret_hash:
+            if fresh.emptied_hash != (old.emptied_hash or old.secret_hash):
+                return False
+            self._removed = {*known, *(self._removed or ())}
+        self.record = fresh
+        return True
 
     async def _with_owner(
         self, change: Change, old: SessionRecord | None, new: SessionRecord, written: Collection[str]
@@ -212,7 +241,8 @@ class SessionRequest:
         now = records.now_ms()
         new = old or SessionRecord(self.handle, created_ms=now, schema=len(self.migrations or ()))
         if old is None or self._has_new_secret:
-            new = replace(new, secret_hash=hashed(self.secret))
+            emptied_hash = (new.emptied_hash or new.secret_hash) if self._is_emptied else b""
+            new = replace(new, secret_hash=hashed(self.secret), emptied_hash=emptied_hash)
         if old is not None and (self._has_new_secret or self.is_reissued):
             new = replace(new, issued_ms=now)
         if changes_owner:

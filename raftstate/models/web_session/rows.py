@@ -50,6 +50,10 @@ class SessionRecord(Record, frozen=True, omit_defaults=True):
     """How many migrations the values have been through."""
     issued_ms: int = 0
     """When the visitor last got a cookie with the id; 0: at `created_ms`."""
+    emptied_hash: bytes = b""
+    """The `secret_hash` from before the session was first emptied; see `SessionRequest.change_id`. It opens
+    nothing. Any other change of the id resets it.
+    """
 
 
 class StoredSession(NamedTuple):
