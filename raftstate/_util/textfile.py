@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 
@@ -23,8 +24,10 @@ def decoded(raw: bytes) -> str:
         ) from None
 
 
-def lines_of(path: Path) -> Iterator[bytes]:
+def lines_of(path: Path, piece_length: int = -1) -> Iterator[bytes]:
     """Yield the lines of such a file in UTF-8. Their contents are not checked.
+
+    With `piece_length`, a longer line comes in pieces, of which only the last has the line end.
 
     Raises OSError, and UnicodeDecodeError if UTF-16 is truncated.
     """
@@ -32,8 +35,8 @@ def lines_of(path: Path) -> Iterator[bytes]:
         encoding = json.detect_encoding(file.read(4))
         file.seek(0)
         if encoding == "utf-8":
-            yield from file
+            yield from iter(partial(file.readline, piece_length), b"")
             return
     with path.open(encoding=encoding, errors="surrogateescape" if encoding == "utf-8-sig" else None) as text:
-        for line in text:
+        for line in iter(partial(text.readline, piece_length), ""):
             yield line.encode("utf-8", "surrogateescape")

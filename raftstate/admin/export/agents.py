@@ -21,6 +21,7 @@ from raftstate.admin.export.lines import (
     deadline_of,
     keep_fields,
     ms_of,
+    require_length,
     require_new,
     require_size,
     same_fields,
@@ -28,7 +29,9 @@ from raftstate.admin.export.lines import (
 from raftstate.admin.export.staging import LONG_AGO_MS, apply, batches, disturbed
 from raftstate.admin.export.values import NULL, Data, data_of
 from raftstate.errors import InvalidArgumentError
+from raftstate.models.agent.data import DATA_BYTES_MAX
 from raftstate.models.agent.rows import AgentRecord, AgentRows, Noted, noted_in
+from raftstate.models.agent.rules import NAME_CHARACTERS_MAX, TEXT_CHARACTERS_MAX, table_of
 from raftstate.models.base.log.log import APPEND_MAX, ENTRY_BYTES_MAX, Seen
 from raftstate.models.base.store import Store
 
@@ -156,7 +159,10 @@ class AgentLine(Thing, frozen=True, kw_only=True, tag="agent"):
             msgspec.json.decode(self.json_schema or "{}", type=dict)
         except (msgspec.DecodeError, ValueError) as error:
             raise InvalidArgumentError(f'its "json_schema" is not a JSON object: {error}') from None
-        require_size(len(self.data.raw), ENTRY_BYTES_MAX, "its data")
+        require_size(len(self.data.raw), DATA_BYTES_MAX, "its data")
+        if self.states:
+            table_of(self.states)
+        require_size(len(msgspec.msgpack.encode(self._record())), ENTRY_BYTES_MAX, "this agent")
         ids: set[object] = set()
         for number, each in enumerate(parts, 1):
             if each.position != number or each.previous >= number:
@@ -165,6 +171,11 @@ class AgentLine(Thing, frozen=True, kw_only=True, tag="agent"):
                     f" {each.previous}. A history can't have gaps"
                 )
             require_new(ids, each.taken_id or object(), f"the event id {each.id!r:.80}")
+            require_length(each.event, NAME_CHARACTERS_MAX, '"event"')
+            for field, text in same_fields(each, "id", "by", "why").items():
+                require_length(text, TEXT_CHARACTERS_MAX, f'"{field}"')
+            require_size(len(each.sent.raw), DATA_BYTES_MAX, '"sent"')
+            require_size(len(each.data.raw), DATA_BYTES_MAX, "its data")
             require_size(len(each.encoded()), ENTRY_BYTES_MAX, "this transition")
         if self.position > len(ids):
             raise InvalidArgumentError(
@@ -186,7 +197,7 @@ class AgentLine(Thing, frozen=True, kw_only=True, tag="agent"):
         items = ((each.taken_id, each.encoded()) for each in parts)
         for batch, is_last in batches(items, APPEND_MAX, lambda item: len(item[1])):
             new = self._record() if is_last else AgentRecord(self.name, LONG_AGO_MS, owner=self.owner)
-            append = await log.prepare_append(batch, fresh=Seen(None, 0))
+            append = await log.prepare_append(batch, fresh=Seen(None, 0), are_new=True)
             revision = await apply(own, rows.change(old, new) + append.change)
             log.appended(append, revision)
             old = msgspec.structs.replace(new, revision=revision)

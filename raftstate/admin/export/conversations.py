@@ -23,6 +23,7 @@ from raftstate.admin.export.lines import (
     at_ms,
     deadline_of,
     named,
+    require_length,
     require_new,
     require_size,
 )
@@ -40,6 +41,7 @@ from raftstate.models.base.tuples import pack, prefix_range
 from raftstate.models.codec import codec
 from raftstate.models.codec.codec import decode_row
 from raftstate.models.conversation.conversation import AsyncConversation
+from raftstate.models.conversation.details import TITLE_CHARACTERS_MAX
 from raftstate.models.conversation.index import (
     PENDING,
     ConversationIndex,
@@ -103,10 +105,10 @@ class MessageLine(Part, frozen=True, kw_only=True, tag="message"):
         ]
         return _encode(versions)
 
-    def size_bytes(self) -> int:
+    def size_bytes(self, encoded: bytes) -> int:
         """Return roughly how much it takes in a transaction."""
-        texts = (self.unfinished or "") + (self.summary.text if self.summary else "")
-        return len(self.encoded()) + len(texts.encode())
+        texts = (self.id or "") + (self.unfinished or "") + (self.summary.text if self.summary else "")
+        return len(encoded) + len(texts.encode())
 
 
 class ConversationLine(Thing, frozen=True, kw_only=True, tag="conversation"):
@@ -153,10 +155,11 @@ class ConversationLine(Thing, frozen=True, kw_only=True, tag="conversation"):
         """See `Thing.check`."""
         metadata = None if self.metadata is None else codec.decode(self.metadata.raw)
         AsyncConversation(store, self.name, self.owner, title=self.title, metadata=metadata)
+        require_length(self.assigned, TITLE_CHARACTERS_MAX, '"assigned"')
         ids: set[object] = set()
         for message in parts:
             require_new(ids, message.id or object(), f"the message id {message.id!r:.80}")
-            require_size(message.size_bytes(), ENTRY_BYTES_MAX, "this message")
+            require_size(message.size_bytes(message.encoded()), ENTRY_BYTES_MAX, "this message")
         if not ids:
             raise InvalidArgumentError("it has no message; add one, or remove this line")
 
@@ -174,9 +177,13 @@ class ConversationLine(Thing, frozen=True, kw_only=True, tag="conversation"):
         await index.clear(None)
         label = Titled(self.name, self.owner, self.title, raw_of(self.metadata), self.assigned)
         log = Log(own, ("conversation", index.component), label=_encode(label))
-        for batch, is_last in batches(parts, _MESSAGES_AT_ONCE, MessageLine.size_bytes):
-            items = [(each.id or token_hex(8), each.encoded()) for each in batch]
-            append = await log.prepare_append(items, fresh=Seen(None, 0))
+        encoded = ((each, each.encoded()) for each in parts)
+        for pairs, is_last in batches(encoded, _MESSAGES_AT_ONCE, lambda pair: pair[0].size_bytes(pair[1])):
+            batch, items = (
+                [each for each, _ in pairs],
+                [(each.id or token_hex(8), raw) for each, raw in pairs],
+            )
+            append = await log.prepare_append(items, fresh=Seen(None, 0), are_new=True)
             notes = Notes(own, index.component, append.head)
             puts = [
                 put for pair in zip(batch, append.entries, strict=True) for put in self._notes(notes, *pair)

@@ -6,12 +6,12 @@ import difflib
 import json
 import pickle
 import re
+from collections import Counter
 from collections.abc import Generator, Iterator, Sequence
-from contextlib import contextmanager
 from datetime import datetime
 from pathlib import Path
-from tempfile import SpooledTemporaryFile
-from typing import Any
+from tempfile import TemporaryFile
+from typing import IO, Any
 
 import msgspec
 
@@ -19,10 +19,18 @@ from raftstate._util.textfile import lines_of
 from raftstate.admin.export.lines import FORMAT, End, Line, Part, Start, Thing
 from raftstate.admin.export.values import Data, data_of, from_json
 from raftstate.errors import InvalidArgumentError
+from raftstate.models.base.delta import STATE_BYTES_MAX
 from raftstate.models.codec import codec
+from raftstate.protocol.limits import VALUE_BYTES_MAX
 
 _HELD_BYTES = 1 << 20
 """Further parts of a thing wait in a temporary file."""
+_PIECE_LENGTH = 1 << 20
+_MESSAGE_LENGTH_MAX = 1_000
+_JSON_GROWTH = 8
+"""JSON takes up to so many bytes for each that is stored: a zero byte takes six, and `false, ` seven."""
+_LARGE_TYPES = re.compile(rb'"type"\s*:\s*"(checkpoint|step|memory|session|thread [a-z]+)"')
+"""These lines are stored compressed, or in many rows. So they can hold more than a value."""
 _BLANK = " \t\r\n\ufeff\x1a\xa0"
 """Files that were joined have byte order marks within them. Windows' `copy` ends a file with Ctrl-Z."""
 
@@ -30,30 +38,44 @@ _BLANK = " \t\r\n\ufeff\x1a\xa0"
 class Entry:
     """A thing with its parts. Iterating yields the parts, any number of times. Close it after use."""
 
-    def __init__(self, thing: Thing, number: int) -> None:
+    def __init__(self, thing: Thing, number: int, size_bytes: int) -> None:
         self.thing = thing
         self.number = number
         """The thing's line."""
         self.current = number
         """The line of the part that is in use, or else the thing's."""
-        self._held = SpooledTemporaryFile(_HELD_BYTES)  # noqa: SIM115 (see `close`)
-        self._count = 0
+        self.size_bytes = size_bytes
+        """The size of its lines."""
+        self._held: list[tuple[int, Part]] = []
+        self._spill: IO[bytes] | None = None
+        self._spilled = 0
 
-    def add(self, part: Part, number: int) -> None:
+    def add(self, part: Part, number: int, size_bytes: int) -> None:
         """Add a part."""
-        pickle.dump((number, part), self._held)
-        self._count += 1
+        self.size_bytes += size_bytes
+        if self.size_bytes <= _HELD_BYTES:
+            self._held.append((number, part))
+            return
+        self._spill = self._spill or TemporaryFile()  # noqa: SIM115 (see `close`)
+        pickle.dump((number, part), self._spill)
+        self._spilled += 1
 
     def __iter__(self) -> Iterator[Part]:
-        self._held.seek(0)
-        for _ in range(self._count):
-            self.current, part = pickle.load(self._held)
+        for number, part in self._held:
+            self.current = number
             yield part
+        if self._spill is not None:
+            self._spill.seek(0)
+            for _ in range(self._spilled):
+                self.current, part = pickle.load(self._spill)
+                yield part
         self.current = self.number
 
     def close(self) -> None:
         """Drop the parts."""
-        self._held.close()
+        self._held.clear()
+        if self._spill is not None:
+            self._spill.close()
 
 
 def bad_line(number: int, why: str) -> InvalidArgumentError:
@@ -70,17 +92,16 @@ def entries_of(path: Path, kinds: Sequence[type[Thing]], *, renews: bool) -> Gen
     started = 0
     try:
         for number, text in _texts(path):
-            with _blaming(number):
-                line = _parsed(text, types)
-                line = line.renewed() if renews and line.has_expired else line
+            line = _line_at(number, text, types)
+            line = line.renewed() if renews and line.has_expired else line
             if isinstance(line, Part):
-                _check_place(line, number, parents[type(line)], entry).add(line, number)
+                _check_place(line, number, parents[type(line)], entry).add(line, number, len(text))
                 continue
             if entry is not None:
                 done, entry = entry, None
                 yield done
             if isinstance(line, Thing):
-                entry = Entry(line, number)
+                entry = Entry(line, number, len(text))
             elif isinstance(line, Start):
                 _check_start(line, number, started)
                 started = number
@@ -125,27 +146,57 @@ def _cut_off(started: int) -> InvalidArgumentError:
 
 
 def _texts(path: Path) -> Iterator[tuple[int, str]]:
-    number, is_empty = 0, True
+    number, is_empty, pieces = 1, True, lines_of(path, _PIECE_LENGTH)
     try:
-        for number, raw in enumerate(lines_of(path), 1):
-            try:
-                text = raw.decode().strip(_BLANK)
-            except UnicodeDecodeError as error:
-                why = f"the byte 0x{raw[error.start]:02x} is not UTF-8. Save the file as UTF-8"
-                raise bad_line(number, why) from None
+        for piece in pieces:
+            text = _decoded(piece if piece.endswith(b"\n") else _whole_line(piece, pieces, number), number)
             if text:
                 is_empty = False
                 yield number, text
+            number += 1
     except UnicodeDecodeError:
-        raise bad_line(number + 1, "from here on, the file is not valid UTF-16; it may be cut off") from None
+        raise bad_line(number, "from here on, the file is not valid UTF-16; it may be cut off") from None
+    except MemoryError:
+        raise _out_of_memory(number) from None
     if is_empty:
         raise bad_line(1, "the file is empty; the export that was to write it may have failed")
 
 
-@contextmanager
-def _blaming(number: int) -> Iterator[None]:
+def _whole_line(first: bytes, pieces: Iterator[bytes], number: int) -> bytearray:
+    """Read the rest of a line. Stop as soon as it is clear that no store can hold its content."""
+    limit_bytes = STATE_BYTES_MAX if _LARGE_TYPES.search(first) else VALUE_BYTES_MAX
+    line, commas = bytearray(first), 0
+    for piece in pieces:
+        line += piece
+        commas += piece.count(b",")  # each stands for a stored byte or more, and maybe for a Python object
+        if commas > limit_bytes or len(line) > _JSON_GROWTH * limit_bytes:
+            raise bad_line(
+                number,
+                f"this line is too large: it has {len(line):,} bytes or more, and the limit for its content"
+                f" is {limit_bytes:,}. Keep large data in a file",
+            )
+        if piece.endswith(b"\n"):
+            break
+    return line
+
+
+def _decoded(raw: bytes | bytearray, number: int) -> str:
     try:
-        yield
+        return raw.decode().strip(_BLANK)
+    except UnicodeDecodeError as error:
+        why = f"the byte 0x{raw[error.start]:02x} is not UTF-8. Save the file as UTF-8"
+        raise bad_line(number, why) from None
+
+
+def _out_of_memory(number: int) -> InvalidArgumentError:
+    return bad_line(number, "this line is too large for the memory that is left; shorten it, or add memory")
+
+
+def _line_at(number: int, text: str, types: dict[str, type[Line]]) -> Line:
+    try:
+        return _parsed(text, types)
+    except MemoryError:
+        raise _out_of_memory(number) from None
     except json.JSONDecodeError as error:
         advice = "Each line must hold one whole JSON object"
         if error.doc[error.pos : error.pos + 1] in set("\u201c\u201d\u201e'"):
@@ -156,11 +207,11 @@ def _blaming(number: int) -> Iterator[None]:
     except RecursionError:
         raise bad_line(number, "this is nested too deeply") from None
     except (ValueError, OverflowError, msgspec.ValidationError) as error:
-        raise bad_line(number, str(error).replace("`$.", "`")) from None
+        raise bad_line(number, str(error)[:_MESSAGE_LENGTH_MAX].replace("`$.", "`")) from None
 
 
 def _parsed(text: str, types: dict[str, type[Line]]) -> Line:
-    fields = json.loads(text, object_pairs_hook=_without_repeats)
+    fields = _DECODER.decode(text)
     if not isinstance(fields, dict):
         raise ValueError(f"each line must hold a JSON object, got {text:.40}")
     kind = fields.get("type")
@@ -170,7 +221,7 @@ def _parsed(text: str, types: dict[str, type[Line]]) -> Line:
     try:
         line = msgspec.convert(fields, types[kind], dec_hook=_data)
     except msgspec.ValidationError as error:
-        unknown = re.search(r"unknown field `(.*)`$", str(error))
+        unknown = re.search(r"unknown field `(.*)`$", str(error)[:_MESSAGE_LENGTH_MAX])
         names = types[kind].__struct_encode_fields__
         meant = difflib.get_close_matches(unknown[1], names, 1) if unknown else []
         raise ValueError(f"{error}{f'; did you mean `{meant[0]}`?' if meant else ''}") from None
@@ -181,19 +232,25 @@ def _parsed(text: str, types: dict[str, type[Line]]) -> Line:
 def _without_repeats(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     fields = dict(pairs)
     if len(fields) < len(pairs):
-        names = [name for name, _ in pairs]
-        raise ValueError(f"an object has {max(names, key=names.count)!r:.80} twice; remove one")
+        [(name, _)] = Counter(name for name, _ in pairs).most_common(1)
+        raise ValueError(f"an object has {name!r:.80} twice; remove one")
     return fields
+
+
+_DECODER = json.JSONDecoder(object_pairs_hook=_without_repeats)
 
 
 def _data(_kind: type, value: Any) -> Data:
     return data_of(codec.encode(from_json(value), "this value"))
 
 
-def _check_moments(value: object) -> None:
+def _check_moments(value: msgspec.Struct | tuple[Any, ...]) -> None:
     """Refuse times that a store can't hold as ms since 1970."""
-    if isinstance(value, datetime) and not 1970 <= value.year < 9999:
-        raise ValueError(f"{value.isoformat()} is not within the years 1970 to 9998")
-    if isinstance(value, msgspec.Struct | tuple):
-        for each in value if isinstance(value, tuple) else msgspec.structs.astuple(value):
+    for each in filter(None, value if isinstance(value, tuple) else msgspec.structs.astuple(value)):
+        if type(each) is str:
+            continue
+        if isinstance(each, datetime):
+            if not 1970 <= each.year < 9999:
+                raise ValueError(f"{each.isoformat()} is not within the years 1970 to 9998")
+        elif isinstance(each, (msgspec.Struct, tuple)):
             _check_moments(each)

@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from raftstate.admin.export.lines import Count, Moment, Part, ms_of
+from raftstate.admin.export.lines import Count, Moment, Part, ms_of, require_size
 from raftstate.admin.export.values import Data
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.base.tuples import Element
@@ -19,6 +19,7 @@ from raftstate.models.codec import codec
 from raftstate.models.queue.log import line_of
 from raftstate.models.queue.stream.rows import EventRow
 from raftstate.models.queue.stream.writer import Marker
+from raftstate.models.queue.waits.calls import QUESTION_BYTES_MAX
 from raftstate.models.queue.waits.caught import Caught
 from raftstate.models.queue.waits.raised import Causes
 from raftstate.models.queue.waits.record import (
@@ -127,9 +128,9 @@ def stored(kind: Element, value: Data) -> bytes:
     """Return what was given to `shown`. Raises InvalidArgumentError if a worker could not read it."""
     raw = value.raw
     if raw and kind in _ENCODED and isinstance(fields := codec.decode(raw), dict):
-        raw = codec.encode(
-            fields | {name: codec.encode(fields[name]) for name in _ENCODED[kind] if name in fields}
-        )
+        encoded = {name: codec.encode(fields[name]) for name in _ENCODED[kind] if name in fields}
+        require_size(len(encoded.get("question", b"")), QUESTION_BYTES_MAX, "the question")
+        raw = codec.encode(fields | encoded)
     if not raw and kind in ("step", "message", "progress"):
         raise InvalidArgumentError(f'a row of the kind {kind!r} needs a "value"')
     try:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator, Iterable
 from functools import partial
 from typing import Annotated, Any
@@ -64,7 +63,7 @@ from raftstate.protocol.compare import where
 from raftstate.protocol.limits import KEY_BYTES_MAX
 from raftstate.protocol.operations import Delete, Put
 
-Positive = Annotated[int, msgspec.Meta(ge=1, le=1 << 62)]
+Positive = Annotated[int, msgspec.Meta(ge=1, le=1 << 31)]
 
 _SAME = (
     *("status", "owner", "priority", "group", "key", "cron", "zone", "tries", "excused"),
@@ -202,7 +201,7 @@ class JobLine(Thing, frozen=True, kw_only=True, tag="job"):
             raise InvalidArgumentError('"cron" and the status "scheduled" go together')
         if self.cron is not None:
             cron.next_ms(self.cron, self.zone, records.now_ms())
-        self._record()
+        require_size(len(msgspec.msgpack.encode(self._record())), ENTRY_BYTES_MAX, "this job")
         seen: set[object] = set()
         for key, value in job_rows.rows_of(parts):
             require_new(seen, key, f"the key {[*key]!r:.80}")
@@ -217,11 +216,13 @@ class JobLine(Thing, frozen=True, kw_only=True, tag="job"):
     async def write(self, parts: Iterable[LogLine | RowLine], store: Store, *, replaces: bool) -> bool:
         """See `Thing.write`."""
         rows = JobRows(store, self.queue)
-        old, _ = await asyncio.gather(rows.stored(self.id), rows.read_limits())
+        old = await rows.stored(self.id)
         is_new = replaces or old is None or old.has_expired
         if is_new:
+            await rows.read_limits()
             await self._store(rows, old, parts)
-        if self.status not in ENDED:  # also if an interrupted import has stored the job already
+        # Also if an interrupted import has stored the job already. Children are among a job's rows.
+        if self.status not in ENDED and sum(isinstance(part, RowLine) for part in parts):
             await _hear_of_children(rows, self.id)
         return is_new
 

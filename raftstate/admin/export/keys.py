@@ -5,14 +5,13 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Iterable
 from typing import Any
 
-from raftstate.admin.export.lines import Found, Line, Name, Part, Thing, Wanted, require_size
-from raftstate.admin.export.staging import apply, sealed_for
+from raftstate.admin.export.lines import Found, LeftOut, Line, Name, Part, Thing, Wanted, require_size
+from raftstate.admin.export.staging import apply, disturbed, sealed_for
 from raftstate.errors import InvalidArgumentError
-from raftstate.models.base.change import Change
+from raftstate.models.base.change import Change, unmoved
 from raftstate.models.base.scan import scan
-from raftstate.models.base.store import Store
+from raftstate.models.base.store import Row, Store
 from raftstate.protocol.backup_note import PREFIX as BACKUP_NOTES
-from raftstate.protocol.compare import where
 from raftstate.protocol.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from raftstate.protocol.operations import Put
 
@@ -21,7 +20,51 @@ _MODELS = b"\x07"
 _SPANS = (b"\x00", _MODELS), (b"\x08", b"\xff" * KEY_BYTES_MAX)
 
 
-class KeyLine(Thing, frozen=True, kw_only=True, tag="key"):
+class RowThing(Thing, frozen=True, kw_only=True):
+    """A thing that is a single row. An import stores many new ones in one transaction."""
+
+    @property
+    def key(self) -> bytes:
+        """The row's key."""
+        raise NotImplementedError
+
+    def encoded(self) -> bytes:
+        """Return the row's value."""
+        raise NotImplementedError
+
+    def is_live(self, row: Row) -> bool:
+        """Return whether a stored row has not expired."""
+        return True
+
+    def check(self, parts: Iterable[Part], store: Store) -> None:
+        """See `Thing.check`."""
+        require_size(len(self.key), KEY_BYTES_MAX, "the key")
+        limit_bytes = VALUE_BYTES_MAX
+        if store.encryption is not None:
+            from raftstate.encryption import writing  # it needs an extra
+
+            limit_bytes = writing.VALUE_BYTES_MAX
+        require_size(len(self.encoded()), limit_bytes, "the value")
+
+    async def find(self, store: Store) -> Found | None:
+        """See `Thing.find`."""
+        row = await store.get(self.key)
+        return Found(row.owner or None) if row is not None and self.is_live(row) else None
+
+    async def put(self, store: Store) -> Put:
+        """Return the operation that stores the row."""
+        return Put(self.key, self.encoded(), owner=await sealed_for(store, self.whose))
+
+    async def write(self, parts: Iterable[Part], store: Store, *, replaces: bool) -> bool:
+        """See `Thing.write`."""
+        row = None if replaces else await store.get(self.key)
+        if row is not None and self.is_live(row):
+            raise disturbed()
+        await apply(store, Change(() if replaces else (unmoved(self.key, row),), (await self.put(store),)))
+        return True
+
+
+class KeyLine(RowThing, frozen=True, kw_only=True, tag="key"):
     """A key and its value. Each is text if it is UTF-8, and else base64. Only encrypted keys have owners."""
 
     name: Name | None = None
@@ -32,7 +75,7 @@ class KeyLine(Thing, frozen=True, kw_only=True, tag="key"):
 
     @property
     def key(self) -> bytes:
-        """The key."""
+        """See `RowThing.key`."""
         return self.name_base64 or (self.name or "").encode()
 
     @property
@@ -48,7 +91,11 @@ class KeyLine(Thing, frozen=True, kw_only=True, tag="key"):
         key = None if wanted.name is None else wanted.name.encode(errors="surrogateescape")
         for span in _SPANS if key is None else [(key, key + b"\x00")]:
             async for row in scan(store, *span):
-                if not row.lease and not _is_reserved(row.key) and wanted.owner in (None, row.owner):
+                if _is_reserved(row.key) or wanted.owner not in (None, row.owner):
+                    continue
+                if row.lease:
+                    yield LeftOut(what="keys with a lease")
+                else:
                     owner = str(row.owner) if row.owner else None
                     yield cls(owner=owner, **_field("name", row.key), **_field("value", row.value))
 
@@ -58,21 +105,10 @@ class KeyLine(Thing, frozen=True, kw_only=True, tag="key"):
             raise InvalidArgumentError('a key needs "name" or "name_base64", and "value" or "value_base64"')
         if _is_reserved(self.key):
             raise InvalidArgumentError("this key is raftstate's own; remove the line")
-        require_size(len(self.key), KEY_BYTES_MAX, "the key")
-        require_size(len(self._value()), VALUE_BYTES_MAX, "the value")
+        super().check(parts, store)
 
-    async def find(self, store: Store) -> Found | None:
-        """See `Thing.find`."""
-        row = await store.get(self.key)
-        return None if row is None else Found(row.owner or None)
-
-    async def write(self, parts: Iterable[Part], store: Store, *, replaces: bool) -> bool:
-        """See `Thing.write`."""
-        put = Put(self.key, self._value(), owner=await sealed_for(store, self.owner))
-        await apply(store, Change(() if replaces else (where(self.key).missing(),), (put,)))
-        return True
-
-    def _value(self) -> bytes:
+    def encoded(self) -> bytes:
+        """See `RowThing.encoded`."""
         return self.value_base64 or (self.value or "").encode()
 
 

@@ -24,10 +24,10 @@ from raftstate.models.codec import codec
 T = TypeVar("T")
 
 FORMAT = 1
-_SECONDS_MAX = 1e11
+SECONDS_MAX = 1e11
 Moment = Annotated[datetime, msgspec.Meta(tz=True)]
 Count = Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
-Seconds = Annotated[float, msgspec.Meta(gt=0, le=_SECONDS_MAX)]
+Seconds = Annotated[float, msgspec.Meta(gt=0, le=SECONDS_MAX)]
 Name = Annotated[str, msgspec.Meta(min_length=1)]
 
 
@@ -63,6 +63,12 @@ class Start(Line, frozen=True, kw_only=True, tag="export"):
 
 class End(Line, frozen=True, kw_only=True, tag="end"):
     """The last line of an export. It shows that the file was not cut off."""
+
+
+class LeftOut(Line, frozen=True, kw_only=True):
+    """Names data that an export has passed over. It goes to the user, and not into the file."""
+
+    what: str
 
 
 class Part(Line, frozen=True, kw_only=True):
@@ -157,7 +163,7 @@ def at_ms(time_ms: int) -> datetime:
 
 def keep_fields(keep_ms: int, until_ms: int) -> dict[str, Any]:
     """Return the fields `keep` and `expires_at` of a line. 0: none."""
-    keep = min(keep_ms / 1_000, _SECONDS_MAX)  # an edited `expires_at` can lie further ahead
+    keep = min(keep_ms / 1_000, SECONDS_MAX)  # an edited `expires_at` can lie further ahead
     return {"keep": keep or None, "expires_at": at_ms(until_ms) if until_ms else None}
 
 
@@ -186,6 +192,12 @@ def require_size(size_bytes: int, limit_bytes: int, what: str) -> None:
     """Raise InvalidArgumentError if something is too large."""
     if size_bytes > limit_bytes:
         raise InvalidArgumentError(f"{what} takes {size_bytes:,} bytes; the limit is {limit_bytes:,}")
+
+
+def require_length(text: str | None, limit: int, what: str) -> None:
+    """Raise InvalidArgumentError if a text has too many characters."""
+    if text is not None and len(text) > limit:
+        raise InvalidArgumentError(f"{what} has {len(text):,} characters; the limit is {limit:,}")
 
 
 async def named(wanted: Wanted, names: AsyncIterator[str]) -> AsyncIterator[str]:

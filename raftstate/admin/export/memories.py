@@ -28,6 +28,7 @@ from raftstate.admin.export.lines import (
     keep_fields,
     named,
     require_new,
+    require_size,
     same_fields,
 )
 from raftstate.admin.export.staging import batches
@@ -35,19 +36,23 @@ from raftstate.admin.export.values import Data, optional, raw_of
 from raftstate.errors import InvalidArgumentError
 from raftstate.models.base import records
 from raftstate.models.base.filters import microseconds, moment_of
+from raftstate.models.base.log.log import ENTRY_BYTES_MAX
 from raftstate.models.base.names import asked, names
 from raftstate.models.base.records import ID_BYTES_MAX
 from raftstate.models.base.scan import scan
+from raftstate.models.base.search import NUMBER_BYTES
 from raftstate.models.base.store import Store
 from raftstate.models.codec import codec
+from raftstate.models.memory.calls import NUMBERS_MAX
 from raftstate.models.memory.item import FACT, record_of
 from raftstate.models.memory.rows import KIND, MemoryHead, MemoryRecord, MemoryRows
-from raftstate.models.memory.writes import Draft, check_size, delete_all, write_each
+from raftstate.models.memory.writes import Draft, check_size, delete_all, write
+from raftstate.protocol.limits import KEY_BYTES_MAX
 
 Score = Annotated[float, msgspec.Meta(gt=-1e300, lt=1e300)]
 
 _SAID = "text", "because", "result", "score"
-_EDITS_AT_ONCE = 1_000
+_EDITS_AT_ONCE = 24
 
 
 class VersionFields(Fields, frozen=True, kw_only=True):
@@ -105,6 +110,12 @@ class MemoryLine(Part, frozen=True, kw_only=True, tag="memory"):
             **same_fields(self, *_SAID),
         )
 
+    def versions(self, record: MemoryRecord) -> Iterator[MemoryRecord]:
+        """Yield the earlier versions of its record, as they are stored."""
+        for number, old in enumerate(self.earlier, 1):
+            fields = same_fields(old, *_SAID) | {"metadata": raw_of(old.metadata)}
+            yield replace(record, version=number, version_us=microseconds(old.at), **fields)
+
 
 class LearnedLine(Part, frozen=True, kw_only=True, tag="learned"):
     """How far `learn_from` has read a conversation. A long name of a conversation is stored as a hash."""
@@ -158,13 +169,19 @@ class MemoriesLine(Thing, frozen=True, kw_only=True, tag="memories"):
             if isinstance(part, LearnedLine):
                 if not isinstance(name := codec.decode(part.conversation.raw), str | bytes):
                     raise InvalidArgumentError(f'"conversation" must be a name, got {name!r:.80}')
+                require_size(len(rows.key("learned", name)), KEY_BYTES_MAX, "the key")
+                require_size(len(part.note.raw), ENTRY_BYTES_MAX, "the note")
                 continue
             metadata = None if part.metadata is None else codec.decode(part.metadata.raw)
             record_of(part.text, part.memory_kind, part.because, metadata)
             check_size(record := part.record())
             require_new(seen, record.id, f"the memory id {part.id!r:.80}")
             require_new(seen, rows.same_key(record, head), f"the fact {part.text!r:.80}")
-            if part.embedding is not None and len(part.embedding.base64) % 4:
+            for version in part.versions(record):
+                check_size(version)
+            vector = b"" if part.embedding is None else part.embedding.base64
+            require_size(len(vector), NUMBERS_MAX * NUMBER_BYTES, "the embedding")
+            if len(vector) % NUMBER_BYTES:
                 raise InvalidArgumentError('its "embedding" is damaged; remove that field')
 
     async def find(self, store: Store) -> Found | None:
@@ -177,7 +194,10 @@ class MemoriesLine(Thing, frozen=True, kw_only=True, tag="memories"):
         if replaces:
             await delete_all(rows, erases=False)
         for batch, _ in batches(_edits(parts), _EDITS_AT_ONCE, lambda edit: len(edit.value or b"")):
-            is_written |= any(await write_each(rows, _apply, batch, _first_key))
+            while batch:
+                made = await write(rows, partial(_apply_some, batch))
+                is_written |= any(made)
+                del batch[: len(made)]
         return is_written
 
 
@@ -220,16 +240,21 @@ def _edits(parts: Iterable[MemoryLine | LearnedLine]) -> Iterator[_Edit]:
             yield _Edit(None, ("learned", codec.decode(part.conversation.raw)), part.note.raw)
         elif not part.has_expired:
             record, embedding = part.record(), part.embedding
-            for number, old in enumerate(part.earlier, 1):
-                fields = same_fields(old, *_SAID) | {"metadata": raw_of(old.metadata)}
-                version = replace(record, version=number, version_us=microseconds(old.at), **fields)
-                yield _Edit(record, ("past", record.id, number), msgspec.msgpack.encode(version))
+            for version in part.versions(record):
+                yield _Edit(record, ("past", record.id, version.version), msgspec.msgpack.encode(version))
             fits = embedding is not None and embedding.text_hash == _hash(part.text)
             yield _Edit(record, None, embedding.base64 if embedding and fits else None)
 
 
 def _first_key(draft: Draft, edit: _Edit) -> bytes:
     return draft.rows.key(*edit.place or ()) if edit.record is None else draft.key_of(edit.record.id)
+
+
+async def _apply_some(edits: list[_Edit], draft: Draft) -> list[bool]:
+    """Apply as many edits as fit into a draft. All their rows are read first, in one round trip."""
+    facts = {draft.same_key(edit.record) for edit in edits if edit.record is not None}
+    await asyncio.gather(*map(draft.read, facts | {_first_key(draft, edit) for edit in edits}))
+    return [await _apply(draft, edit) for edit in edits if not draft.is_full]
 
 
 async def _apply(draft: Draft, edit: _Edit) -> bool:

@@ -50,11 +50,12 @@ def batches(items: Iterable[T], count: int, size_of: Callable[[T], int]) -> Iter
     batch: list[T] = []
     size_bytes = 0
     for item in items:
-        if batch and (len(batch) == count or size_bytes + size_of(item) > BATCH_BYTES):
+        item_bytes = size_of(item)
+        if batch and (len(batch) == count or size_bytes + item_bytes > BATCH_BYTES):
             yield batch, False
             batch, size_bytes = [], 0
         batch.append(item)
-        size_bytes += size_of(item)
+        size_bytes += item_bytes
     yield batch, True
 
 

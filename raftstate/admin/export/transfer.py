@@ -3,25 +3,32 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterator, Sequence
 from contextlib import closing, contextmanager
-from itertools import islice
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
 from raftstate.admin.export.file import Entry, bad_line, entries_of
-from raftstate.admin.export.lines import FORMAT, End, Line, Start, Thing, Wanted, at_ms
-from raftstate.errors import ConflictError, InvalidArgumentError, RaftstateError
+from raftstate.admin.export.keys import RowThing
+from raftstate.admin.export.lines import FORMAT, End, Line, Start, Thing, Wanted, at_ms, require_size
+from raftstate.admin.export.sharing import SharingStore
+from raftstate.admin.export.staging import batches
+from raftstate.errors import ConflictError, InvalidArgumentError, PermissionDeniedError, RaftstateError
 from raftstate.models.base import records
 from raftstate.models.base.arguments import owner_component
-from raftstate.models.base.middleware import MiddlewareStore
+from raftstate.models.base.change import Change
+from raftstate.models.base.log.log import ENTRY_BYTES_MAX
+from raftstate.models.base.merging import ITEMS_MAX
+from raftstate.models.base.middleware import MiddlewareStore, send
 from raftstate.models.base.store import Committed, Row, Store, load_keys, refuse_missing_keys
+from raftstate.protocol.compare import where
 from raftstate.protocol.types import RangeResult
 
 Outcome = Literal["imported", "replaced", "present", "expired"]
 
-_AT_ONCE = 32
-"""So many things are written at once, and share their requests."""
+_AT_ONCE, _AT_ONCE_BYTES = 2 * ITEMS_MAX, 2 << 20
+"""So many things, with lines of about this size, are written at once and share their requests."""
 _ATTEMPTS = 5
 
 
@@ -85,15 +92,17 @@ class Import(NamedTuple):
         """Check the whole file, and write nothing. Raises InvalidArgumentError for the first bad line."""
         await refuse_missing_keys(self.store, None)
         await load_keys(self.store, None)
-        seen: dict[tuple[str, ...], int] = {}
-        with closing(self._batches()) as batches:
-            for batch in batches:
+        seen: dict[bytes, int] = {}  # by hash, because names can be long
+        with closing(self._batches()) as found:
+            for batch in found:
                 for entry in batch:
                     thing = entry.thing
-                    first = seen.setdefault((thing.kind(), *thing.identity), entry.number)
+                    name = repr((thing.kind(), thing.identity)).encode()
+                    first = seen.setdefault(hashlib.blake2b(name, digest_size=16).digest(), entry.number)
                     if first != entry.number:
                         raise bad_line(entry.number, f"{thing.label} is in line {first}, too; remove one")
                     with _naming(entry):
+                        require_size(len(name) + len(thing.whose or ""), ENTRY_BYTES_MAX, "its name")
                         if thing.whose is not None:
                             owner_component(thing.whose, thing.kind())
                         thing.check(entry, self.store)
@@ -103,29 +112,55 @@ class Import(NamedTuple):
 
     async def write(self, report: Callable[[Entry, Outcome], None]) -> None:
         """Store the things of a file that was checked, and report each."""
+        sharing = self._replace(store=SharingStore(self.store))
 
         async def write_lane(entries: list[Entry]) -> None:
             for entry in entries:
-                report(entry, await self._write(entry))
+                report(entry, await sharing._write(entry))
 
-        with closing(self._batches()) as batches:
-            for batch in batches:
+        async def write_rows(rows: list[tuple[Entry, RowThing]]) -> None:
+            if await self._create([thing for _, thing in rows]):
+                for entry, _ in rows:
+                    report(entry, "imported")
+            else:
+                await _all([write_lane([entry]) for entry, _ in rows])
+
+        with closing(self._batches()) as found:
+            for batch in found:
                 lanes: dict[object, list[Entry]] = {}
+                rows: list[tuple[Entry, RowThing]] = []
                 for entry in batch:
-                    lanes.setdefault(entry.thing.lane, []).append(entry)
+                    if isinstance(entry.thing, RowThing) and not entry.thing.has_expired:
+                        rows.append((entry, entry.thing))
+                    else:
+                        lanes.setdefault(entry.thing.lane, []).append(entry)
+                groups = batches(rows, ITEMS_MAX, lambda row: row[0].size_bytes)
+                await _all([write_rows(group) for group, _ in groups if group])
                 await _all([write_lane(each) for each in lanes.values()])
+
+    async def _create(self, things: list[RowThing]) -> bool:
+        """Store rows in one transaction if none of them exists. False: each must be written alone."""
+        try:
+            puts = [await thing.put(self.store) for thing in things]
+            change = Change(tuple(where(put.key).missing() for put in puts), tuple(puts))
+            return (await send(self.store, change, None)).succeeded
+        except (InvalidArgumentError, PermissionDeniedError):
+            return False  # if one row is the cause, its own write names its line
 
     def _batches(self) -> Generator[list[Entry]]:
         with closing(entries_of(self.path, self.kinds, renews=self.renews)) as entries:
             batch: list[Entry] = []
+            size_bytes = 0
             try:
-                while True:
-                    batch.extend(islice(entries, _AT_ONCE))
-                    if not batch:
-                        return
-                    yield batch
-                    while batch:
-                        batch.pop().close()
+                for entry in entries:
+                    batch.append(entry)
+                    size_bytes += entry.size_bytes
+                    if len(batch) == _AT_ONCE or size_bytes >= _AT_ONCE_BYTES:
+                        yield batch
+                        size_bytes = 0
+                        while batch:
+                            batch.pop().close()
+                yield batch
             finally:
                 for entry in batch:
                     entry.close()
@@ -147,8 +182,8 @@ class Import(NamedTuple):
         if thing.has_expired:
             return "expired"
         while True:
-            exists = await self._find(entry)
-            if exists and not self.replaces and not thing.MERGES:
+            exists = (self.replaces or not thing.MERGES) and await self._find(entry)
+            if exists and not self.replaces:
                 return "present"
             replaces = exists and self.replaces
             is_replacement |= replaces

@@ -76,6 +76,15 @@ def from_json(value: Any) -> Any:
         raise ValueError(f"{content!r:.80} is not a valid {tag}: {error}") from None
 
 
+def _dict_of(pairs: Any) -> dict[Any, Any]:
+    if not isinstance(pairs, list) or not all(isinstance(pair, list) for pair in pairs):
+        raise ValueError("it must be a list of [key, value]")
+    found = {from_json(key): from_json(item) for key, item in pairs}
+    if len(found) < len(pairs):
+        raise ValueError("it has a key twice")
+    return found
+
+
 def _is_tagged(value: dict[Any, Any]) -> bool:
     return len(value) == 1 and next(iter(value)) in _TAGS
 
@@ -83,7 +92,7 @@ def _is_tagged(value: dict[Any, Any]) -> bool:
 _TAGS: dict[str, Callable[[Any], Any]] = {
     "$bytes": lambda text: b64decode(text, validate=True),
     "$datetime": lambda text: datetime.fromisoformat(text),
-    "$dict": lambda pairs: {from_json(key): from_json(item) for key, item in pairs},
+    "$dict": _dict_of,
     "$float": float,
     "$uuid": UUID,
 }

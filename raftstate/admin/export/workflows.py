@@ -26,7 +26,7 @@ from raftstate.admin.export.lines import (
     require_size,
     same_fields,
 )
-from raftstate.admin.export.staging import Stamped, apply, stamp_fields
+from raftstate.admin.export.staging import BATCH_BYTES, Stamped, apply, stamp_fields
 from raftstate.admin.export.values import NULL, Data, data_of
 from raftstate.errors import FailedPreconditionError, InvalidArgumentError
 from raftstate.models.base import chain
@@ -34,10 +34,9 @@ from raftstate.models.base.arguments import plain_owner
 from raftstate.models.base.change import Change
 from raftstate.models.base.delta import STATE_BYTES_MAX
 from raftstate.models.base.failures import Failure
-from raftstate.models.base.log.log import ENTRY_BYTES_MAX
+from raftstate.models.base.log.log import APPEND_MAX, ENTRY_BYTES_MAX
 from raftstate.models.base.names import names
 from raftstate.models.base.scan import scan
-from raftstate.models.base.steps.kept import Kept
 from raftstate.models.base.store import Store
 from raftstate.models.base.tuples import pack, prefix_range
 from raftstate.models.codec import codec
@@ -54,7 +53,7 @@ from raftstate.models.workflow.checkpoints import (
 )
 from raftstate.models.workflow.events import AsyncEvents, NewEvent
 from raftstate.models.workflow.expiry import WorkflowExpiry, owned_workflow
-from raftstate.models.workflow.large_rows import Planned
+from raftstate.models.workflow.large_rows import SMALL_BYTES_MAX, Planned
 from raftstate.models.workflow.owner import WorkflowOwner
 from raftstate.models.workflow.rows import CheckpointRows, Loaded
 from raftstate.models.workflow.workflow import AsyncWorkflow
@@ -165,6 +164,9 @@ class WorkflowLine(Thing, frozen=True, kw_only=True, tag="workflow"):
         """See `Thing.check`."""
         seen: set[object] = set()
         for part in parts:
+            texts = (each for each in msgspec.structs.astuple(part) if isinstance(each, str))
+            text_bytes = len("".join(texts).encode())
+            require_size(text_bytes, ENTRY_BYTES_MAX, f"this {part.kind()}")
             match part:
                 case CheckpointLine():
                     require_new(seen, ("checkpoint", part.id), f"checkpoint {part.id}")
@@ -207,6 +209,7 @@ class WorkflowLine(Thing, frozen=True, kw_only=True, tag="workflow"):
         await staged.begin(expiry, Put(writer.rows.pruned_key, _encode(Pruned(self.name, 0))))
         for part in parts:
             await writer.write(part)
+        await writer.flush()
         await staged.finish(expiry, self)
         return True
 
@@ -279,24 +282,47 @@ async def _step_line(rows: CheckpointRows, key: bytes) -> StepLine:
 
 
 class _Writer:
-    """Stores the parts of a workflow, each in a transaction of its own, which keeps their order."""
+    """Stores the parts of a workflow. Revisions keep their order, so a transaction holds only what `_parts`
+    yields in the same order again: a step, then events, then a checkpoint.
+    """
 
     def __init__(self, rows: CheckpointRows, expiry: WorkflowExpiry) -> None:
         self.rows = rows
         self._expiry = expiry
         self._last: chain.Loaded | None = None
+        self._events = AsyncEvents(rows, datetime.now, expiry)
+        self._waiting = Change()
+        self._waiting_events: list[tuple[str | None, bytes]] = []
+        self._event_bytes = 0
+
+    async def flush(self) -> None:
+        """Store the parts that wait."""
+        change, items = self._waiting, self._waiting_events
+        self._waiting, self._waiting_events, self._event_bytes = Change(), [], 0
+        if items:
+            append = await self._events._log.prepare_append(items, are_new=True)
+            change += append.change + await self._events._begin_with(append)
+            self._events._log.appended(append, await apply(self.rows.store, change))
+        elif change.operations:
+            await apply(self.rows.store, change)
 
     async def write(self, part: WorkflowPart) -> None:
-        """Store a part."""
+        """Store a part, or let it wait for the next ones."""
         rows = self.rows
+        if not isinstance(part, CheckpointLine | EventLine):
+            await self.flush()
         match part:
             case CheckpointLine():
                 await self._checkpoint(part)
             case StepLine():
-                kept = Kept(part.name, codec.decode(part.result.raw), part.error)
-                await steps.put_step(
-                    rows, await steps.step_record(part.of, part.at, kept, part.seconds), None
+                step = await steps.record_of(
+                    part.of, part.at, part.name, part.result.raw, part.error, part.seconds
                 )
+                if len(step.payload) > SMALL_BYTES_MAX:
+                    await steps.put_step(rows, step, None)
+                else:
+                    put = Put(steps.step_key(rows, part.name), steps.step_row(step, step.payload))
+                    self._waiting = Change((), (put,))
             case AttemptLine():
                 seconds = (part.ended_at - part.started_at + _HALF_MS).total_seconds()
                 failure = Failure(part.error, part.traceback)
@@ -304,13 +330,19 @@ class _Writer:
                     rows, part.step, part.number, part.ended_at + _HALF_MS, seconds, failure
                 )
             case EventLine():
-                events = AsyncEvents(rows, lambda: part.at, self._expiry)
-                event: NewEvent = {"type": part.event, "data": codec.decode(part.data.raw)}
-                event.update(same_fields(part, *_OF_EVENTS))  # type: ignore[typeddict-item]
-                await apply(rows.store, await events.prepare_append([events.encode(event)], None))
+                await self._event(part)
             case RunLine():
                 record = runs.RunRecord(part.of, **same_fields(part, *_OF_RUNS))
                 await rows.store.put(runs.run_key(rows, part.number), _encode(record))
+
+    async def _event(self, line: EventLine) -> None:
+        event: NewEvent = {"type": line.event, "data": codec.decode(line.data.raw)}
+        event.update(same_fields(line, *_OF_EVENTS))  # type: ignore[typeddict-item]
+        id, raw = AsyncEvents(self.rows, lambda: line.at, self._expiry).encode(event)
+        if len(self._waiting_events) == APPEND_MAX or self._event_bytes + len(raw) > BATCH_BYTES:
+            await self.flush()
+        self._waiting_events.append((id, raw))
+        self._event_bytes += len(raw)
 
     async def _checkpoint(self, line: CheckpointLine) -> None:
         state, last = line.state.raw, self._last
@@ -335,5 +367,12 @@ class _Writer:
         async def plan() -> Planned:
             return Planned(record.payload, partial(encode_row, record), beside)
 
-        await self.rows.writer(line.id, None).commit(plan)
+        if self._event_bytes + len(record.payload) + len(record.metadata) <= SMALL_BYTES_MAX:
+            self._waiting += (
+                Change((), (Put(self.rows.key(line.id), encode_row(record, record.payload)),)) + beside
+            )
+            await self.flush()
+        else:
+            await self.flush()
+            await self.rows.writer(line.id, None).commit(plan)
         self._last = chain.Loaded(state, (*packed.chain, link_of(line.id, record)), measured=packed.measured)

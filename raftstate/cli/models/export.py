@@ -24,7 +24,8 @@ from raftstate.admin.export.file import Entry
 from raftstate.admin.export.files import FileLine
 from raftstate.admin.export.jobs import JobLine, QueueLine
 from raftstate.admin.export.keys import KeyLine
-from raftstate.admin.export.lines import Thing, Wanted, text_of
+from raftstate.admin.export.left_out import left_out
+from raftstate.admin.export.lines import LeftOut, Thing, Wanted, text_of
 from raftstate.admin.export.memories import MemoriesLine
 from raftstate.admin.export.sessions import SessionLine
 from raftstate.admin.export.workflows import WorkflowLine
@@ -39,10 +40,12 @@ from raftstate.errors import (
     RaftstateError,
 )
 from raftstate.integrations.langgraph.export import ThreadLine
+from raftstate.integrations.langgraph.export_items import ItemLine
 
 MODELS: dict[str, tuple[type[Thing], ...]] = {
     "conversations": (ConversationLine,),
     "threads": (ThreadLine,),
+    "items": (ItemLine,),
     "memories": (MemoriesLine,),
     "agents": (AgentLine,),
     "workflows": (WorkflowLine,),
@@ -71,14 +74,15 @@ def export(
 ) -> None:
     """Write the things of all models, or some of them, as JSON Lines that people can read and edit.
 
-    The file shows the store at one moment. It is not encrypted, so only you may read it.
+    The file shows the store at one moment. It is not encrypted, so only you may read it. Data that can't be
+    exported is named on stderr.
 
     Args:
         file: Where to write; -: to stdout.
         owner: Only this person's things.
         model: Only this model. Can be repeated.
-        name: With one --model: only the thing of this name. For jobs that is the queue, and for memories the
-            owner.
+        name: With one --model: only the thing of this name. For jobs that is the queue, for memories the
+            owner, and for the items of LangGraph's store a namespace, such as users.ann.
         job: Only the job with this id.
         ended: Only jobs that are done, dead or cancelled. With --since, only those that ended from then on.
         overwrite: Replace the file if it exists.
@@ -86,11 +90,15 @@ def export(
     wanted = Wanted(owner, name, job, ended, period_of(since, None).since)
     kinds = _kinds_of([*map(str, model or ())], wanted)
     counts, progress = Counter[str](), _Progress()
+    omitted: set[str] = set()
 
     async def run(write: Callable[[bytes], object]) -> None:
         place = "its first thing"
         try:
             async for line in transfer.export(client._async, kinds, wanted):
+                if isinstance(line, LeftOut):
+                    omitted.add(line.what)
+                    continue
                 if isinstance(line, Thing):
                     counts[line.kind()] += 1
                     place = f"{line.label}, or at the thing after it"
@@ -101,6 +109,8 @@ def export(
                 raise
         if not counts and (name or job) is not None:
             raise OutOfRangeError(f"nothing was exported: there is no {job or name!r:.80}")
+        if len(kinds) == len(KINDS):
+            omitted.update(await left_out(client._async, wanted))
 
     with interrupted_once(), _output(file, overwrite) as write, options.client() as client:
         client._run(run(write))
@@ -108,7 +118,10 @@ def export(
     if file == "-":
         typer.echo(f"exported {told}", err=True)
     else:
-        options.report({"file": file, "exported": counts}, f"exported to {file}: {told}")
+        fields = {"file": file, "exported": counts, "left_out": sorted(omitted)}
+        options.report(fields, f"exported to {file}: {told}")
+    if omitted:
+        typer.echo(f"Left out: {'; '.join(sorted(omitted))}.", err=True)
 
 
 def _kinds_of(models: list[str], wanted: Wanted) -> list[type[Thing]]:

@@ -1,7 +1,4 @@
-"""Stores the long-term memory of LangGraph's agents.
-
-The row ("langgraph-item", *namespace, (key,)) holds an item.
-"""
+"""Stores the long-term memory of LangGraph's agents. `items` has its rows."""
 
 from __future__ import annotations
 
@@ -31,41 +28,21 @@ from langgraph.store.memory import InMemoryStore
 import raftstate
 from raftstate._util.threads import to_thread
 from raftstate.client import Client
-from raftstate.errors import DataLossError, InvalidArgumentError
+from raftstate.errors import InvalidArgumentError
 from raftstate.integrations._shared.batches import parts
 from raftstate.integrations._shared.clients import WithClient
 from raftstate.integrations._shared.expiry import Sweeper, sweep
 from raftstate.integrations._shared.retry import RetryingStore
+from raftstate.integrations.langgraph.items import KIND, ItemValue, embeddings_of, key_of, names_in, value_in
 from raftstate.models.base.change import unmoved
 from raftstate.models.base.scan import scan
 from raftstate.models.base.search import NUMBER_BYTES, matches_all, nearest, packed
 from raftstate.models.base.store import Row
-from raftstate.models.base.tuples import pack, prefix_range, unpack
+from raftstate.models.base.tuples import prefix_range
 from raftstate.models.codec import codec
 
-_KIND = "langgraph-item"
 _RANKED_TOGETHER = 1_000
 """As many as a scan reads at once."""
-
-
-class _Value(msgspec.Struct, array_like=True, frozen=True, tag=1):
-    """The value of an item's row.
-
-    Attributes:
-        value: the encoded value.
-        created_at: when the item was first put.
-        updated_at: when the item was last put.
-        ttl_minutes: how long the item lives after its last use; None: until it is deleted.
-        expires_at: when the item expires, in seconds since 1970; 0: never.
-        embeddings: the embeddings of the item's texts. They are only decoded if a search needs them.
-    """
-
-    value: bytes
-    created_at: datetime
-    updated_at: datetime
-    ttl_minutes: float | None
-    expires_at: float
-    embeddings: msgspec.Raw
 
 
 class RaftStore(WithClient, BaseStore):
@@ -144,7 +121,7 @@ class RaftStore(WithClient, BaseStore):
 
     def sweep_ttl(self) -> int:
         """Delete expired items, and return how many there were."""
-        return self.client._run(sweep(self._store, _KIND, lambda row: self._is_expired(_value(row))))
+        return self.client._run(sweep(self._store, KIND, lambda row: self._is_expired(value_in(row))))
 
     def start_ttl_sweeper(self, sweep_interval_minutes: float | None = None) -> Future[None]:
         """Call `sweep_ttl` regularly in the background, until this store is closed.
@@ -201,8 +178,8 @@ class RaftStore(WithClient, BaseStore):
         return results
 
     async def _get(self, operation: Any) -> Any:
-        row = await self._store.get(_key(operation.namespace, operation.key))
-        if row is None or self._is_expired(value := _value(row)):
+        row = await self._store.get(key_of(operation.namespace, operation.key))
+        if row is None or self._is_expired(value := value_in(row)):
             return None
         if operation.refresh_ttl:
             await self._refresh(row, value)
@@ -219,7 +196,7 @@ class RaftStore(WithClient, BaseStore):
             items = [
                 (row, value)
                 for row in rows
-                if not self._is_expired(value := _value(row)) and _matches(value, operation.filter)
+                if not self._is_expired(value := value_in(row)) and _matches(value, operation.filter)
             ]
             return nlargest(count, best + _ranked(items, query, count))
 
@@ -227,7 +204,7 @@ class RaftStore(WithClient, BaseStore):
         ranking: asyncio.Future[list[_Ranked]] | None = None
         rows: list[Row] = []
         try:
-            async for row in scan(self._store, *prefix_range((_KIND, *operation.namespace_prefix))):
+            async for row in scan(self._store, *prefix_range((KIND, *operation.namespace_prefix))):
                 rows.append(row)
                 if len(rows) == _RANKED_TOGETHER:
                     ranking, rows = to_thread(best_of, await ranking if ranking else [], rows), []
@@ -247,14 +224,14 @@ class RaftStore(WithClient, BaseStore):
         view = InMemoryStore()
         prefixes = [each.path for each in operation.match_conditions or () if each.match_type == "prefix"]
         path = takewhile(lambda name: name != "*", prefixes[0] if prefixes else ())
-        next_key, end = prefix_range((_KIND, *path))
+        next_key, end = prefix_range((KIND, *path))
         async for row in scan(self._store, next_key, end, keys_only=True):
             if row.key >= next_key:
-                namespace, _ = _names(row)
+                namespace, _ = names_in(row)
                 view._data[namespace] = {}
                 # Items sort after the deeper namespaces. So the rest of this prefix only has more items of
                 # the same namespace. Skip them.
-                _, next_key = prefix_range((_KIND, *namespace))
+                _, next_key = prefix_range((KIND, *namespace))
         return view.batch([operation])[0]
 
     async def _write_of(self, key: bytes, put: Any, embeddings: dict[str, bytes]) -> Any:
@@ -265,9 +242,9 @@ class RaftStore(WithClient, BaseStore):
                 f"an item is a dict, and this is a {type(put.value).__name__}; put it into one", field="value"
             )
         row = await self._store.get(key)
-        old = None if row is None else _value(row)
+        old = None if row is None else value_in(row)
         now = datetime.fromtimestamp(self._now(), UTC)
-        value = _Value(
+        value = ItemValue(
             value=codec.encode(dict(put.value), "value"),
             created_at=now if old is None or self._is_expired(old) else old.created_at,
             updated_at=now,
@@ -282,10 +259,10 @@ class RaftStore(WithClient, BaseStore):
         owner = owner if self._owner_of is None else self._owner_of(put.namespace)
         return raftstate.Put(key, msgspec.msgpack.encode(value), owner=owner)
 
-    def _is_expired(self, value: _Value) -> bool:
+    def _is_expired(self, value: ItemValue) -> bool:
         return bool(value.expires_at) and value.expires_at <= self._now()
 
-    async def _refresh(self, row: Row, value: _Value) -> None:
+    async def _refresh(self, row: Row, value: ItemValue) -> None:
         """Extend the TTL of an item that was used.
 
         This writes the whole item, so it is skipped if the item would live less than 1 % longer.
@@ -301,16 +278,16 @@ class RaftStore(WithClient, BaseStore):
 
 _NO_SCORE = -2.0
 """The score of items without an embedding: less than any cosine."""
-_Ranked = tuple[float, datetime, bytes, Row, _Value]
+_Ranked = tuple[float, datetime, bytes, Row, ItemValue]
 
 
-def _ranked(items: list[tuple[Row, _Value]], query: bytes | None, count: int) -> list[_Ranked]:
+def _ranked(items: list[tuple[Row, ItemValue]], query: bytes | None, count: int) -> list[_Ranked]:
     """Return items in the form in which they are sorted. An item's score is that of its most similar text.
     Items that can't be among the best `count` may get none.
     """
     scores = [_NO_SCORE] * len(items)
     if query is not None and items:
-        of_items = [list(_embeddings(value)) for _, value in items]
+        of_items = [list(embeddings_of(value)) for _, value in items]
         embeddings = [each for its in of_items for each in its]
         numbers = [number for number, its in enumerate(of_items) for _ in its]
         for other in set(map(len, embeddings)) - {len(query)}:
@@ -353,52 +330,22 @@ def _fields_to_search(index: Mapping[str, Any]) -> list[str]:
 
 def _last_puts(operations: list[Any]) -> dict[bytes, Any]:
     """Return the last put of each row."""
-    return {_key(each.namespace, each.key): each for each in operations if isinstance(each, PutOp)}
+    return {key_of(each.namespace, each.key): each for each in operations if isinstance(each, PutOp)}
 
 
 def _by_text(texts: list[str], embeddings: Iterable[Any]) -> dict[str, bytes]:
     return dict(zip(texts, map(packed, embeddings), strict=True))
 
 
-def _matches(value: _Value, filter: dict[str, Any] | None) -> bool:
+def _matches(value: ItemValue, filter: dict[str, Any] | None) -> bool:
     if not filter:
         return True
     return matches_all(codec.decode(value.value), filter)
 
 
-def _embeddings(value: _Value) -> Iterable[bytes]:
-    found = _EMBEDDINGS.decode(value.embeddings)
-    return found if isinstance(found, list) else map(packed, found.values())
-
-
-_EMBEDDINGS = msgspec.msgpack.Decoder(list[bytes] | dict[str, list[float]])
-"""A list of packed embeddings. The first version stored a dict, with the path of each text."""
-
-
-def _key(namespace: tuple[str, ...], key: str) -> bytes:
-    return pack((_KIND, *namespace, (key,)))
-
-
-def _names(row: Row) -> tuple[tuple[str, ...], str]:
-    """Return the namespace and the key of an item."""
-    _, *namespace, last = cast(Any, unpack(row.key))
-    return tuple(namespace), last[0]
-
-
-def _value(row: Row) -> _Value:
-    try:
-        return _VALUE.decode(row.value)
-    except (msgspec.DecodeError, UnicodeDecodeError) as error:  # a search reads many, so their names wait
-        namespace, key = _names(row)
-        raise DataLossError(f"item {key!r} of {namespace} is not readable: {error}") from error
-
-
-_VALUE = msgspec.msgpack.Decoder(_Value)
-
-
-def _fields(row: Row, value: _Value) -> dict[str, Any]:
+def _fields(row: Row, value: ItemValue) -> dict[str, Any]:
     """Return the arguments of LangGraph's `Item`."""
-    namespace, key = _names(row)
+    namespace, key = names_in(row)
     return {
         "namespace": namespace,
         "key": key,

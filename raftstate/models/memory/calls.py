@@ -23,7 +23,7 @@ Embed = Callable[[list[str]], Any]
 """Takes a list of texts, and returns a list of numbers for each."""
 
 EMBED_BATCH_SIZE = 100
-_NUMBERS_MAX = 16_384
+NUMBERS_MAX = 16_384
 CHARACTERS_MAX = 8_000
 """How much of a text is embedded, and how much of a query counts. Models refuse long texts."""
 
@@ -92,7 +92,7 @@ def _checked(result: Any, count: int) -> list[bytes]:
     if len(vectors) != count or len(set(map(len, vectors))) > 1:
         raise InvalidArgumentError(
             f"embed gets a list of texts, and must return a list of finite numbers for each, all of one"
-            f" length up to {_NUMBERS_MAX:,}. For {count} it returned {result!r:.80}",
+            f" length up to {NUMBERS_MAX:,}. For {count} it returned {result!r:.80}",
             field="embed",
         )
     return vectors
@@ -101,7 +101,7 @@ def _checked(result: Any, count: int) -> list[bytes]:
 def _numbers(embedding: Any) -> list[float]:
     # The arrays of numpy and PyTorch have `tolist`. A list of a dict would have its keys.
     numbers: list[float] = embedding.tolist() if hasattr(embedding, "tolist") else list(embedding)
-    fits = not isinstance(embedding, Mapping) and 0 < len(numbers) <= _NUMBERS_MAX
+    fits = not isinstance(embedding, Mapping) and 0 < len(numbers) <= NUMBERS_MAX
     if not fits or not math.isfinite(math.hypot(*numbers)):
         raise ValueError("not an embedding")
     return numbers

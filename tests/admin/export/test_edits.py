@@ -31,7 +31,7 @@ def test_plain_data_comes_back_from_json_unchanged() -> None:
 
 def test_files_of_the_first_format_and_of_the_manual_can_be_read(source: Place) -> None:
     sample = Path(__file__).with_name("format-1.jsonl").read_bytes()
-    assert {*source.take(sample, "--check")} == {kind.kind() for kind in KINDS}
+    assert {*source.take(sample, "--check")} == {kind.kind() for kind in KINDS} - {"store item"}
     [shown] = [each.text for each in blocks("json") if each.page == "docs/operations/export.md"]
     assert source.take(shown.encode()) == {
         kind: {"imported": 1} for kind in ("conversation", "memories", "job")
@@ -141,6 +141,9 @@ MISTAKES = {
     b'{"type": "message", "of": "d", "content": 1}': "must follow the line of conversation 'd'",
     b'{"type": "message", "of": "c", "id": "m", "content": 1}\n'
     * 2: "line 4: conversation 'c': the message id 'm'",
+    b'{"type": "message", "of": "c", "content": {"$dict": [[1, 2], [1, 3]]}}': "it has a key twice",
+    b'{"type": "message", "of": "c", "content": {"$dict": {"ab": 1}}}': "a list of [key, value]",
+    b'{"type": "store item", "namespace": ["a"], "name": "k", "value": 1}': "must be a JSON object",
     b'{"type": "mesage"}': 'line 3: "type" must be one of',
     b"[1]": "line 3: each line must hold a JSON object",
     b"[" * 100_000: "line 3: this is nested too deeply",

@@ -49,7 +49,10 @@ def test_every_model_comes_back_from_a_file_that_windows_has_saved(source: Place
     threads.store(source.url, "t")
     source.store.put(b"\xffkey", b"\xfe")
     source.store.queue("ann", limit=3).pause()
-    text = source.run("export", "-").out.decode()
+    source.take([{"type": "store item", "namespace": ["ann"], "name": "k", "value": {}, "keep": 3_600}])
+    done = source.run("export", "-")
+    assert "Left out" not in done.err
+    text = done.out.decode()
     assert "Grüße" in text
 
     counts = target.take(b"\xef\xbb\xbf" + text.replace("\n", "\r\n").encode() + b"\r\n")

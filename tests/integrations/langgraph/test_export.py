@@ -1,4 +1,4 @@
-"""Threads of real graphs in `raftstate export` and `import`."""
+"""Threads of real graphs, and the items of a store, in `raftstate export` and `import`."""
 
 from __future__ import annotations
 
@@ -18,8 +18,9 @@ from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import Command, interrupt
 
 from raftstate.encryption.keyring import KEYS_VARIABLE, new_master_key
-from raftstate.integrations.langgraph import RaftSaver
+from raftstate.integrations.langgraph import RaftSaver, RaftStore
 from tests.admin.export.conftest import Place
+from tests.admin.export.things import ODD, embed
 from tests.support.commands import Run
 
 THREAD = {"configurable": {"thread_id": "t", "owner": "ann"}}
@@ -69,3 +70,36 @@ def test_a_persons_thread_comes_back_with_its_history_and_goes_on_after_an_edit(
         assert graph_on(other).get_state(THREAD).values == state
         other.forget("ann")
         assert target.export() == []
+
+
+def test_items_come_back_with_their_times_embeddings_and_owners(
+    tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(KEYS_VARIABLE, new_master_key("test"))
+    urls, index = [f"embedded:{tmp_path / name}" for name in "ab"], {"embed": embed, "fields": ["text"]}
+    with raftstate.connect(urls[0], timeout=60) as first, raftstate.connect(urls[1], timeout=60) as second:
+        source, target = Place(urls[0], first, run, tmp_path), Place(urls[1], second, run, tmp_path)
+        old, new = RaftStore(first, index=index, owner=lambda names: names[1]), RaftStore(second, index=index)
+        old.put(("users", "ann"), "drink", {"text": "green tea", "odd": ODD}, ttl=600)
+        old.put(("users", "bob", "old"), "", {"text": "beer"})
+        RaftStore(first, now=lambda: 1.0).put(("users", "ann"), "expired", {}, ttl=1)
+        RaftStore(second, now=lambda: 1.0).put(("users", "ann"), "drink", {}, ttl=1)
+
+        hers, his = source.export()
+        assert hers["keep"] == 36_000
+        assert source.export("--owner", "ann") == [hers]
+        assert source.export("--model", "items", "--name", "users.bob") == [his]
+        assert target.take([hers, his]) == {"store item": {"imported": 2}}
+        assert target.export() == [hers, his]
+        before, after = (
+            [item.dict() for item in each.search(("users",), query="tea")] for each in (old, new)
+        )
+        assert after == before
+
+        edited = his | {"value": {"text": "wine"}}
+        assert target.take([edited]) == {"store item": {"present": 1}}
+        target.take([edited], "--replace")
+        second.forget("ann", copies_expire=True)
+        assert [(each.value, each.score) for each in new.search(("users",), query="x")] == [
+            ({"text": "wine"}, None)
+        ]

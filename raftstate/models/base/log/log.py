@@ -167,6 +167,7 @@ class Log:
         *,
         after: int | None = None,
         fresh: Seen | None = None,
+        are_new: bool = False,
         timeout: float | None = None,
     ) -> Append:
         """Return the change that adds entries at the end, to be combined with others in one transaction.
@@ -178,6 +179,7 @@ class Log:
                 not stored, and the existing one is returned instead. None: a new id.
             after: the position that the caller expects the last entry to have; None: any.
             fresh: the head, if the caller has just read it.
+            are_new: the caller knows that the log has none of these ids, so they are not looked up.
             timeout: seconds for each request to the store.
 
         Raises:
@@ -192,7 +194,7 @@ class Log:
         is_fresh = seen is None
         seen = seen or fresh or await self._read_head(timeout)
         head = seen.head or LogHead(self._label, 1, 0, token_bytes(8))
-        asked = [id for id, _ in items if id is not None]
+        asked = [id for id, _ in items if id is not None and not are_new]
         entries = await self._find(asked, head, head.branches if is_fresh else head.past, timeout)
         # If nothing has changed, the next attempt has the same compares, which tells `commit` why it fails.
         ids_compared = () if is_fresh else asked

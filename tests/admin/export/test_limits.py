@@ -1,0 +1,177 @@
+"""What an import refuses, what it costs, and what an export leaves out."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import random
+import tracemalloc
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftstate.admin.export import transfer
+from raftstate.admin.export.file import entries_of
+from raftstate.admin.export.sharing import SharingStore
+from raftstate.cli.models.export import KINDS
+from raftstate.errors import InvalidArgumentError, PermissionDeniedError
+from raftstate.models.base.middleware import MiddlewareStore, send
+from raftstate.models.base.tuples import pack
+from tests.admin.export.conftest import Place
+
+pytestmark = pytest.mark.gate
+
+AT = "2026-05-01T12:00:00Z"
+JOB = {"type": "job", "queue": "q", "id": "j", "status": "waiting"}
+WORKFLOW = {"type": "workflow", "name": "w"}
+
+
+def test_the_limits_of_the_models_hold(source: Place) -> None:
+    agent, memories = {"type": "agent", "name": "a"}, {"type": "memories", "owner": "o"}
+    memory = {"type": "memory", "of": "o", "text": "t"}
+    transition = {"type": "transition", "of": "a", "position": 1, "at": AT, "event": "e"}
+    cases: list[tuple[Any, ...]] = [
+        ("256,000", agent | {"data": "x" * 256_000}),
+        ("32,000", agent | {"state": "0", "states": {str(number): {} for number in range(9_000)}}),
+        ("256,000", agent, transition | {"data": "x" * 256_000}),
+        ("2,000", agent, transition | {"why": "x" * 2_001}),
+        ("1,000", {"type": "conversation", "name": "c", "assigned": "x" * 1_001}),
+        ("100,000", memories, memory | {"earlier": [{"at": AT, "text": "x" * 100_000}]}),
+        ("65,536", memories, memory | {"embedding": {"text_hash": "", "base64": "A" * 96_000}}),
+        ("10,000", JOB | {"waits": [{"question": "x" * 10_000}]}),
+        ("8,000,000", JOB | {"trace": "x" * 8_000_000}),
+        ("8,000,000", WORKFLOW, {"type": "event", "of": "w", "at": AT, "event": "x" * 8_000_000}),
+    ]
+    for limit, *lines in cases:
+        done = source.attempt(lines, "--check")
+        assert f"line {len(lines)}: " in done.err
+        assert f"limit is {limit}" in done.err
+
+
+@pytest.mark.parametrize(("encoding", "filler"), [("utf-8", "xxx"), ("utf-16", "xxx"), ("utf-8", "[],")])
+def test_a_huge_line_is_not_read_to_its_end(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, encoding: str, filler: str
+) -> None:
+    monkeypatch.setattr("raftstate.admin.export.file.VALUE_BYTES_MAX", 1 << 18)
+    (file := tmp_path / "huge").write_text('\n{"type": "key", "value": [' + filler * (8 << 20), encoding)
+    tracemalloc.start()
+    try:
+        with pytest.raises(InvalidArgumentError, match="line 2: this line is too large"):
+            next(entries_of(file, KINDS, renews=False))
+        assert tracemalloc.get_traced_memory()[1] < 16 << 20
+    finally:
+        tracemalloc.stop()
+
+
+def test_a_state_may_be_larger_than_a_value(source: Place) -> None:
+    source.store.workflow("w").checkpoint("," * (11 << 20))
+    source.take(source.export(), "--replace")
+    assert len(source.store.workflow("w").restore().state) == 11 << 20
+
+
+def test_a_repeated_key_is_found_among_very_many(source: Place) -> None:
+    keys = "".join(f'"{number}": 0, ' for number in range(300_000))  # quadratic time would take an hour
+    assert "an object has '299999' twice" in source.attempt(f'{{{keys}"299999": 1}}'.encode()).err
+
+
+class Counting(MiddlewareStore):
+    def __init__(self, store: Any) -> None:
+        super().__init__(store, self._commit)
+        self.requests = 0
+
+    async def _commit(self, change: Any, otherwise: Any, timeout: float | None) -> Any:
+        self.requests += 1
+        return await send(self.inner, change, timeout, otherwise)
+
+    async def get(self, key: bytes, /, **named: Any) -> Any:
+        self.requests += 1
+        return await self.inner.get(key, **named)
+
+    async def range(self, start: bytes, end: bytes, /, **named: Any) -> Any:
+        self.requests += 1
+        return await self.inner.range(start, end, **named)
+
+
+@pytest.mark.parametrize("kind", ["key", "job", "event"])
+def test_many_lines_share_a_request(source: Place, tmp_path: Path, kind: str) -> None:
+    names = [f"{number:03}" for number in range(300)]
+    lines = {
+        "key": [{"type": "key", "name": name, "value": ""} for name in names],
+        "job": [JOB | {"id": name} for name in names],
+        "event": [
+            WORKFLOW,
+            *({"type": "event", "of": "w", "at": AT, "event": "e", "id": id} for id in names),
+        ],
+    }[kind]
+    (file := tmp_path / "many").write_text("\n".join(map(json.dumps, lines)))
+    store = Counting(source.store._async)
+    source.store._run(
+        transfer.Import(store, file, KINDS, replaces=False, renews=False).write(lambda *_: None)
+    )
+    assert store.requests < 75
+    assert [
+        {name: back[name] for name in line} for line, back in zip(lines, source.export(), strict=True)
+    ] == lines
+
+
+def test_a_key_that_exists_stays_among_new_ones(source: Place) -> None:
+    source.store.put("c", b"old")
+    lines = [{"type": "key", "name": name, "value": "new"} for name in "abcdefgh"]
+    assert source.take(lines) == {"key": {"imported": 7, "present": 1}}
+    assert [each["name"] for each in source.export() if each["value"] == "old"] == ["c"]
+
+
+def test_the_parts_of_a_workflow_keep_any_order(source: Place) -> None:
+    lines: list[Any] = [WORKFLOW]
+    for number, kind in enumerate(random.Random(1).choices(["step", "event", "checkpoint"], k=90)):
+        id = f"{100 - number}-ab"
+        fields = {
+            "step": {"name": id},
+            "event": {"id": id, "event": "e"},
+            "checkpoint": {"id": id, "state": 1},
+        }
+        lines.append({"type": kind, "of": "w", "at": AT, **fields[kind]})
+    source.take(lines)
+    assert source.export() == lines
+
+
+class WithFewRights(Counting):
+    async def range(self, start: bytes, end: bytes, /, **named: Any) -> Any:
+        if end[0] - start[0] > 3:
+            raise PermissionDeniedError("not so wide")
+        return await super().range(start, end, **named)
+
+
+@pytest.mark.parametrize("wrapper", [Counting, WithFewRights])
+def test_shared_reads_find_what_single_ones_find(source: Place, wrapper: type[Counting]) -> None:
+    async def compare() -> None:
+        found = []
+        for store in (source.store._async, SharingStore(wrapper(source.store._async))):
+            rows = await asyncio.gather(*(store.get(bytes([at])) for at in range(40, 80)))
+            pages = await asyncio.gather(*(store.range(bytes([at]), bytes([at + 3])) for at in range(40, 80)))
+            found.append((rows, [(page.kvs, page.count, page.revision) for page in pages]))
+        assert found[0] == found[1]
+
+    for at in (90, 79, 60, 40, 61, 41):
+        source.store.put(bytes([at]), b"x")
+        source.store._run(compare())
+
+
+def test_an_export_names_what_it_leaves_out(source: Place, tmp_path: Path) -> None:
+    def left_out(*arguments: str) -> list[str]:
+        done = source.run("export", tmp_path / "all", "--overwrite", "--json", *arguments)
+        named: list[str] = json.loads(done.out)["left_out"]
+        assert done.code == 0
+        assert all(each in done.err for each in named)
+        return named
+
+    source.take([{"type": "store item", "namespace": ["ann"], "name": "k", "value": {}}])
+    assert left_out() == []
+    assert left_out("--owner", "ann") == ["LangGraph's store (no owners without encryption)"]
+    for kind in ("django cache", "from the future"):
+        source.store.put(pack((kind, "k")), b"")
+    with source.store.lease(600) as lease:
+        source.store.put("k", b"", lease=lease)
+        assert left_out() == ["Django's cache", "keys with a lease", r"unknown keys that begin with \x07"]
+    assert left_out("--model", "items") == []
