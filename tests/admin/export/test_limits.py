@@ -37,7 +37,7 @@ def test_the_limits_of_the_models_hold(source: Place) -> None:
         ("256,000", agent, transition | {"data": "x" * 256_000}),
         ("2,000", agent, transition | {"why": "x" * 2_001}),
         ("1,000", {"type": "conversation", "name": "c", "assigned": "x" * 1_001}),
-        ("100,000", memories, memory | {"earlier": [{"at": AT, "text": "x" * 100_000}]}),
+        ("100,000", memories, memory | {"earlier": [{"at": AT, "text": "x" * 100_001}]}),
         ("65,536", memories, memory | {"embedding": {"text_hash": "", "base64": "A" * 96_000}}),
         ("10,000", JOB | {"waits": [{"question": "x" * 10_000}]}),
         ("8,000,000", JOB | {"trace": "x" * 8_000_000}),
