@@ -11,6 +11,7 @@
     python -m bench follow
     python -m bench pages
     python -m bench memory --memories 100000 --alone
+    python -m bench recall locomo10.json --embed models:embed
     python -m bench keys
     python -m bench folder
     python -m bench postgres --parts put,jobs
@@ -48,6 +49,7 @@ from bench import (
     overload,
     pages,
     postgres,
+    recall,
     recovery,
     sessions,
     suite,
@@ -65,6 +67,7 @@ ALONE = {
     "follow": follow,
     "pages": pages,
     "memory": memory,
+    "recall": recall,
     "keys": keys,
     "folder": folder,
     "postgres": postgres,

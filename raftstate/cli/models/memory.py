@@ -32,6 +32,9 @@ EmbedOption = Annotated[
         show_default="search by words",
     ),
 ]
+HybridOption = Annotated[
+    bool, typer.Option("--hybrid", help="Search by words and by meaning together. This needs --embed.")
+]
 KeepOption = Annotated[
     float | None,
     typer.Option(
@@ -78,6 +81,7 @@ def search(
     limit: LimitOption = 10,
     kind: KindOption = None,
     embed: EmbedOption = None,
+    hybrid: HybridOption = False,
 ) -> None:
     """Print the memories that fit a query best. This does not count as a use of them. With --json, one object
     per line.
@@ -85,7 +89,7 @@ def search(
     Args:
         query: A question, or some words.
     """
-    with _opened(options, owner, embed) as memory:
+    with _opened(options, owner, embed, hybrid=hybrid) as memory:
         found = memory.search(query, limit, kind=kind, renew=False)
     _print(options, found)
 
@@ -175,11 +179,11 @@ def embed_function(path: str | None) -> Callable[..., Any] | None:
 
 @contextmanager
 def _opened(
-    options: ClusterOptions, owner: str, embed: str | None, keep: float | None = None
+    options: ClusterOptions, owner: str, embed: str | None, keep: float | None = None, *, hybrid: bool = False
 ) -> Iterator[Memory]:
     """Open an owner's memories. If `embed` prints anything, that goes to stderr."""
     with options.client() as client, redirect_stdout(sys.stderr):
-        yield client.memory(owner, embed=embed_function(embed), keep=keep)
+        yield client.memory(owner, embed=embed_function(embed), hybrid=hybrid, keep=keep)
 
 
 def _one(memory: Memory, id: str) -> Remembered:

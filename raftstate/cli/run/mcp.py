@@ -20,7 +20,7 @@ from raftstate._util.address import is_loopback, join_address
 from raftstate._util.port_check import listen_error
 from raftstate.cli._shared.common import interrupted_once
 from raftstate.cli._shared.remote import ClusterOptions
-from raftstate.cli.models.memory import EmbedOption, KeepOption, embed_function
+from raftstate.cli.models.memory import EmbedOption, HybridOption, KeepOption, embed_function
 from raftstate.client.connection.token import FILE_VARIABLE, TOKEN_VARIABLE
 from raftstate.errors import ConfigError, InvalidArgumentError
 
@@ -37,6 +37,7 @@ def mcp(
     port: Annotated[int | None, typer.Option(min=0, max=65_535, show_default=str(_PORT))] = None,
     embed: EmbedOption = None,
     keep: KeepOption = None,
+    hybrid: HybridOption = False,
 ) -> None:
     """Serve a journal and a memory by the Model Context Protocol, on stdin and stdout or over HTTP.
 
@@ -68,7 +69,7 @@ def mcp(
     async def serve() -> None:
         async with connect() as client:
             with _stdout_to_stderr():
-                service = Service(client, connect, owner, embed_function(embed), keep)
+                service = Service(client, connect, owner, embed_function(embed), keep, hybrid)
             if not http:
                 try:
                     return await service.serve_stdio()  # it diverts stdout itself

@@ -15,6 +15,8 @@ from itertools import accumulate
 from math import log
 from typing import Literal
 
+from Stemmer import Stemmer
+
 _SYLLABLES = "\u3005\u3400-\u4dbf\u4e00-\u9fff\uac00-\ud7a3\U00020000-\U0003ffff"
 """Han and Hangul. One of these can be a word."""
 _UNSPACED = f"{_SYLLABLES}\u0e00-\u0eff\u1000-\u1049\u1780-\u17d3\u3041-\u30fa\u30fc"
@@ -34,6 +36,11 @@ _ARTICLES = ("ال", "ה")
 _ATTACHED_MAX = 4
 _STEM_LETTERS = 5
 _SIMILAR_WEIGHT = 0.5
+_QUESTION_WORDS = frozenset(
+    {"what", "which", "who", "whom", "whose", "when", "where", "why", "how", "do", "does", "did"}
+)
+_QUESTION_WEIGHT = 0.1
+"""These words are rare in texts, so they would count much. But they say nothing about a question's topic."""
 _SATURATION, _LENGTH_WEIGHT = 1.2, 0.75
 """BM25's k1 and b, at their usual values."""
 
@@ -67,9 +74,12 @@ def stem_of(word: str) -> str:
 
 
 def stems_of(word: str) -> set[str]:
-    """Return the stems that a word may have. Only a dictionary could tell whether its first letters are
-    attached, so both count.
+    """Return the stems that a word may have. Only a dictionary could tell its language, or whether its first
+    letters are attached, so all count.
     """
+    if word.isascii() and word.isalpha():
+        # A new stemmer each time, and without a cache: threads can't share one, and words may be forgotten.
+        return {stem_of(word), Stemmer("english", 0).stemWord(word)}
     if not "\u05d0" <= word[0] <= "\u064a":
         return {stem_of(word)}
     # After an article, two letters can be a word.
@@ -123,7 +133,7 @@ class WordIndex:
 
     def scores(self, query: str, limit: int, admits: Callable[[str], bool] | None = None) -> dict[str, float]:
         """Return scores above 0 for texts that have words of a query. Rare words count most. Another form of
-        a word counts half.
+        a word counts half, and an English question word little.
 
         The result has the `limit` best texts and all that tie with them. It may have others, too. `admits`:
         returns whether the text with an id may be among them.
@@ -131,11 +141,9 @@ class WordIndex:
         scores: dict[str, float] = {}
         lengths, least = self._lengths, _SATURATION * (1 - _LENGTH_WEIGHT)
         per_word = _SATURATION * _LENGTH_WEIGHT * len(lengths) / (self._length or 1)
-        words = sorted(map(self._counts_of_forms, dict.fromkeys(words_of(query))), key=len)
-        rarities = (log(1 + (len(lengths) - len(each) + 0.5) / (len(each) + 0.5)) for each in words)
-        weights = [(_SATURATION + 1) * each for each in rarities]
-        weights_left = [*accumulate(reversed(weights))][::-1]
-        for counts, weight, left in zip(words, weights, weights_left, strict=True):
+        words = sorted(map(self._weighted, dict.fromkeys(words_of(query))), key=lambda each: -each[1])
+        weights_left = [*accumulate(weight for _, weight in reversed(words))][::-1]
+        for (counts, weight), left in zip(words, weights_left, strict=True):
             ids: Iterable[str] = counts if admits is None else filter(admits, counts)
             # A word adds less than its weight. If the remaining, common words can't lift a further text among
             # the best, then their long lists need not be read.
@@ -145,6 +153,12 @@ class WordIndex:
                 count = counts[id]
                 scores[id] = scores.get(id, 0) + weight * count / (count + least + per_word * lengths[id])
         return scores
+
+    def _weighted(self, word: str) -> tuple[Mapping[str, float], float]:
+        """Return how often each text has a word of a query, and the most that the word can add to a score."""
+        counts = self._counts_of_forms(word)
+        rarity = log(1 + (len(self._lengths) - len(counts) + 0.5) / (len(counts) + 0.5))
+        return counts, (_SATURATION + 1) * rarity * (_QUESTION_WEIGHT if word in _QUESTION_WORDS else 1)
 
     def _counts_of_forms(self, word: str) -> Mapping[str, float]:
         others = {form for stem in stems_of(word) for form in self._forms.get(stem, ())} - {word}

@@ -42,19 +42,26 @@ _ON_THE_LOOP_BYTES_MAX = 100_000
 searched on a thread.
 """
 _READ_TOGETHER = 200
+_WORDS_SHARE = 0.35
+"""The share of the words in a hybrid score, as tuned by `python -m bench recall`. The rest is the cosine."""
+_CANDIDATES_MIN = 100
+"""A hybrid search scores the best memories by words and the best by meaning, at least so many of each."""
 
 Entry = tuple[MemoryRecord | None, bytes | None]
 """A memory and its embedding; None: there is none."""
 
 
 class Query(NamedTuple):
-    """What to look for. `vector`: the packed embedding of `text`; None: search by words."""
+    """What to look for. `vector`: the packed embedding of `text`; None: search by words.
+    `is_hybrid`: search by both.
+    """
 
     text: str
     vector: bytes | None
     limit: int
     kind: str | None
     metadata: Mapping[str, Any]
+    is_hybrid: bool = False
 
     @property
     def filters(self) -> bool:
@@ -194,10 +201,33 @@ class Index:
         await self._drop_expired()
         if query.vector is None:
             return SearchHit(await self._by_words(query, None), [])
+        if query.is_hybrid:
+            return await self._by_both(query, query.vector)
         near, others = await self._work(self._by_vector, query, query.vector)
         by_words = await self._by_words(query, {each.id for each in others}) if others else []
         best = [each for each in chain(*zip_longest(near, by_words)) if each is not None]
         return SearchHit(best[: query.limit], [each for each in others if each.id not in self._vectors])
+
+    async def _by_both(self, query: Query, vector: bytes) -> SearchHit:
+        wide = query._replace(limit=max(query.limit, _CANDIDATES_MIN))
+        near, others = await self._work(self._by_vector, wide, vector)
+        by_words = await self._by_words(wide, None)
+        cosines = {record.id: cosine for record, cosine in near}
+        # A memory without a fitting embedding counts as just near enough, so that its words decide.
+        assumed = near[: query.limit][-1][1] if near else 0.0
+        unknown, further = {each.id for each in others}, []
+        for record, _ in by_words:
+            if record.id in unknown:
+                cosines[record.id] = assumed
+            elif record.id not in cosines:
+                further.append(record.id)
+        measured = await self._work(nearest, vector, [self._vectors[id] for id in further], len(further))
+        cosines |= {further[position]: cosine for position, cosine in measured.items()}
+        scores = {id: (1 - _WORDS_SHARE) * cosine for id, cosine in cosines.items()}
+        for record, score in by_words:
+            scores[record.id] += _WORDS_SHARE * score / by_words[0][1]
+        bare = [each for each in others if each.id not in self._vectors]
+        return SearchHit(self._best(scores.items(), query.limit), bare)
 
     def _by_vector(
         self, query: Query, vector: bytes

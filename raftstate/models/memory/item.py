@@ -52,7 +52,9 @@ class MemoryFields:
     new: bool
     """Whether the call that returned it added it. False: the fact was known already."""
     relevance: float | None
-    """How well it fits the search that returned it: a cosine similarity, or a score above 0 by words."""
+    """How well it fits the search that returned it: a cosine similarity, a score above 0 by words, or a
+    hybrid score of at most 1.
+    """
 
     @property
     def id(self) -> str:

@@ -59,6 +59,7 @@ class AsyncMemory:
         owner: str,
         *,
         embed: Embed | None = None,
+        hybrid: bool = False,
         keep: Keep = None,
         timeout: float | None = None,
     ) -> None:
@@ -68,7 +69,12 @@ class AsyncMemory:
                 f" LangChain's embeddings; got {embed!r:.80}",
                 field="embed",
             )
+        if hybrid and embed is None:
+            raise InvalidArgumentError(
+                "a hybrid search goes by words and by meaning, so it needs `embed`, too", field="hybrid"
+            )
         self.owner = owner
+        self._is_hybrid = hybrid
         self._rows = MemoryRows(store, owner, timeout)
         self._opened = Opened(self._rows, embed, Caller())
         self._keep_ms = keep_ms_of(keep)
@@ -171,7 +177,7 @@ class AsyncMemory:
         """Return the memories that fit a query best, the best first.
 
         With `embed`, these are the most similar ones, however far they are. Without it, they are those that
-        share words with the query, in their text, reason or outcome.
+        share words with the query, in their text, reason or outcome. With `hybrid`, both count.
 
         A search with `embed` first stores embeddings for up to 100 memories that have none. It finds the rest
         by their words, and also those whose embeddings have another length; see `reembed`.
@@ -191,7 +197,8 @@ class AsyncMemory:
         check_metadata(metadata)
         wanted = wanted_metadata(metadata)
         [vector] = await self._opened.vectors([query])
-        asked, step = Query(query[:CHARACTERS_MAX], vector, limit, kind, wanted), self._opened.caller.step
+        asked = Query(query[:CHARACTERS_MAX], vector, limit, kind, wanted, self._is_hybrid)
+        step = self._opened.caller.step
         found = await step(index.search(self._rows, asked))
         if found.bare and not self._rows.store.is_one_commit and await self._embed_some(found.bare):
             found = await step(index.search(self._rows, asked))

@@ -21,6 +21,7 @@ class MemoryCalls:
         owner: str,
         *,
         embed: Callable[[list[str]], Any] | None = None,
+        hybrid: bool = False,
         keep: float | timedelta | None = None,
         timeout: float | None = None,
     ) -> AsyncMemory:
@@ -30,6 +31,7 @@ class MemoryCalls:
             owner: a user, an agent or a team; not empty.
             embed: takes a list of texts, and returns a list of numbers for each. A `Client` calls it on the
                 calling thread. For asyncio it may be a coroutine function. None: search by words.
+            hybrid: search by words and by meaning together, which finds most. This needs `embed`.
             keep: how long a memory that you add lives after its last use, in seconds or as a timedelta.
                 `math.inf`: for ever. None: for ever, but a fact that is known already keeps its own.
             timeout: seconds for each request to the store; None: the client's.
@@ -42,7 +44,7 @@ class MemoryCalls:
         """
         from raftstate.models import AsyncMemory
 
-        return AsyncMemory(self, owner, embed=embed, keep=keep, timeout=timeout)
+        return AsyncMemory(self, owner, embed=embed, hybrid=hybrid, keep=keep, timeout=timeout)
 
     def memories(self: Store, *, timeout: float | None = None) -> AsyncIterator[str]:
         """Return the owners that have memories, as an async iterator. An owner whose memories have all
