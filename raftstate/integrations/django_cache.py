@@ -26,8 +26,8 @@ class _Plain:
 
     @staticmethod
     def dumps(value: Any) -> bytes:
-        try:  # fragments of templates are of a subclass of str
-            return codec.encode(str.__str__(value) if isinstance(value, str) else value, "value")
+        try:
+            return codec.encode(value, "value")
         except InvalidArgumentError as error:
             raise InvalidArgumentError(
                 f'{error}. Or give the cache "OPTIONS": {{"SERIALIZER": "pickle"}}', field="value"

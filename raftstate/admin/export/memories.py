@@ -42,7 +42,7 @@ from raftstate.models.base.store import Store
 from raftstate.models.codec import codec
 from raftstate.models.memory.item import FACT, record_of
 from raftstate.models.memory.rows import KIND, MemoryHead, MemoryRecord, MemoryRows
-from raftstate.models.memory.writes import Draft, check_size, delete_all, write_each
+from raftstate.models.memory.writes import Draft, check_size, delete_owner, write_each
 
 Score = Annotated[float, msgspec.Meta(gt=-1e300, lt=1e300)]
 
@@ -78,6 +78,7 @@ class MemoryLine(Part, frozen=True, kw_only=True, tag="memory"):
     result: str | None = None
     score: Score | None = None
     metadata: Data | None = None
+    merge: bool = True
     times: Count = 1
     created_at: Moment | None = None
     at: Moment | None = None
@@ -96,6 +97,7 @@ class MemoryLine(Part, frozen=True, kw_only=True, tag="memory"):
             until_ms,
             kind=self.memory_kind,
             metadata=raw_of(self.metadata),
+            is_separate=not self.merge,
             times=self.times,
             version=len(self.earlier) + 1,
             created_us=microseconds(self.created_at or now),
@@ -107,7 +109,7 @@ class MemoryLine(Part, frozen=True, kw_only=True, tag="memory"):
 
 
 class LearnedLine(Part, frozen=True, kw_only=True, tag="learned"):
-    """How far `learn_from` has read a conversation. A long name of a conversation is stored as a hash."""
+    """How far `learn_from` has read a conversation. A hash stands for a long name, or for a batch."""
 
     conversation: Data
     note: Data
@@ -175,7 +177,7 @@ class MemoriesLine(Thing, frozen=True, kw_only=True, tag="memories"):
         """See `Thing.write`. Each memory is whole once its record is there, so nothing is staged."""
         rows, is_written = MemoryRows(store, self.owner, None), False
         if replaces:
-            await delete_all(rows, erases=False)
+            await delete_owner(rows)
         for batch, _ in batches(_edits(parts), _EDITS_AT_ONCE, lambda edit: len(edit.value or b"")):
             is_written |= any(await write_each(rows, _apply, batch, _first_key))
         return is_written
@@ -197,6 +199,7 @@ async def _memory(rows: MemoryRows, id: str) -> MemoryLine | None:
         id=id,
         memory_kind=record.kind,
         metadata=optional(record.metadata),
+        merge=not record.is_separate,
         times=record.times,
         created_at=moment_of(record.created_us),
         at=moment_of(record.version_us),

@@ -99,7 +99,7 @@ def history(options: ClusterOptions, owner: OwnerArgument, id: IdArgument) -> No
     """Print all versions of a memory, the oldest first. With --json, one object per line."""
     with options.client() as client:
         versions = _one(client.memory(owner), id).history()
-    table = new_table("since (UTC)", "text", "because", "outcome", "score")
+    table = new_table("since (UTC)", "text", "because", "outcome", "score", "metadata")
     for each in versions:
         if options.json:
             print_json(msgspec.to_builtins(each))
@@ -109,6 +109,7 @@ def history(options: ClusterOptions, owner: OwnerArgument, id: IdArgument) -> No
                 each.because or "",
                 each.result or "",
                 "" if each.score is None else f"{each.score:g}",
+                str(each.metadata or ""),
             )
             table.add_row(f"{each.at:%Y-%m-%d %H:%M:%S}", *map(cell, texts))
     if table.rows:

@@ -42,6 +42,7 @@ from raftstate.models.base.search import NUMBER_BYTES, matches_all, nearest, pac
 from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import pack, prefix_range, unpack
 from raftstate.models.codec import codec
+from raftstate.models.codec.codec import encode_row
 
 _KIND = "langgraph-item"
 _RANKED_TOGETHER = 1_000
@@ -274,13 +275,11 @@ class RaftStore(WithClient, BaseStore):
             ttl_minutes=put.ttl,
             expires_at=0 if put.ttl is None else self._now() + 60 * put.ttl,
             # The first version can read the row, too, if there are no embeddings.
-            embeddings=msgspec.Raw(
-                msgspec.msgpack.encode([embeddings[text] for text in self._texts(put)] or {})
-            ),
+            embeddings=msgspec.Raw(encode_row([embeddings[text] for text in self._texts(put)] or {})),
         )
         owner = None if row is None else row.owner
         owner = owner if self._owner_of is None else self._owner_of(put.namespace)
-        return raftstate.Put(key, msgspec.msgpack.encode(value), owner=owner)
+        return raftstate.Put(key, encode_row(value), owner=owner)
 
     def _is_expired(self, value: _Value) -> bool:
         return bool(value.expires_at) and value.expires_at <= self._now()
@@ -295,7 +294,7 @@ class RaftStore(WithClient, BaseStore):
         expires_at = self._now() + 60 * value.ttl_minutes
         if expires_at - value.expires_at >= 0.6 * value.ttl_minutes:
             value = msgspec.structs.replace(value, expires_at=expires_at)
-            put = raftstate.Put(row.key, msgspec.msgpack.encode(value), owner=row.owner)
+            put = raftstate.Put(row.key, encode_row(value), owner=row.owner)
             await self._store.txn().when(unmoved(row.key, row)).then(put).commit()
 
 

@@ -13,7 +13,6 @@ from contextlib import suppress
 from datetime import timedelta
 from typing import Any, NamedTuple
 
-import msgspec
 from msgspec.structs import replace
 
 from raftstate._util.logs import get_logger
@@ -66,6 +65,7 @@ from raftstate.models.base.ownership import with_owner
 from raftstate.models.base.store import Store
 from raftstate.models.base.ttl import Keep
 from raftstate.models.codec import codec
+from raftstate.models.codec.codec import encode_row
 from raftstate.models.conversation.conversation import AsyncConversation
 
 log = get_logger("raftstate.models")
@@ -371,7 +371,7 @@ class AsyncAgent:
     async def _prepare(self, found: _Found, outcome: Outcome, timeout: float | None) -> tuple[Change, Append]:
         # A refused event does not use up its id: the state may allow it later.
         id = outcome.noted.id if outcome.refusal is None else None
-        items = [(id, msgspec.msgpack.encode(outcome.noted))]
+        items = [(id, encode_row(outcome.noted))]
         append = await self._log.prepare_append(items, fresh=found.history, timeout=timeout)
         change = self._rows.change(found.old, outcome.record) + append.change
         change = await with_owner(self._owned, change, timeout)

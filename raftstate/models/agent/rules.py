@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-import msgspec
 from msgspec.structs import replace
 
 from raftstate.errors import ConflictError, FailedPreconditionError, InvalidArgumentError, RaftstateError
@@ -19,6 +18,7 @@ from raftstate.models.agent.rows import NO_DATA, AgentRecord, Noted, Table
 from raftstate.models.base.arguments import name_component, owner_component, plain_owner
 from raftstate.models.base.ttl import FOR_EVER, Keep, keep_ms_of
 from raftstate.models.codec import codec
+from raftstate.models.codec.codec import encode_row
 
 States = Mapping[str, Mapping[str, str]]
 
@@ -74,7 +74,7 @@ def table_of(states: States) -> Table:
         plain_text(state): {plain_text(event): plain_text(target) for event, target in events.items()}
         for state, events in states.items()
     }
-    if (size := len(msgspec.msgpack.encode(table))) > TABLE_BYTES_MAX:
+    if (size := len(encode_row(table))) > TABLE_BYTES_MAX:
         raise InvalidArgumentError(
             f"the table takes {size:,} bytes; the limit is {TABLE_BYTES_MAX:,}. Keep details in the agent's"
             " data",

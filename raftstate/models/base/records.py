@@ -23,7 +23,7 @@ from raftstate.models.base.arguments import name_component
 from raftstate.models.base.change import Change
 from raftstate.models.base.store import Row, Store
 from raftstate.models.base.tuples import Element, pack, unpack
-from raftstate.models.codec.codec import decode_row
+from raftstate.models.codec.codec import decode_row, encode_row
 from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Delete, Put
 
@@ -35,8 +35,6 @@ ID_BYTES_MAX = 70
 of zeros, which take two bytes each.
 """
 _PAGE_ROWS = 100
-
-_encode = msgspec.msgpack.Encoder().encode
 
 
 class Record(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -151,7 +149,7 @@ class Records(Generic[R]):
         if new is None:
             operations.append(Delete(key))
         else:
-            raw = _encode(msgspec.structs.replace(new, revision=0))
+            raw = encode_row(msgspec.structs.replace(new, revision=0))
             operations.append(Put(key, raw))
             for row in after:
                 is_copied = row[0] in self._copied

@@ -31,7 +31,7 @@ from raftstate.models.base.ownership import owned
 from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Committed, Row, Store
 from raftstate.models.base.tuples import Element, pack, prefix_range
-from raftstate.models.codec.codec import decode_row
+from raftstate.models.codec.codec import decode_row, encode_row
 from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Delete, Put
 
@@ -120,7 +120,7 @@ class Expiry:
 
     def stamp(self, keep_ms: int) -> Put:
         """Return the operation that goes with a write."""
-        return Put(self._key, msgspec.msgpack.encode(Stamp(self._name, keep_ms, records.now_ms())))
+        return Put(self._key, encode_row(Stamp(self._name, keep_ms, records.now_ms())))
 
     async def has_expired(self, timeout: float | None) -> bool:
         """Return whether readers must take the thing for deleted."""

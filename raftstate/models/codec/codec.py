@@ -4,8 +4,8 @@ These are saved as they are: None, bool, int (64 bits), float, str, bytes, list,
 as keys), UUID and datetime. An aware datetime is restored as the same instant in UTC, a naive one unchanged.
 A tuple is restored as a list, as in JSON. A dataclass, attrs class or msgspec Struct is saved as a dict of
 its fields. It is restored as a dict, or as an instance if `decode` is given the type. Its fields may also
-hold types that msgspec can convert (enums, sets, dates, Decimals). So is a Pydantic model; see
-`pydantic_models`.
+hold types that msgspec can convert (sets, dates, Decimals). So is a Pydantic model; see
+`pydantic_models`. An enum, or a subclass of str, int, float, dict or list, is saved as its plain value.
 
 Everything else is refused when it is saved, with the path to it. That includes sets outside of typed fields,
 because their order is undefined and they would be restored as lists. Nothing is silently turned into None.
@@ -28,6 +28,7 @@ from raftstate.models.codec.plain import (
     SavedInstance,
     UnsupportedError,
     encode_plain,
+    plain_scalar,
 )
 from raftstate.models.codec.restorable import check
 from raftstate.models.codec.typed import as_type
@@ -103,6 +104,10 @@ def decode(raw: bytes, type: Any = Any, keys: Collection[Key] | None = None) -> 
         raise InvalidArgumentError(
             f"the saved state is not a {type}: {error}. A migration can bring it into that form"
         ) from error
+
+
+encode_row = msgspec.msgpack.Encoder(enc_hook=plain_scalar).encode
+"""Encodes the value of a row. The names and texts that a program gives may be of subclasses of str."""
 
 
 def decode_row(raw: bytes, kind: type[T], what: str) -> T:

@@ -16,7 +16,7 @@ import msgspec
 from raftstate.models.codec.datetimes import is_date, is_datetime, real_date, real_datetime
 from raftstate.models.codec.fields import fields, is_record, saved_form
 from raftstate.models.codec.pydantic_models import dumped, is_model
-from raftstate.models.codec.tracked_numbers import Tracked, TrackedInt, untracked
+from raftstate.models.codec.tracked_numbers import Tracked, untracked
 
 EXT_NAIVE_DATETIME = 1
 EXT_UUID = 2
@@ -134,13 +134,35 @@ def _plain(value: object, path: str, records: list[SavedInstance] | None) -> obj
         saved = _plain_record(value, path)
     elif is_model(value):
         saved = _plain_model(value, path)
-    elif records is None:
-        return _plain_in_record(value, path)
     else:
-        raise _unsupported(value, path)
+        return _plain_other(value, path, records)
     if records is not None:
         records.append(SavedInstance(value, saved, path))
     return saved
+
+
+def _plain_other(value: object, path: str, records: list[SavedInstance] | None) -> object:
+    if isinstance(value, enum.Enum):
+        return _plain(value.value, path, records)
+    # Without its defaults, a defaultdict or a Counter would fail only after a restore.
+    if isinstance(value, dict) and (records is None or not hasattr(value, "__missing__")):
+        return _plain_dict(dict(value.items()), path, records)
+    if isinstance(value, list):
+        return _plain_list(value, path, records)
+    if isinstance(value, str | int | float):
+        return plain_scalar(value)
+    if records is None:
+        return _plain_in_record(value, path)
+    raise _unsupported(value, path)
+
+
+def plain_scalar(value: object) -> str | int | float:
+    """Return the plain value of a subclass of str, int or float. Raises TypeError."""
+    if isinstance(value, str):
+        return str.__str__(value)
+    if isinstance(value, int | float):
+        return int(value) if isinstance(value, int) else float(value)
+    raise TypeError(f"a {type(value).__name__} can't be stored here")
 
 
 def _plain_list(
@@ -156,7 +178,7 @@ def _plain_list(
 
 def _plain_dict(value: dict[object, object], path: str, records: list[SavedInstance] | None) -> object:
     strangers = set(map(type, value)) - _KEYS
-    if strangers and (records is None or strangers == {TrackedInt}):
+    if strangers and (records is None or all(issubclass(kind, str | int | enum.Enum) for kind in strangers)):
         value = _with_plain_keys(value, path)
         strangers = set(map(type, value)) - _KEYS
     if strangers:
@@ -225,18 +247,10 @@ def _plain_model(value: object, path: str) -> object:
 
 def _plain_in_record(value: object, path: str) -> object:
     """Convert a value that only its field's type can restore."""
-    if isinstance(value, enum.Enum):
-        return _plain(value.value, path, None)
-    if isinstance(value, dict):
-        return _plain_dict(value, path, None)
-    if isinstance(value, list | tuple):
+    if isinstance(value, tuple):
         return _plain_list(value, path, None)
     if isinstance(value, set | frozenset):
         return _plain_set(value, path)
-    if isinstance(value, str):
-        return str.__str__(value)
-    if isinstance(value, int | float):  # a subclass, such as numpy's float64
-        return int(value) if isinstance(value, int) else float(value)
     if is_date(value):
         return real_date(value).isoformat()
     if isinstance(value, time) and (value.utcoffset() or timedelta()) % timedelta(minutes=1):

@@ -69,6 +69,8 @@ def _parts(value: Any, back: Any) -> _Parts | None:
     """Return the parts that are still to be compared. None: the two differ."""
     if type(value) in (dict, list) and type(back) is type(value) and is_plain(value) and value == back:
         return ()
+    if isinstance(value, enum.Enum) and is_plain(back):  # as in a `model_dump()`
+        return [(value.value, back, "")]
     if _has_fields(value):
         if type(value) is not type(back) and _class_of(value) is not _class_of(back):
             return None

@@ -8,7 +8,7 @@ import sys
 from typing import Any
 
 from raftstate.models.codec.fields import is_record
-from raftstate.models.codec.plain import DIRECT, is_plain
+from raftstate.models.codec.plain import DIRECT, is_plain, plain_scalar
 
 
 def without_subclasses(value: Any) -> Any:
@@ -37,10 +37,8 @@ def _plain(value: Any) -> Any:
         return _plain(str(value))
     if is_record(value):
         return value
-    if isinstance(value, str):
-        return str.__str__(value)
-    if isinstance(value, int | float):
-        return int(value) if isinstance(value, int) else float(value)
+    if isinstance(value, str | int | float):
+        return plain_scalar(value)
     if isinstance(value, dict):
         return {_key(key): _plain(each) for key, each in value.items()}
     return [*map(_plain, value)] if isinstance(value, list | tuple) else value

@@ -12,8 +12,6 @@ from contextlib import AsyncExitStack, suppress
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
-import msgspec
-
 from raftstate._util.sync_wrapper import SyncWrapper, blocking
 from raftstate.errors import (
     ConflictError,
@@ -29,6 +27,7 @@ from raftstate.models.base.log.log import ENTRY_BYTES_MAX, Seen
 from raftstate.models.base.log.rows import LogHead
 from raftstate.models.base.store import Lease
 from raftstate.models.base.streams import Streamed
+from raftstate.models.codec.codec import encode_row
 from raftstate.models.conversation.messages import Message
 from raftstate.models.conversation.notes import Begun, Unfinished
 from raftstate.protocol.operations import Delete, Put
@@ -194,7 +193,7 @@ class AsyncAnswer:
         notes, question = self._chat._notes(seen.head), self._question
         writer = self._by or f"process {os.getpid()} on {socket.gethostname()}"
         rows = (
-            Put(notes.key("answer", question), msgspec.msgpack.encode(Begun(question, self._attempt))),
+            Put(notes.key("answer", question), encode_row(Begun(question, self._attempt))),
             Put(notes.key("claim", question), writer.encode(), lease=lease.id),
             notes.drop_text(question),
         )

@@ -16,7 +16,6 @@ from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
 
-import msgspec
 from msgspec.structs import replace
 
 from raftstate.errors import ConflictError, OutOfRangeError
@@ -30,7 +29,7 @@ from raftstate.models.base.ownership import with_owner
 from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import pack
 from raftstate.models.codec import codec
-from raftstate.models.codec.codec import decode_row
+from raftstate.models.codec.codec import decode_row, encode_row
 from raftstate.models.codec.datetimes import real_datetime
 from raftstate.models.conversation.answers import CLAIM_S, AsyncAnswer
 from raftstate.models.conversation.context import Context
@@ -127,7 +126,7 @@ class AsyncConversation(ConversationQuestions):
             return change + self._index.written(append.head, version.at)
 
         [entry] = await self._log.append(
-            [(id, msgspec.msgpack.encode([version]))],
+            [(id, encode_row([version]))],
             after=after,
             beside=beside,
             refresh=lambda: self._index.clear(timeout),
@@ -221,7 +220,7 @@ class AsyncConversation(ConversationQuestions):
             if (versions[-1].content, versions[-1].schema) == (version.content, version.schema):
                 return Change()
             seen, renewal = await self._begin_write(timeout, version.at)
-            data = msgspec.msgpack.encode([*versions, version])
+            data = encode_row([*versions, version])
             change = self._log.prepare_rewrite(entry, data)
             change += Change((), (self._notes(seen.head).put_edit(entry.position),))
             if (attempts := attempts + 1) <= _EDITS_WITH_HEAD_MAX:
@@ -248,7 +247,7 @@ class AsyncConversation(ConversationQuestions):
             if versions[-1].schema >= count:
                 return Change()
             version = self._version(message_of(entry, self._migrations).content, f"migration {count}")
-            return self._log.prepare_rewrite(entry, msgspec.msgpack.encode([*versions, version]))
+            return self._log.prepare_rewrite(entry, encode_row([*versions, version]))
 
         await self._index.clear(timeout)
         while page := await self._log.page(after=position, limit=PAGE, timeout=timeout):
@@ -472,7 +471,7 @@ class AsyncConversation(ConversationQuestions):
         """Return the operations that add a new conversation to the lists."""
         if self._owner is None:
             return ()
-        label = msgspec.msgpack.encode(Label(self.name, self._owner))
+        label = encode_row(Label(self.name, self._owner))
         return (Put(self._index.owned_key(self._owner), label),)
 
 

@@ -23,7 +23,7 @@ from raftstate.models.base.ownership import check_owner, with_owner
 from raftstate.models.base.store import Store
 from raftstate.models.base.ttl import Keep, keep_ms_of
 from raftstate.models.codec import codec
-from raftstate.models.codec.codec import decode_row
+from raftstate.models.codec.codec import decode_row, encode_row
 from raftstate.models.codec.migrations import Migrations
 from raftstate.models.conversation.index import (
     ConversationIndex,
@@ -93,7 +93,7 @@ class ConversationDetails:
         self._log = Log(
             store,
             ("conversation", self._key),
-            label=msgspec.msgpack.encode(label),
+            label=encode_row(label),
             check=self._check_owner,
             what=self._what,
             unit="message",
@@ -191,7 +191,7 @@ class ConversationDetails:
         assert seen.head is not None
         label = seen.head.label
         if changes:
-            label = msgspec.msgpack.encode(replace(decode_row(label, Titled, self._what), **changes))
+            label = encode_row(replace(decode_row(label, Titled, self._what), **changes))
         return self._log.prepare_relabel(seen, label)
 
     def _notes(self, head: LogHead | None) -> Notes:

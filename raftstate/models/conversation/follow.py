@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from raftstate.models.base.follow import AsyncFollower, FoundUpdate, News, numbers_in, position_of
 from raftstate.models.base.log.follow import DELETED, PAGE, entries_after, is_gone, mark_of
 from raftstate.models.base.log.rows import LogHead
+from raftstate.models.codec.codec import encode_row
 from raftstate.models.conversation.details import details_of
 from raftstate.models.conversation.messages import message_of, versions_of
 from raftstate.models.conversation.notes import Notes, Part
@@ -56,7 +57,7 @@ def _decode(text: str) -> _Position:
 
 
 def _encode(position: _Position) -> str:
-    rest = base64.urlsafe_b64encode(msgspec.msgpack.encode(position)).decode().rstrip("=")
+    rest = base64.urlsafe_b64encode(encode_row(position)).decode().rstrip("=")
     return f"{position.messages}.{rest}"
 
 

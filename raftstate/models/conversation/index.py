@@ -31,7 +31,7 @@ from raftstate.models.base.ownership import owned
 from raftstate.models.base.store import Row, Store
 from raftstate.models.base.ttl import FOR_EVER, GUARDED_KEYS_MAX, Stamp, clear_few, not_after, untouched
 from raftstate.models.base.tuples import Element, pack, prefix_range
-from raftstate.models.codec.codec import decode_row
+from raftstate.models.codec.codec import decode_row, encode_row
 from raftstate.models.conversation.messages import versions_of
 from raftstate.models.conversation.notes import drop_all
 from raftstate.protocol.compare import where
@@ -141,8 +141,8 @@ class ConversationIndex:
         if old is None and new is None:
             return Change()
         subject = where(self._key)
-        same = subject.missing() if old is None else subject.value == msgspec.msgpack.encode(old)
-        operations = [Delete(self._key) if new is None else Put(self._key, msgspec.msgpack.encode(new))]
+        same = subject.missing() if old is None else subject.value == encode_row(old)
+        operations = [Delete(self._key) if new is None else Put(self._key, encode_row(new))]
         before, after = self.list_key(old), self.list_key(new)
         if before not in (None, after):
             operations.append(Delete(before))

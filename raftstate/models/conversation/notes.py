@@ -28,7 +28,7 @@ from raftstate.models.base.log.rows import LogHead
 from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Row, Store
 from raftstate.models.base.tuples import Element, pack, prefix_range, unpack
-from raftstate.models.codec.codec import decode_row
+from raftstate.models.codec.codec import decode_row, encode_row
 from raftstate.protocol.operations import Delete, Put
 
 NOTES = "conversation notes"
@@ -118,7 +118,7 @@ class Notes:
 
     def put_text(self, question: str, offset: int, text: str) -> Put:
         """Return the operation that stores a part of an answer."""
-        return Put(self.key("text", question, offset + len(text)), msgspec.msgpack.encode(text))
+        return Put(self.key("text", question, offset + len(text)), encode_row(text))
 
     def drop_text(self, question: str) -> Delete:
         """Return the operation that deletes all parts of an answer."""
@@ -140,7 +140,7 @@ class Notes:
 
     def put_summary(self, summary: Summary) -> Put:
         """Return the operation that stores a summary."""
-        row = msgspec.msgpack.encode(_Summary(summary.text, summary.created_at))
+        row = encode_row(_Summary(summary.text, summary.created_at))
         return Put(pack((*self._place, "summary", -summary.upto)), row)
 
     async def summary(self, position: int, timeout: float | None) -> Summary | None:

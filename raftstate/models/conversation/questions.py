@@ -10,15 +10,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 
-import msgspec
-
 from raftstate.errors import ConflictError, OutOfRangeError
 from raftstate.models.base.change import Change, commit, unmoved
 from raftstate.models.base.log.log import LogEntry
 from raftstate.models.base.log.rows import LogHead
 from raftstate.models.base.scan import scan
 from raftstate.models.base.tuples import pack, prefix_range
-from raftstate.models.codec.codec import decode_row
+from raftstate.models.codec.codec import decode_row, encode_row
 from raftstate.models.conversation.answers import check_free
 from raftstate.models.conversation.details import ConversationDetails
 from raftstate.models.conversation.index import PENDING, Label, component
@@ -107,7 +105,7 @@ class ConversationQuestions(ConversationDetails):
     def _asked(self, head: LogHead, id: str) -> Change:
         """Return the change that lets a message wait."""
         note = Pending(self.name, decode_row(head.label, Label, self._what).owner, id)
-        return Change((), (Put(self._key_of_pending(id), msgspec.msgpack.encode(note)),))
+        return Change((), (Put(self._key_of_pending(id), encode_row(note)),))
 
     async def _answered(
         self, head: LogHead, questions: Sequence[str], attempt: int, timeout: float | None

@@ -291,6 +291,8 @@ class Mover:
         old, new = MemoryRows(self._store, head.owner, None), MemoryRows(self._store, head.owner, None)
         new.use_hashed_place()
         if await self._store.get(new.head_key) is not None:
+            if not head.count:  # erased, as advised below; the notes of `learn_from` have kept the head
+                return Change((unmoved(head_key, found),), (Delete(head_key),))
             raise ConflictError(
                 f"{head.owner!r:.80} has memories both in clear and encrypted; erase the memory once, which"
                 " deletes those in clear"

@@ -15,7 +15,9 @@ from raftstate.models.conversation.index import ConversationIndex, Label
 from raftstate.models.conversation.lists import conversations
 from raftstate.models.files.files import Files
 from raftstate.models.maintenance.upkeep import upkeep
-from raftstate.models.memory.memory import AsyncMemory
+from raftstate.models.memory import index as memory_index
+from raftstate.models.memory.rows import MemoryRows
+from raftstate.models.memory.writes import delete_owner
 from raftstate.models.queue.queue import queues
 from raftstate.models.queue.record import owner_hash
 from raftstate.models.queue.rows import JobRows
@@ -82,7 +84,10 @@ async def _files(store: Store, owner: str, timeout: float | None) -> int:
 
 
 async def _memories(store: Store, owner: str, timeout: float | None) -> int:
-    return await AsyncMemory(store, owner, timeout=timeout).delete()
+    try:
+        return await delete_owner(MemoryRows(store, owner, timeout))
+    finally:
+        memory_index.drop(owner)
 
 
 _MODELS: tuple[Callable[[Store, str, float | None], Awaitable[int]], ...] = (

@@ -10,7 +10,7 @@ import msgspec
 from msgspec.structs import replace
 
 from raftstate.errors import InvalidArgumentError
-from raftstate.models.base.arguments import name_component
+from raftstate.models.base.arguments import name_component, plain_name
 from raftstate.models.base.filters import moment_of
 from raftstate.models.base.records import id_component
 from raftstate.models.base.scan import scan
@@ -43,6 +43,10 @@ class MemoryVersion(msgspec.Struct, frozen=True):
     because: str | None
     result: str | None
     score: float | None
+    metadata: dict[str, Any] = msgspec.field(default_factory=dict)
+
+    def __hash__(self) -> int:
+        return hash((self.at, self.text))
 
 
 class MemoryFields:
@@ -89,7 +93,7 @@ class MemoryFields:
     @property
     def metadata(self) -> dict[str, Any]:
         """A copy of its metadata."""
-        return codec.decode(self._record.metadata) if self._record.metadata else {}
+        return self._record.decoded_metadata()
 
     @property
     def times(self) -> int:
@@ -169,7 +173,7 @@ class AsyncRemembered(MemoryFields):
 
         def revised(old: MemoryRecord) -> MemoryRecord:
             kept = old.metadata if metadata is None else given.metadata
-            return replace(old, text=text, because=because or old.because, metadata=kept)
+            return replace(old, text=given.text, because=given.because or old.because, metadata=kept)
 
         await self._revise(revised, vector)
 
@@ -185,7 +189,7 @@ class AsyncRemembered(MemoryFields):
         if score is not None and not is_number:
             raise InvalidArgumentError(f"score must be a finite number, got {score!r:.80}", field="score")
         number = None if score is None else float(score)
-        await self._revise(lambda old: replace(old, result=result, score=number), None)
+        await self._revise(lambda old: replace(old, result=plain_name(result), score=number), None)
 
     async def _revise(self, revised: Callable[[MemoryRecord], MemoryRecord], vector: bytes | None) -> None:
         rows, _, caller = self._opened
@@ -195,7 +199,9 @@ class AsyncRemembered(MemoryFields):
         """Return all versions, the oldest first. The last one is the current one."""
         versions = await self._opened.caller.step(_versions(self._opened.rows, self.id))
         return [
-            MemoryVersion(moment_of(it.version_us), it.text, it.because, it.result, it.score)
+            MemoryVersion(
+                moment_of(it.version_us), it.text, it.because, it.result, it.score, it.decoded_metadata()
+            )
             for it in versions
         ]
 
@@ -227,9 +233,10 @@ def record_of(text: str, kind: str, because: str | None, metadata: Mapping[str, 
         raise InvalidArgumentError(f"a kind has up to 70 letters, got {kind!r:.80}", field="kind")
     if because is not None:
         check_text(because, "because")
+        because = plain_name(because)
     check_metadata(metadata)
     encoded = codec.encode(dict(metadata), "metadata") if metadata else b""
-    record = MemoryRecord("", text=text, kind=kind, because=because, metadata=encoded)
+    record = MemoryRecord("", text=plain_name(text), kind=plain_name(kind), because=because, metadata=encoded)
     check_size(record)
     return record
 

@@ -3,27 +3,31 @@
 The facts are committed with a note of the last message that was read. So after a crash, or with two workers,
 each message counts once. Only an answer with more facts than one commit takes is stored in several, the note
 in the last.
+
+A model takes seconds. Whatever is deleted meanwhile is treated as if the answer had been stored before.
 """
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import Awaitable, Callable
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
 from raftstate.errors import InvalidArgumentError
-from raftstate.models.base.records import ListRow, id_component
-from raftstate.models.codec.codec import decode_row
+from raftstate.models.base.records import ListRow
 from raftstate.models.conversation.items import without_items
 from raftstate.models.conversation.messages import Message
 from raftstate.models.conversation.tool_calls import field_of, is_instruction
+from raftstate.models.memory import progress
 from raftstate.models.memory.extraction import EXAMPLE, ExtractedFact, facts_in
 from raftstate.models.memory.item import FACT, Opened, record_of
-from raftstate.models.memory.rows import MemoryRecord, MemoryRows
-from raftstate.models.memory.writes import Draft, Fact, write
+from raftstate.models.memory.progress import Chat
+from raftstate.models.memory.rows import MemoryRecord, MemoryRows, plain_text
+from raftstate.models.memory.writes import Draft, Fact, retire, write
 
 Model = Callable[[str], Any]
 """Takes a prompt. Returns a language model's answer, or a list of facts."""
@@ -49,27 +53,20 @@ the number of that one. For example:
 """
 
 
-class Chat(Protocol):
-    """A conversation, for asyncio or for threads."""
-
-    name: str
-
-    @property
-    def messages(self) -> Callable[..., Any]:
-        """See `AsyncConversation.messages`."""
-
-
-class _Note(msgspec.Struct, array_like=True, frozen=True, tag=1):
-    """The last message that was read. Its id and time tell if the conversation was erased and begun again."""
-
-    position: int
-    id: str
-    created_at: str
-
-
 class _Lesson(NamedTuple):
     fact: Fact
     replaces: MemoryRecord | None
+
+
+class _Answer(NamedTuple):
+    """What a model has made of messages. `known`: the memories that it saw. `cleared`: the row of that name
+    when it was asked.
+    """
+
+    messages: list[Message]
+    lessons: list[_Lesson]
+    known: list[MemoryRecord]
+    cleared: bytes | None
 
 
 async def learn(
@@ -86,49 +83,61 @@ async def learn(
             f" {chat!r:.80} and {model!r:.80}"
         )
     rows, _, caller = opened
-    place = "learned", id_component(chat.name, "conversation", "name")
+    place = progress.note_place(chat.name)
     learned: dict[str, MemoryRecord] = {}
-    while True:
+    noted = await _begin(opened, chat, place)
+    while noted is not None and (page := await progress.after_note(opened, chat, noted)):
+        shared = await progress.last_shared(opened, chat, page)
+        if shared is not None:
+            await caller.step(_swap_note(rows, place, noted, progress.note_of(shared)))
+        else:
+            messages, shown = _shown(page, await caller.step(progress.read_in_parents(rows, chat.name)))
+            answer = _Answer(messages, [], [], await caller.step(rows.value_at("cleared")))
+            if shown:
+                known = await related(shown[-_QUERY_CHARACTERS_MAX:])
+                facts = facts_in(await caller.call("model", model, _prompt(rows.owner, known, shown)))
+                answer = answer._replace(lessons=await _lessons(opened, facts, known, keep_ms), known=known)
+            learned |= {each.id: each for each in await caller.step(_store(rows, answer, place, noted))}
         await caller.step(rows.pin_owner_key())
-        row = await caller.step(rows.read(rows.key(*place)))
-        noted = None if row is None else row.value
-        last, shown = _shown(await _unread(opened, chat, noted))
-        if last is None:
-            return [*learned.values()]
-        lessons: list[_Lesson] = []
-        if shown:
-            known = await related(shown[-_QUERY_CHARACTERS_MAX:])
-            answer = await caller.call("model", model, _prompt(rows.owner, known, shown))
-            lessons = await _lessons(opened, facts_in(answer), known, keep_ms)
-        note = msgspec.msgpack.encode(_note_of(last))
-        learned |= {each.id: each for each in await caller.step(_store(rows, lessons, place, noted, note))}
+        noted = await caller.step(rows.value_at(*place))
+    return [*learned.values()]
 
 
-def _note_of(message: Message) -> _Note:
-    return _Note(message.position, message.id, message.created_at.isoformat())
+async def _begin(opened: Opened, chat: Chat, place: ListRow) -> bytes | None:
+    """Return a conversation's note; None: there is nothing to learn. The first call stores a blank one, so
+    that a missing note later means that the owner was forgotten.
+    """
+    rows, _, caller = opened
+    await caller.step(rows.pin_owner_key())
+    noted = await caller.step(rows.value_at(*place))
+    if noted is not None or not await progress.after_note(opened, chat, None):
+        return noted
+    blank = progress.blank_note()
+    await caller.step(_swap_note(rows, place, None, blank))
+    if not await progress.after_note(opened, chat, None):  # forgotten just before; the note names the owner
+        await caller.step(_swap_note(rows, place, blank, None))
+        await caller.step(retire(rows))
+    return await caller.step(rows.value_at(*place))
 
 
-async def _unread(opened: Opened, chat: Chat, noted: bytes | None) -> list[Message]:
-    """Return the next page of messages that have not been read."""
-    page: list[Message]
-    if noted is not None:
-        note = decode_row(noted, _Note, "the note of what was learned")
-        page = await opened.caller.call("chat", chat.messages, after=note.position - 1)
-        if page and _note_of(page[0]) == note:
-            return page[1:]
-    page = await opened.caller.call("chat", chat.messages)
-    return page
+async def _swap_note(rows: MemoryRows, place: ListRow, old: bytes | None, new: bytes | None) -> None:
+    async def swap(draft: Draft) -> None:
+        if await draft.read(rows.key(*place)) == old:
+            draft.write(rows.key(*place), new)
+
+    await write(rows, swap)
 
 
-def _shown(messages: list[Message]) -> tuple[Message | None, str]:
-    """Return the last message that fits into a prompt, and the text of all up to it."""
-    last, shown = None, ""
-    for message in messages:
-        line = "" if is_instruction(message.content) else f"{_line(message.content)[:_CHARACTERS_MAX]}\n"
-        if shown and len(shown) + len(line) > _CHARACTERS_MAX:
-            break
-        last, shown = message, shown + line
-    return last, shown.strip()
+def _shown(messages: list[Message], after: int) -> tuple[list[Message], str]:
+    """Return the first messages that fit into a prompt, and the text of those after a position."""
+    shown = ""
+    for count, message in enumerate(messages):
+        if message.position > after and not is_instruction(message.content):
+            line = f"{_line(message.content)[:_CHARACTERS_MAX]}\n"
+            if shown and len(shown) + len(line) > _CHARACTERS_MAX:
+                return messages[:count], shown.strip()
+            shown += line
+    return messages, shown.strip()
 
 
 def _line(content: object) -> str:
@@ -167,29 +176,42 @@ async def _lessons(
     ]
 
 
-async def _store(
-    rows: MemoryRows, lessons: list[_Lesson], place: ListRow, noted: bytes | None, note: bytes
-) -> list[MemoryRecord]:
-    """Store lessons, and change the note at `place` from `noted` to `note`. Stop if another worker has."""
+async def _store(rows: MemoryRows, answer: _Answer, place: ListRow, noted: bytes) -> list[MemoryRecord]:
+    """Store an answer, and move the note at `place` on from `noted`. Stop if another worker has stored one
+    for these messages.
+    """
     stored: list[MemoryRecord] = []
+    left = answer.lessons
 
-    async def store_some(draft: Draft) -> tuple[list[MemoryRecord], bool]:
+    async def store_some(draft: Draft) -> tuple[list[MemoryRecord], list[_Lesson]]:
         some: list[MemoryRecord] = []
-        key = rows.key(*place)
-        if await draft.read(key) != noted:
-            return some, True
-        for lesson in lessons[len(stored) :]:
+        key, batch_key = rows.key(*place), rows.key(*progress.batch_place(answer.messages[0]))
+        if await draft.read(key) != noted or await draft.read(batch_key) is not None:
+            return some, []
+        lessons = await _not_deleted(draft, answer, left)
+        for lesson in lessons:
             if draft.is_full:
-                return some, False
+                return some, lessons[len(some) :]
             some.append(await _take(draft, lesson))
-        draft.write(key, note)
-        return some, True
+        draft.write(key, progress.note_of(answer.messages[-1]))
+        draft.write(batch_key, progress.batch_of(answer.messages))
+        return some, []
 
-    is_done = False
-    while not is_done:
-        some, is_done = await write(rows, store_some)
+    while True:
+        some, left = await write(rows, store_some)
         stored += some
-    return stored
+        if not left:
+            return stored
+
+
+async def _not_deleted(draft: Draft, answer: _Answer, lessons: list[_Lesson]) -> list[_Lesson]:
+    """Leave out lessons that repeat or replace a memory which was deleted since the model was asked."""
+    if not lessons or await draft.read(draft.rows.key("cleared")) != answer.cleared:
+        return []
+    now = await asyncio.gather(*(draft.stored(each.id) for each in answer.known))
+    gone = [old for old, new in zip(answer.known, now, strict=True) if new is None and not old.has_expired]
+    said = {plain_text(each.text) for each in gone}
+    return [it for it in lessons if it.replaces not in gone and plain_text(it.fact.record.text) not in said]
 
 
 async def _take(draft: Draft, lesson: _Lesson) -> MemoryRecord:

@@ -12,6 +12,8 @@ from datetime import datetime
 from heapq import nlargest
 from typing import Any
 
+from msgspec.structs import replace
+
 from raftstate.errors import (
     FailedPreconditionError,
     InvalidArgumentError,
@@ -28,7 +30,8 @@ from raftstate.models.memory import index
 from raftstate.models.memory.calls import CHARACTERS_MAX, EMBED_BATCH_SIZE, Caller, Embed
 from raftstate.models.memory.index import Query
 from raftstate.models.memory.item import FACT, AsyncRemembered, Opened, check_metadata, check_text, record_of
-from raftstate.models.memory.learning import Chat, Model, learn
+from raftstate.models.memory.learning import Model, learn
+from raftstate.models.memory.progress import Chat
 from raftstate.models.memory.rows import KIND, MemoryRecord, MemoryRows
 from raftstate.models.memory.writes import (
     Draft,
@@ -86,25 +89,27 @@ class AsyncMemory:
         kind: str = FACT,
         because: str | None = None,
         metadata: Mapping[str, Any] | None = None,
+        merge: bool = True,
         keep: Keep = None,
     ) -> AsyncRemembered:
         """Remember something. When this returns, a majority of the nodes has it on disk.
 
         A memory with the same text, kind and reason is the same fact; case, spacing and a full stop at the
         end don't count. That memory is returned then, with `new` False, `times` one higher, and the new
-        metadata laid over its own.
+        metadata laid over its own. Values that this replaces stay in its `history`.
 
         Args:
             text: what to remember.
             kind: a name of your own, such as "preference", "pattern" or "decision".
             because: the reason for a decision.
             metadata: plain data by which a search can filter.
+            merge: False: it is the same fact only if the metadata are equal, too.
             keep: as for `AsyncClient.memory`, for this memory; None: as given there.
 
         Raises:
             InvalidArgumentError: an argument is malformed, or all together have more than 100,000 bytes.
         """
-        [added] = await self._add([record_of(text, kind, because, metadata)], keep)
+        [added] = await self._add([record_of(text, kind, because, metadata)], merge, keep)
         return added
 
     async def add_many(
@@ -113,6 +118,7 @@ class AsyncMemory:
         *,
         kind: str = FACT,
         metadata: Mapping[str, Any] | None = None,
+        merge: bool = True,
         keep: Keep = None,
     ) -> list[AsyncRemembered]:
         """Remember many texts, as `add` does. `embed` gets 100 at a time, and a commit takes some 20. If this
@@ -123,10 +129,11 @@ class AsyncMemory:
         given = [record_of(text, kind, None, metadata) for text in texts]
         added: list[AsyncRemembered] = []
         for first in range(0, len(given), EMBED_BATCH_SIZE):
-            added += await self._add(given[first : first + EMBED_BATCH_SIZE], keep)
+            added += await self._add(given[first : first + EMBED_BATCH_SIZE], merge, keep)
         return added
 
-    async def _add(self, given: list[MemoryRecord], keep: Keep) -> list[AsyncRemembered]:
+    async def _add(self, given: list[MemoryRecord], merge: bool, keep: Keep) -> list[AsyncRemembered]:
+        given = [replace(each, is_separate=not merge) for each in given]
         keep_ms = self._keep_ms if keep is None else keep_ms_of(keep)
         vectors = await self._opened.vectors([each.text for each in given])
         facts = [Fact(record, vector, keep_ms) for record, vector in zip(given, vectors, strict=True)]
@@ -272,8 +279,8 @@ class AsyncMemory:
     async def learn_from(self, chat: Chat, model: Model) -> list[AsyncRemembered]:
         """Let a language model pick what is worth remembering from a conversation, and remember that.
 
-        Only messages that no earlier call has read are shown, so call it as often as you like. The model also
-        sees related memories, and may replace those that are out of date.
+        Only messages that no earlier call has read, here or in a fork, are shown. So call it as often as you
+        like. The model also sees related memories, and may replace those that are out of date.
 
         Args:
             chat: a conversation.
@@ -321,6 +328,8 @@ class AsyncMemory:
     async def erase(self) -> int:
         """Delete all memories of the owner, and return their number. Their bytes leave the disks of all nodes
         within minutes; see `AsyncClient.erase`. If this is interrupted, repeat it.
+
+        `learn_from` still knows which messages it has read, so it does not bring the memories back.
         """
         return await self._delete(erases=True)
 

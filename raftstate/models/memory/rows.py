@@ -10,6 +10,8 @@
     "kind", kind, -time, id        lists those of a kind
     "until", deadline, id          lists those that expire
     "learned", conversation        the last message that `learn_from` has read
+    "learned", hash                a batch of messages that it has read; see `progress`
+    "cleared"                      random, and new whenever all memories are deleted
 
 Each commit compares the head and moves it (`writes`). So an owner's commits form a chain, and a
 process that keeps an index learns from one read whether it is up to date (`index`).
@@ -23,6 +25,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Iterable
 from heapq import nlargest
+from typing import Any
 
 import msgspec
 
@@ -33,7 +36,8 @@ from raftstate.models.base.names import asked, names
 from raftstate.models.base.records import ListRow, Record, Records, id_component
 from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Row, Store, is_moving, refuse_missing_keys
-from raftstate.models.base.tuples import pack
+from raftstate.models.base.tuples import Element, pack
+from raftstate.models.codec import codec
 from raftstate.models.codec.codec import decode_row
 from raftstate.models.memory.bm25 import normalized
 from raftstate.protocol.sealed import Owner
@@ -60,6 +64,12 @@ class MemoryRecord(Record, frozen=True, omit_defaults=True, gc=False):
     updated_us: int = 0
     """No two memories of an owner have the same."""
     keep_ms: int = 0
+    is_separate: bool = False
+    """Whether its metadata are part of the fact. An older release drops this when it writes the memory."""
+
+    def decoded_metadata(self) -> dict[str, Any]:
+        """Return a copy of the metadata."""
+        return codec.decode(self.metadata) if self.metadata else {}
 
     @property
     def searched(self) -> str:
@@ -179,13 +189,22 @@ class MemoryRows(Records[MemoryRecord]):
         """Return a row; None: there is none."""
         return await self.store.get(key, timeout=self.timeout)
 
+    async def value_at(self, *elements: Element) -> bytes | None:
+        """Find the place, and return the value of a row in it; None: there is none."""
+        await self.find_place()
+        row = await self.read(self.key(*elements))
+        return None if row is None else row.value
+
     async def head(self) -> MemoryHead | None:
         """Return the head; None: the owner has no memories."""
         return head_of(await self.head_row())
 
     def same_key(self, record: MemoryRecord, head: MemoryHead) -> bytes:
         """Return a key that is the same for all memories that state the same fact."""
-        fact = msgspec.json.encode([record.kind, _plain(record.text), _plain(record.because or "")])
+        parts = [record.kind, plain_text(record.text), plain_text(record.because or "")]
+        if record.is_separate:
+            parts.append(codec.encode(_in_order(record.decoded_metadata())).hex())
+        fact = msgspec.json.encode(parts)
         return self.key(
             "same", text_component(fact.decode(), self.owner, head.birth if self.is_hashed else b"")
         )
@@ -239,7 +258,14 @@ def head_of(row: Row | None) -> MemoryHead | None:
     return None if row is None else decode_row(row.value, MemoryHead, "the head of an owner's memories")
 
 
-def _plain(text: str) -> str:
+def _in_order(value: object) -> object:
+    """Return plain data with the keys of each dict sorted."""
+    if isinstance(value, dict):
+        return {key: _in_order(value[key]) for key in sorted(value, key=codec.encode)}
+    return [*map(_in_order, value)] if isinstance(value, list) else value
+
+
+def plain_text(text: str) -> str:
     """Return a text in lower case, with single spaces, and without a full stop at the end."""
     return " ".join(normalized("NFC", text.casefold()).split()).rstrip(". \u3002")
 

@@ -12,17 +12,16 @@ from secrets import token_bytes, token_hex
 from typing import NamedTuple, TypeVar
 from weakref import WeakValueDictionary
 
-import msgspec
 from msgspec.structs import replace
 
 from raftstate.errors import ConflictError, InvalidArgumentError, OutOfRangeError
 from raftstate.models.base import records
 from raftstate.models.base.change import Change, commit, unmoved
 from raftstate.models.base.names import names
-from raftstate.models.base.scan import delete_in_batches
 from raftstate.models.base.store import Row, Store
 from raftstate.models.base.ttl import FOR_EVER, clear_all
 from raftstate.models.codec import codec
+from raftstate.models.codec.codec import encode_row
 from raftstate.models.memory.rows import (
     CHANGES_KEPT,
     KIND,
@@ -45,7 +44,6 @@ _CLEARED_PER_NEW = 2
 _RENEWAL_PART = 100
 """A use is recorded only if it extends the memory's TTL by at least `keep` divided by this."""
 
-_encode = msgspec.msgpack.Encoder().encode
 _turns: WeakValueDictionary[tuple[int, int, str], asyncio.Lock] = WeakValueDictionary()
 """A client's writes to one owner take turns. Otherwise all but one would be refused, again and again."""
 
@@ -112,9 +110,13 @@ class Draft:
 
     async def same_as(self, record: MemoryRecord) -> MemoryRecord | None:
         """Return the memory that states the same fact; None: there is none. An expired one is deleted."""
-        id = await self.read(self.same_key(record))
+        key = self.same_key(record)
+        id = await self.read(key)
         same = None if id is None else await self.stored(id.decode())
-        if same is not None and self._has_expired(same):
+        # An older release changes a separate memory without moving its row.
+        if same is None or self.same_key(replace(same, is_separate=record.is_separate)) != key:
+            return None
+        if self._has_expired(same):
             self._put(same, None)
             return None
         return same
@@ -122,10 +124,17 @@ class Draft:
     async def add(self, fact: Fact) -> MemoryRecord:
         """Add a memory, or count it once more. Return it."""
         old, now_us = await self.same_as(fact.record), self._tick()
+        if old is None and fact.record.is_separate:
+            merged = await self.same_as(replace(fact.record, is_separate=False))
+            if merged is not None and merged.decoded_metadata() == fact.record.decoded_metadata():
+                old = merged
         if old is None:
             new = replace(fact.record, id=token_hex(8), created_us=now_us, version_us=now_us)
         else:
             new = replace(old, times=old.times + 1, metadata=_merged(old.metadata, fact.record.metadata))
+            if _merged(new.metadata, old.metadata) != new.metadata and not fact.record.is_separate:
+                new = replace(new, version=old.version + 1, version_us=now_us)  # a value was replaced
+                self.write(self.rows.key("past", old.id, old.version), encode_row(old))
         new = _used(replace(new, updated_us=now_us), fact.keep_ms)
         self._put(old, new)
         if fact.vector is not None and new.text == fact.record.text:
@@ -162,7 +171,7 @@ class Draft:
         now_us = self._tick()
         new = _used(replace(new, version=old.version + 1, version_us=now_us, updated_us=now_us), None)
         self._put(old, new)
-        self.write(self.rows.key("past", id, old.version), _encode(old))
+        self.write(self.rows.key("past", id, old.version), encode_row(old))
         if new.text != old.text:
             self.write(self.rows.key("vector", id), vector)
         return new
@@ -235,8 +244,8 @@ class Draft:
             return Change()
         rows, old = self.rows, self._head
         head = MemoryHead(old.owner, old.birth, self._count, old.serial + 1, token_bytes(8), self._time_us)
-        self.write(rows.head_key, _encode(head))
-        self.write(rows.key("change", head.serial), _encode(Changed(old.mark, head.mark, [*self._ids])))
+        self.write(rows.head_key, encode_row(head))
+        self.write(rows.key("change", head.serial), encode_row(Changed(old.mark, head.mark, [*self._ids])))
         if head.serial > CHANGES_KEPT:
             self.write(rows.key("change", head.serial - CHANGES_KEPT), None)
         return Change((unmoved(rows.head_key, self._row),), tuple(self._operations.values()))
@@ -315,28 +324,56 @@ async def _each_listed(
         start = page.kvs[-1].key + b"\x00"
 
 
+async def delete_owner(rows: MemoryRows) -> int:
+    """Delete all rows of an owner, and return the number of memories. The notes of `learn_from` go first, and
+    in commits, so that a call that is under way stores nothing more.
+    """
+
+    async def delete_notes(draft: Draft) -> bool:
+        page = await rows.store.range(
+            *rows.span("learned"),
+            limit=_OPERATIONS_FULL,
+            keys_only=True,
+            skip_count=True,
+            timeout=rows.timeout,
+        )
+        for row in page.kvs:
+            draft.write(row.key, None)
+        return page.more
+
+    while await write(rows, delete_notes):
+        pass
+    return await delete_all(rows, erases=False)
+
+
 async def delete_all(rows: MemoryRows, *, erases: bool) -> int:
-    """Delete all rows of an owner, and return the number of memories. `erases`: also the store's history."""
-    await rows.find_place()
+    """Delete all memories of an owner, and return their number. `erases`: also the store's history."""
+
+    async def tell_learners(draft: Draft) -> None:
+        if await _has_notes(rows):
+            draft.write(rows.key("cleared"), token_bytes(8))
+
+    await write(rows, tell_learners)
     count = await _each_listed(rows, Draft.forget, *rows.span("record"), None)
-    await delete_in_batches(rows.store, *rows.span("learned"), rows.timeout)
-    await _retire(rows)
+    await retire(rows)
     if erases:  # erasing any key erases the history of all keys; nobody writes this one
         await rows.store.erase(rows.key("erased"), timeout=rows.timeout)
     return count
 
 
-async def _retire(rows: MemoryRows) -> None:
+async def _has_notes(rows: MemoryRows) -> bool:
+    page = await rows.store.range(*rows.span("learned"), limit=1, skip_count=True, timeout=rows.timeout)
+    return bool(page.kvs)
+
+
+async def retire(rows: MemoryRows) -> None:
     """Delete the last rows of an owner without memories. The notes of `learn_from` stay, so that it does not
     bring forgotten memories back.
     """
     row = await rows.head_row()
     head = head_of(row)
     if head is not None and not head.count:
-        learned = await rows.store.range(
-            *rows.span("learned"), limit=1, skip_count=True, timeout=rows.timeout
-        )
-        start, end = rows.span("change") if learned.kvs else rows.span()
+        start, end = rows.span("change") if await _has_notes(rows) else rows.span()
         txn = rows.store.txn().when(unmoved(rows.head_key, row)).then(Delete(start, range_end=end))
         await txn.commit(timeout=rows.timeout)
 
@@ -348,7 +385,7 @@ async def clear_memories(store: Store, timeout: float | None) -> int:
     async def clear(owner: str) -> bool:
         rows = MemoryRows(store, owner, timeout)
         counts.append(await clear_expired(rows))
-        await _retire(rows)
+        await retire(rows)
         return False
 
     await clear_all(names(store, KIND, timeout=timeout), clear)

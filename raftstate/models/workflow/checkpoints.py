@@ -133,7 +133,7 @@ def encode_row(record: CheckpointRecord, payload: bytes) -> bytes:
 
     A large payload then goes into chunks. So users get this error only for their metadata.
     """
-    row = msgspec.msgpack.encode(msgspec.structs.replace(record, payload=payload))
+    row = codec.encode_row(msgspec.structs.replace(record, payload=payload))
     if len(row) > ROW_BYTES_MAX:
         raise InvalidArgumentError(
             f"the metadata takes {len(record.metadata):,} bytes; the limit of a checkpoint's row is"

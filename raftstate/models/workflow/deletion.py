@@ -10,11 +10,10 @@ next claim finishes it. Otherwise some steps would still have results, and other
 
 from __future__ import annotations
 
-import msgspec
-
 from raftstate.models.base.change import Change, claim_ended, commit
 from raftstate.models.base.scan import delete_in_batches, has_many
 from raftstate.models.base.tuples import pack, prefix_range
+from raftstate.models.codec.codec import encode_row
 from raftstate.models.workflow.events import AsyncEvents
 from raftstate.models.workflow.pruning import delete_checkpoints
 from raftstate.models.workflow.rows import CheckpointRows
@@ -36,7 +35,7 @@ async def delete_workflow(rows: CheckpointRows, events: AsyncEvents, timeout: fl
         is_done = not has_events and not await has_many(rows.store, *_steps(rows), timeout)
         if is_done:
             return Change((events.missing(),), (everything,))
-        ended = Put(_ended_key(rows), msgspec.msgpack.encode([1, rows.workflow]))
+        ended = Put(_ended_key(rows), encode_row([1, rows.workflow]))
         spans = (prefix_range((*rows.prefix, kind)) for kind in ("checkpoint", "tag"))
         change = Change((), (ended, *(Delete(start, range_end=end) for start, end in spans)))
         return change + (await events.prepare_delete(timeout) if has_events else Change((events.missing(),)))

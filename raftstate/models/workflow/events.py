@@ -29,6 +29,7 @@ from raftstate.models.base.log.log import Append, Log, LogEntry
 from raftstate.models.base.log.rows import OPEN, LogHead
 from raftstate.models.base.tuples import pack, prefix_range
 from raftstate.models.codec import codec
+from raftstate.models.codec.codec import encode_row
 from raftstate.models.codec.datetimes import real_datetime
 from raftstate.models.workflow.rows import CheckpointRows
 from raftstate.protocol.compare import where
@@ -157,7 +158,7 @@ class AsyncEvents:
             event.get("causation_id"),
             event.get("correlation_id"),
         )
-        return event.get("id"), msgspec.msgpack.encode(row)
+        return event.get("id"), encode_row(row)
 
     async def prepare_append(
         self, items: Sequence[tuple[str | None, bytes]], timeout: float | None
@@ -321,7 +322,7 @@ class AsyncEvents:
         return self._begin() if append.begins else Change()
 
     def _begin(self) -> Change:
-        name = msgspec.msgpack.encode([1, self._rows.workflow])
+        name = encode_row([1, self._rows.workflow])
         return Change((), (Put(self._mark, name),))
 
     def _event(self, entry: LogEntry) -> Event:

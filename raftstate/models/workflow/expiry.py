@@ -27,6 +27,7 @@ from raftstate.models.base.scan import has_many
 from raftstate.models.base.store import Committed, Store
 from raftstate.models.base.ttl import Interval, Stamp, clear_few, not_after
 from raftstate.models.base.tuples import pack, prefix_range
+from raftstate.models.codec.codec import encode_row
 from raftstate.models.workflow.deletion import delete_workflow
 from raftstate.models.workflow.events import AsyncEvents
 from raftstate.models.workflow.owner import WorkflowOwner, owner_named_in
@@ -229,7 +230,7 @@ class WorkflowExpiry(Indexed):
         """
         if keep_ms is None:
             return (self._unstamped,)
-        begin = msgspec.msgpack.encode(Stamp(self._name, keep_ms, 0))[:-1]
+        begin = encode_row(Stamp(self._name, keep_ms, 0))[:-1]
         return where(self._key).value > begin, where(self._key).value < begin + b"\xff"
 
     async def _intervals(self, timeout: float | None) -> list[Interval] | None:

@@ -19,7 +19,7 @@ from raftstate.models.base.middleware import MiddlewareStore, send
 from raftstate.models.base.ownership import check_owner
 from raftstate.models.base.store import Committed, Row, Store
 from raftstate.models.base.tuples import pack, prefix_range, unpack
-from raftstate.models.codec.codec import decode_row
+from raftstate.models.codec.codec import decode_row, encode_row
 from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Put
 
@@ -78,7 +78,7 @@ class WorkflowOwner:
         if self.given is None:
             return store
         (start, end), key = prefix_range(self._prefix), pack((*self._prefix, ABOUT))
-        value = msgspec.msgpack.encode(_About(self._name, self.given))
+        value = encode_row(_About(self._name, self.given))
         others = (start, self._claim_key), (self._claim_key + b"\x00", end)
         first = Change(tuple(where(a, range_end=b).missing() for a, b in others), (Put(key, value),))
         later = Change((where(key).value == value,))

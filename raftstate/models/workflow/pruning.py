@@ -15,12 +15,11 @@ from datetime import datetime, timedelta
 from functools import partial
 from typing import NamedTuple
 
-import msgspec
-
 from raftstate.errors import DataLossError, InvalidArgumentError, OutOfRangeError
 from raftstate.models.base.arguments import check_whole
 from raftstate.models.base.chain import pack
 from raftstate.models.base.change import Change, claim_ended, commit, commit_all, unmoved
+from raftstate.models.codec import codec
 from raftstate.models.workflow.checkpoints import Pruned, encode_row, link_of, parse_id, with_state
 from raftstate.models.workflow.large_rows import Planned
 from raftstate.models.workflow.rows import TOGETHER, CheckpointRows
@@ -95,7 +94,7 @@ async def _mark_pruned(rows: CheckpointRows, sequence: int, timeout: float | Non
         said, revision = await rows.pruned(timeout)
         if said.sequence >= sequence:
             return Change()
-        put = Put(rows.pruned_key, msgspec.msgpack.encode(Pruned(rows.workflow, sequence)))
+        put = Put(rows.pruned_key, codec.encode_row(Pruned(rows.workflow, sequence)))
         return Change((where(rows.pruned_key).mod_revision == revision,), (put,))
 
     await commit(rows.store, prepare, timeout=timeout)

@@ -22,6 +22,7 @@ from raftstate.models.base.middleware import send
 from raftstate.models.base.store import Store
 from raftstate.models.base.ttl import not_after
 from raftstate.models.base.tuples import prefix_range
+from raftstate.models.codec.codec import encode_row
 from raftstate.models.codec.datetimes import real_datetime
 from raftstate.models.workflow.expiry import WorkflowExpiry
 from raftstate.models.workflow.rows import CheckpointRows
@@ -79,7 +80,7 @@ class Recording:
             self._follows_trouble = bool(last.kvs) and decode_run(last.kvs[0].value).outcome != "done"
         self._key = run_key(rows, number)
         record = RunRecord(rows.workflow, this_worker(), real_datetime(self._now()))
-        change = Change((), (Put(self._key, msgspec.msgpack.encode(record)),))
+        change = Change((), (Put(self._key, encode_row(record)),))
         if number > RUNS_KEPT:
             change += Change((), (Delete(run_key(rows, number - RUNS_KEPT), range_end=run_span(rows)[1]),))
         done = await send(store if self._is_first else self._expiry.indexing(self._fenced), change, None)
@@ -113,7 +114,7 @@ class Recording:
         if error is not None:
             failure = failure_of(error)
             record = msgspec.structs.replace(record, error=failure.text, traceback=failure.traceback)
-        change = Change((), (Put(self._key, msgspec.msgpack.encode(record)), Delete(claim_key(self._rows))))
+        change = Change((), (Put(self._key, encode_row(record)), Delete(claim_key(self._rows))))
         # A failure restarts the `keep`, so that there is time to look at it.
         same = await self._expiry.same_stamp() if error is None else None
         unstamped = self._expiry.indexing(self._fenced)

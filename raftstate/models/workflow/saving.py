@@ -12,8 +12,6 @@ from datetime import datetime
 from functools import partial
 from typing import Any
 
-import msgspec
-
 from raftstate.errors import DataLossError, FailedPreconditionError, InvalidArgumentError, OutOfRangeError
 from raftstate.models.base import delta
 from raftstate.models.base.chain import Chain, Measured, checksum, pack, reach
@@ -131,7 +129,7 @@ class Saver:
             chain, measured = packed.chain, packed.measured
             puts = []
             if tag is not None:
-                holder = msgspec.msgpack.encode(Tag(self._rows.workflow, tag, checkpoint_id))
+                holder = codec.encode_row(Tag(self._rows.workflow, tag, checkpoint_id))
                 puts.append(Put(self._rows.tag_key(tag), holder))
             # Reserve the sequence before writing: if the answer is lost, the key may be taken.
             self.sequence = sequence

@@ -26,6 +26,7 @@ from raftstate.models.base.steps.kept import Kept
 from raftstate.models.base.store import Row
 from raftstate.models.base.tuples import pack, prefix_range
 from raftstate.models.codec import codec
+from raftstate.models.codec.codec import encode_row
 from raftstate.models.codec.datetimes import is_datetime, real_datetime
 from raftstate.models.workflow.checkpoints import ROW_BYTES_MAX
 from raftstate.models.workflow.large_rows import (
@@ -138,7 +139,7 @@ async def encode_step(workflow: str, done_at: datetime, kept: Kept) -> bytes:
 
 def step_row(record: StepRecord, payload: bytes) -> bytes:
     """Encode the row of a step with this payload. Raises InvalidArgumentError if it is too large."""
-    row = msgspec.msgpack.encode(msgspec.structs.replace(record, payload=payload))
+    row = encode_row(msgspec.structs.replace(record, payload=payload))
     if len(row) > ROW_BYTES_MAX:
         raise InvalidArgumentError(
             f"the result of step {record.name!r:.80} takes {len(payload):,} bytes compressed"
@@ -218,7 +219,7 @@ async def put_attempt(
     """Store a failed attempt of a step."""
     record = _AttemptRecord(rows.workflow, step, number, int(ended_at.timestamp() * 1_000), seconds, failure)
     key = pack((*rows.prefix, "step attempt", record.ended_ms, token_bytes(8)))
-    await rows.store.put(key, msgspec.msgpack.encode(record))
+    await rows.store.put(key, encode_row(record))
 
 
 async def list_attempts(rows: CheckpointRows, timeout: float | None) -> list[FailedAttempt]:

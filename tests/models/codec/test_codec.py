@@ -4,6 +4,7 @@ import dataclasses
 import enum
 import math
 from array import array
+from collections import Counter
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from typing import Any
@@ -121,6 +122,8 @@ def comparable(value: Any) -> Any:
     """Normalize a value, so that two values compare equal if the codec treats them as equal."""
     if isinstance(value, datetime) and value.utcoffset() is not None:
         return value.astimezone(UTC)
+    if isinstance(value, enum.Enum):
+        return value.value
     if isinstance(value, float | Decimal):
         return repr(value)
     if isinstance(value, dict):
@@ -256,7 +259,7 @@ class Bag(dict[str, int]):
         ),
         ([Plain()], r"can't save state\[0\]: it is a .*Plain; convert it to a dict, list or str"),
         ({"x": bytearray(b"a")}, r"can't save state\['x'\]: it is a builtins.bytearray; save bytes"),
-        ({"x": Color.RED}, r"can't save state\['x'\]: it is a .*Color"),
+        ({"x": Counter()}, r"can't save state\['x'\]: it is a collections.Counter"),
         ({"x": Decimal(1)}, r"can't save state\['x'\]: it is a decimal.Decimal"),
         ({(1, 2): 1}, "it has keys of type tuple; str, int and bytes are allowed"),
         ({True: 1}, "it has keys of type bool"),

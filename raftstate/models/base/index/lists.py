@@ -33,6 +33,7 @@ from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Row, Store, is_moving, load_keys
 from raftstate.models.base.ttl import clear_all
 from raftstate.models.base.tuples import Element, pack, prefix_range, unpack
+from raftstate.models.codec.codec import encode_row
 from raftstate.protocol.operations import Delete
 
 log = logging.getLogger("raftstate.models.index")
@@ -190,9 +191,7 @@ class Index:
         checked = Checked(begun_ms, min(unlisted_ms, begun_ms), begun_ms if sweeps else last.swept_ms)
         try:
             if count > SMALL_KEYS_MAX:
-                await self._store.put(
-                    self.rows.key(CHECKED), msgspec.msgpack.encode(checked), timeout=timeout
-                )
+                await self._store.put(self.rows.key(CHECKED), encode_row(checked), timeout=timeout)
             elif last.at_ms:
                 await send(self._store, Change((), (Delete(self.rows.key(CHECKED)),)), timeout)
         except PermissionDeniedError:

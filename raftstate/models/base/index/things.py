@@ -26,6 +26,7 @@ from raftstate.models.base.middleware import send
 from raftstate.models.base.store import Committed, Store, load_keys
 from raftstate.models.base.ttl import Expiry, Interval, Stamp, not_after, untouched
 from raftstate.models.base.tuples import Element, prefix_range
+from raftstate.models.codec.codec import encode_row
 from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Delete, Put
 from raftstate.protocol.types import DeleteResult, PutResult
@@ -37,7 +38,6 @@ _GUARDED_ATTEMPTS = 3
 _ATTEMPTS_MAX = 20
 _may_write: WeakKeyDictionary[Store, dict[str, bool]] = WeakKeyDictionary()
 """For each client and index, whether its role may write there, as far as is known."""
-_encode = msgspec.msgpack.Encoder().encode
 
 
 class Indexed(Expiry):
@@ -112,7 +112,7 @@ class Indexed(Expiry):
         before, after = self._index.list_keys(old), self._index.list_keys(entry)
         own = self._index.entry_key(self._name)
         moves = (
-            Delete(own, prev_kv=True) if entry is None else Put(own, _encode(entry), prev_kv=True),
+            Delete(own, prev_kv=True) if entry is None else Put(own, encode_row(entry), prev_kv=True),
             *(Delete(key) for key in before if key not in after),
             *(Put(key, self._name.encode()) for key in after if key not in before),
         )
@@ -189,7 +189,7 @@ class Indexed(Expiry):
             gone = {*self._index.list_keys(old), *strays, key} - {*after, *([key] if new else [])}
             change = _deletes(gone, (unmoved(key, row),))
             if new is not None:
-                puts = Put(key, _encode(new)), *(Put(each, self._name.encode()) for each in after)
+                puts = Put(key, encode_row(new)), *(Put(each, self._name.encode()) for each in after)
                 change += Change((where(first.kvs[0].key).exists(),), puts)
             if attempts <= _GUARDED_ATTEMPTS:  # otherwise the entry could hide a write of an earlier release
                 intervals = await untouched(store, await self._described_by(timeout), page.revision, timeout)

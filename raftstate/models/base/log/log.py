@@ -34,7 +34,7 @@ from raftstate.models.base.log.rows import OPEN, LogHead, overlap, unread
 from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Row, Store
 from raftstate.models.base.tuples import Element, pack, prefix_range, unpack
-from raftstate.models.codec.codec import decode_row
+from raftstate.models.codec.codec import decode_row, encode_row
 from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Delete, Put
 from raftstate.protocol.sealed import Owner
@@ -204,7 +204,7 @@ class Log:
             if id not in entries:
                 length += 1
                 entries[id] = LogEntry(id, length, data, self._entry_key(head, head.branch, length, id), 0)
-                place = Put(self._id_key(head, head.branch, id), msgspec.msgpack.encode(length))
+                place = Put(self._id_key(head, head.branch, id), encode_row(length))
                 change += Change((), (place, self._put(entries[id])))
         longer = msgspec.structs.replace(head, length=length)
         if length > head.length:
@@ -215,7 +215,7 @@ class Log:
                     f"the last {self._unit} of {self._what} is now number {head.length}, not {after}; nothing"
                     " was stored"
                 )
-            change += Change((), (Put(self.head_key, msgspec.msgpack.encode(longer)),))
+            change += Change((), (Put(self.head_key, encode_row(longer)),))
             if seen.head is None:
                 change += Change((), (Put(*head.reads()),))
         return Append(change, head.length, seen.head is None, tuple(entries[id] for id in ids), longer)
@@ -249,7 +249,7 @@ class Log:
         self._seen = None
         head = msgspec.structs.replace(seen.head, label=label)
         reads = () if label == seen.head.label else (Put(*head.reads()),)
-        return Change((self.unmoved(seen),), (Put(self.head_key, msgspec.msgpack.encode(head)), *reads))
+        return Change((self.unmoved(seen),), (Put(self.head_key, encode_row(head)), *reads))
 
     async def head(self, *, revision: int | None = None, timeout: float | None = None) -> LogHead | None:
         """Return the log's head, at a revision of the store or now; None: the log does not exist."""
@@ -363,7 +363,7 @@ class Log:
         key, reads = head.reads()
         return beside(made) + Change(
             (where(key).value == reads, fork.unmoved(seen)),
-            (Put(fork.head_key, msgspec.msgpack.encode(made)), Put(*made.reads())),
+            (Put(fork.head_key, encode_row(made)), Put(*made.reads())),
         )
 
     async def forks(self, *, timeout: float | None = None) -> list[bytes]:
@@ -392,7 +392,7 @@ class Log:
         key, reads = head.reads()
         left = msgspec.structs.replace(head, label=parent.label, length=OPEN)
         place = pack((*(of or self)._place, "left", head.branch, head.first))
-        note = Put(place, msgspec.msgpack.encode(left))
+        note = Put(place, encode_row(left))
         deletes = (Delete(self.head_key), Delete(key))
         return Change((where(key).value == reads,), (*deletes, note))
 
@@ -408,8 +408,8 @@ class Log:
                 return Change()
             left = msgspec.structs.replace(seen.head, length=first - 1)
             head = msgspec.structs.replace(seen.head, first=first)
-            note = pack((*self._place, "left", left.branch, left.first)), msgspec.msgpack.encode(left)
-            rows = (self.head_key, msgspec.msgpack.encode(head)), head.reads(), note
+            note = pack((*self._place, "left", left.branch, left.first)), encode_row(left)
+            rows = (self.head_key, encode_row(head)), head.reads(), note
             return Change((self.unmoved(seen),), tuple(Put(*row) for row in rows))
 
         await commit(self._store, prepare, timeout=timeout)
@@ -510,7 +510,7 @@ class Log:
                 f"this {self._unit} takes {len(entry.data):,} bytes; the limit is {ENTRY_BYTES_MAX:,}. Keep"
                 f" large data elsewhere and its address in the {self._unit}"
             )
-        return Put(entry.key, msgspec.msgpack.encode(_Row(entry.id, entry.data)))
+        return Put(entry.key, encode_row(_Row(entry.id, entry.data)))
 
     def _entry(self, row: Row) -> LogEntry:
         position = unpack(row.key)[-2]

@@ -8,6 +8,7 @@ from typing import NamedTuple
 import msgspec
 
 from raftstate.models.base.tuples import Element, pack
+from raftstate.models.codec.codec import encode_row
 
 OPEN = (1 << 63) - 1
 """The last position of a branch that can still grow."""
@@ -48,9 +49,7 @@ class LogHead(msgspec.Struct, array_like=True, frozen=True, tag=1):
         """Return the row that tells the family what this log reads. It includes everything ever written to
         its branch.
         """
-        return self.key("reads", self.branch), msgspec.msgpack.encode(
-            msgspec.structs.replace(self, length=OPEN)
-        )
+        return self.key("reads", self.branch), encode_row(msgspec.structs.replace(self, length=OPEN))
 
     def spans(self, first: int = 1, last: int = OPEN) -> Iterator[Span]:
         """Yield the spans that hold the entries from one position to another, in order."""

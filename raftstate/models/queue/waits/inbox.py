@@ -9,14 +9,13 @@ from __future__ import annotations
 import asyncio
 from weakref import WeakValueDictionary
 
-import msgspec
 from msgspec.structs import replace
 
 from raftstate.errors import FailedPreconditionError, OutOfRangeError
 from raftstate.models.base.change import Change, unmoved
 from raftstate.models.base.records import now_ms
 from raftstate.models.base.store import Row
-from raftstate.models.codec.codec import decode_row
+from raftstate.models.codec.codec import decode_row, encode_row
 from raftstate.models.queue.record import JobRecord
 from raftstate.models.queue.rows import JobRows, log
 from raftstate.models.queue.waits.keys import below
@@ -30,7 +29,7 @@ _senders: WeakValueDictionary[object, asyncio.Lock] = WeakValueDictionary()
 def end_of(rows: JobRows, job: JobRecord, wait: WaitRecord, value: bytes | None) -> Change:
     """Return the change that stores the result of a parked job's wait; see `WaitRecord.value`."""
     key = rows.keys_of(job).named("step wait", wait.name)
-    return Change((), (Put(key, msgspec.msgpack.encode(wait.ended(value)), owner=job.sealed_for),))
+    return Change((), (Put(key, encode_row(wait.ended(value)), owner=job.sealed_for),))
 
 
 def delivery(rows: JobRows, job: JobRecord, count: Row | None, topic: str, data: bytes) -> Change:
@@ -42,7 +41,7 @@ def delivery(rows: JobRows, job: JobRecord, count: Row | None, topic: str, data:
         number = 1 if count is None else decode_row(count.value, int, "the count of a job's messages") + 1
         puts = (
             Put(keys.message(topic, number), data),
-            Put(keys.message_count, msgspec.msgpack.encode(number)),
+            Put(keys.message_count, encode_row(number)),
         )
         change = Change((unmoved(keys.message_count, count),), puts)
         if any(each.topic is not None for each in job.waits) and job.due_ms > now_ms():
@@ -79,7 +78,7 @@ async def take_back(rows: JobRows, job: JobRecord, timeout: float | None) -> Cha
         row = await rows.store.get(keys.named("step wait", name), timeout=timeout)
         wait = None if row is None else decode_row(row.value, WaitRecord, "a wait")
         if row is not None and wait is not None and wait.topic is not None and wait.value is not None:
-            reopened = msgspec.msgpack.encode(replace(wait, ended_ms=0, value=None))
+            reopened = encode_row(replace(wait, ended_ms=0, value=None))
             puts = Put(keys.message(wait.topic, 0), wait.value), Put(row.key, reopened)
             return Change((), puts).owned_by(job.sealed_for)
     return Change()
@@ -107,7 +106,7 @@ async def send(
     """Store a message; see `AsyncJob.send`. `known`: the job as it was last read."""
     keys, store = rows.keys_of(known), rows.store
     id_keys = [] if id is None else [keys.message_id(id)]
-    puts = tuple(Put(key, msgspec.msgpack.encode(Sent.of(topic, data))) for key in id_keys)
+    puts = tuple(Put(key, encode_row(Sent.of(topic, data))) for key in id_keys)
     once = Change(tuple(unmoved(key, None) for key in id_keys), puts)
 
     async def deliver(job: JobRecord, count: Row | None) -> bool:
