@@ -62,11 +62,15 @@ def read(file: str) -> list[Conversation]:
     try:
         return [_conversation(sample) for sample in json.loads(Path(file).read_bytes())]
     except (OSError, ValueError, LookupError, TypeError, AttributeError) as error:
-        raise UnavailableError(f"{file} can't be read as LoCoMo's locomo10.json: {error!r}") from error
+        raise UnavailableError(
+            f"{file} can't be read as LoCoMo's locomo10.json: {type(error).__name__}: {error}"
+        ) from error
 
 
 def _conversation(sample: dict[str, Any]) -> Conversation:
-    sessions = [turns for name, turns in sample["conversation"].items() if re.fullmatch(r"session_\d+", name)]
+    parts = sample["conversation"]
+    numbers = sorted(int(found[1]) for name in parts if (found := re.fullmatch(r"session_(\d+)", name)))
+    sessions = [parts[f"session_{number}"] for number in numbers]
     texts = {turn["dia_id"]: f"{turn['speaker']}: {turn['text']}" for turns in sessions for turn in turns}
     questions = []
     for asked in sample["qa"]:
@@ -120,9 +124,13 @@ def run(args: argparse.Namespace) -> dict[str, Any]:
             store.memory(owner, embed=embed).add_many(turns)
             with closing(sqlite3.connect(":memory:")) as database:
                 searches = {"words": _ours(store, owner), "fts5": _fts5(database, turns)}
+                searches["words+neighbors"] = _ours(store, owner, neighbors=True)
                 if embed is not None:
                     searches["meaning"] = _ours(store, owner, embed=embed)
                     searches["hybrid"] = _ours(store, owner, embed=embed, hybrid=True)
+                    searches["hybrid+neighbors"] = _ours(
+                        store, owner, embed=embed, hybrid=True, neighbors=True
+                    )
                     searches["fts5+meaning"] = _fused(searches["fts5"], searches["meaning"])
                 for name, search in searches.items():
                     for question, evidence in questions:

@@ -30,6 +30,20 @@ def test_every_model_reads_what_a_release_has_stored(release: Path, form: str, t
         assert models.read(store) == recorded(release, f"{form} embedded")["read"]
 
 
+@releases
+@forms
+def test_the_memories_of_a_release_are_found_and_stay_deleted(
+    release: Path, form: str, tmp_path: Path
+) -> None:
+    with with_models.opened(release, form, "embedded", tmp_path) as url, raftstate.connect(url) as store:
+        memory = store.memory("bob", embed=models.embed, hybrid=True)
+        assert memory.search("a green drink")[0].text == "likes green tea"
+        assert store.memory("bob", neighbors=True).search("timed")[0].text == "Tests time out on Mondays."
+        memory.delete()
+        fork = store.conversation("trip of bob").fork("another trip")
+        assert memory.learn_from(fork, lambda _: ["is back"]) == []
+
+
 @pytest.mark.slow
 @releases
 @forms

@@ -30,6 +30,20 @@ def _move(store):
     return store._run(migration.move(store._async, lambda _: None))
 
 
+def test_deleted_memories_are_not_learned_again_after_the_move(plain, store):
+    (chat := plain.conversation("c", owner=ANN)).append("secret")
+    plain.memory(ANN).learn_from(chat, lambda _: ["secret"])
+    plain.memory(ANN).delete()
+    _init(store)
+    _move(store)
+    fork = store.conversation("c").fork("f")
+    assert store.memory(ANN).learn_from(fork, lambda _: ["secret"]) == []
+    fork.append("more")
+    with pytest.raises(raftstate.RaftstateError, match="forgotten"):
+        store.memory(ANN).learn_from(fork, lambda _: (store.forget(ANN), ["more"])[1])
+    assert list(store.memories()) == []
+
+
 def test_all_models_are_as_before_and_their_owners_can_be_forgotten(plain, store, other, raw):
     add_without_owner(plain, "his", fill(plain, "his", BOB, only_old=True), only_old=True)
     plain.put("his", b"secret")

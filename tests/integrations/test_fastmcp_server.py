@@ -159,6 +159,16 @@ async def test_the_server_searches_with_the_embedding_that_it_is_given(
 
 
 @pytest.mark.gate
+async def test_the_server_searches_by_words_meaning_and_neighbors(url: str, tmp_path: Path) -> None:
+    (tmp_path / "flat.py").write_text("def embed(texts):\n    return [[0.0] for _ in texts]\n")
+    flags = "--url", url, "--owner", "hybrid", "--embed", "flat:embed", "--hybrid", "--neighbors"
+    async with over_stdio(tmp_path, *flags) as client:
+        for text in "abcd":
+            await call(client, "remember", text=text)
+        assert [each["text"] for each in await call(client, "recall", query="a")] == [*"acbd"]
+
+
+@pytest.mark.gate
 @pytest.mark.in_clear
 async def test_the_rights_of_the_callers_token_decide(tmp_path: Path) -> None:
     with LocalCluster(tmp_path / "cluster", nodes=1, port=0) as cluster:

@@ -35,6 +35,9 @@ EmbedOption = Annotated[
 HybridOption = Annotated[
     bool, typer.Option("--hybrid", help="Search by words and by meaning together. This needs --embed.")
 ]
+NeighborsOption = Annotated[
+    bool, typer.Option("--neighbors", help="Let a match lift the memories added just before and after it.")
+]
 KeepOption = Annotated[
     float | None,
     typer.Option(
@@ -82,6 +85,7 @@ def search(
     kind: KindOption = None,
     embed: EmbedOption = None,
     hybrid: HybridOption = False,
+    neighbors: NeighborsOption = False,
 ) -> None:
     """Print the memories that fit a query best. This does not count as a use of them. With --json, one object
     per line.
@@ -89,7 +93,7 @@ def search(
     Args:
         query: A question, or some words.
     """
-    with _opened(options, owner, embed, hybrid=hybrid) as memory:
+    with _opened(options, owner, embed, hybrid=hybrid, neighbors=neighbors) as memory:
         found = memory.search(query, limit, kind=kind, renew=False)
     _print(options, found)
 
@@ -180,11 +184,11 @@ def embed_function(path: str | None) -> Callable[..., Any] | None:
 
 @contextmanager
 def _opened(
-    options: ClusterOptions, owner: str, embed: str | None, keep: float | None = None, *, hybrid: bool = False
+    options: ClusterOptions, owner: str, embed: str | None, keep: float | None = None, **search: bool
 ) -> Iterator[Memory]:
     """Open an owner's memories. If `embed` prints anything, that goes to stderr."""
     with options.client() as client, redirect_stdout(sys.stderr):
-        yield client.memory(owner, embed=embed_function(embed), hybrid=hybrid, keep=keep)
+        yield client.memory(owner, embed=embed_function(embed), keep=keep, **search)
 
 
 def _one(memory: Memory, id: str) -> Remembered:

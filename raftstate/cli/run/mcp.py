@@ -20,7 +20,7 @@ from raftstate._util.address import is_loopback, join_address
 from raftstate._util.port_check import listen_error
 from raftstate.cli._shared.common import interrupted_once
 from raftstate.cli._shared.remote import ClusterOptions
-from raftstate.cli.models.memory import EmbedOption, HybridOption, KeepOption, embed_function
+from raftstate.cli.models.memory import EmbedOption, HybridOption, KeepOption, NeighborsOption, embed_function
 from raftstate.client.connection.token import FILE_VARIABLE, TOKEN_VARIABLE
 from raftstate.errors import ConfigError, InvalidArgumentError
 
@@ -38,6 +38,7 @@ def mcp(
     embed: EmbedOption = None,
     keep: KeepOption = None,
     hybrid: HybridOption = False,
+    neighbors: NeighborsOption = False,
 ) -> None:
     """Serve a journal and a memory by the Model Context Protocol, on stdin and stdout or over HTTP.
 
@@ -69,7 +70,9 @@ def mcp(
     async def serve() -> None:
         async with connect() as client:
             with _stdout_to_stderr():
-                service = Service(client, connect, owner, embed_function(embed), keep, hybrid)
+                service = Service(
+                    client, connect, owner, embed_function(embed), keep, hybrid=hybrid, neighbors=neighbors
+                )
             if not http:
                 try:
                     return await service.serve_stdio()  # it diverts stdout itself

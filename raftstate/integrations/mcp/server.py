@@ -41,7 +41,7 @@ class Service:
         connect: returns a new client for `token=`.
         owner: whose memories to serve; None: those of the token's user, or else `DEFAULT_OWNER`.
         embed: see `AsyncClient.memory`. A plain function runs on a thread.
-        keep, hybrid: see `AsyncClient.memory`.
+        keep, hybrid, neighbors: see `AsyncClient.memory`.
     """
 
     def __init__(
@@ -51,12 +51,15 @@ class Service:
         owner: str | None,
         embed: Callable[..., Any] | None,
         keep: float | None,
+        *,
         hybrid: bool = False,
+        neighbors: bool = False,
     ) -> None:
         self._how: dict[str, Any] = {
             "embed": None if embed is None else partial(_on_thread, embed),
             "keep": keep,
             "hybrid": hybrid,
+            "neighbors": neighbors,
         }
         client.memory(DEFAULT_OWNER if owner is None else owner, **self._how)  # refuses bad arguments now
         self._client = client

@@ -46,6 +46,8 @@ _WORDS_SHARE = 0.35
 """The share of the words in a hybrid score, as tuned by `python -m bench recall`. The rest is the cosine."""
 _CANDIDATES_MIN = 100
 """A hybrid search scores the best memories by words and the best by meaning, at least so many of each."""
+_NEIGHBORS, _NEIGHBOR_SHARE = (-2, -1, 1, 2), 0.3
+"""Which memories around a match gain from it, and how much. Tuned like `_WORDS_SHARE`."""
 
 Entry = tuple[MemoryRecord | None, bytes | None]
 """A memory and its embedding; None: there is none."""
@@ -53,7 +55,7 @@ Entry = tuple[MemoryRecord | None, bytes | None]
 
 class Query(NamedTuple):
     """What to look for. `vector`: the packed embedding of `text`; None: search by words.
-    `is_hybrid`: search by both.
+    `is_hybrid`: search by both. `with_neighbors`: a match lifts the memories added around it.
     """
 
     text: str
@@ -62,6 +64,7 @@ class Query(NamedTuple):
     kind: str | None
     metadata: Mapping[str, Any]
     is_hybrid: bool = False
+    with_neighbors: bool = False
 
     @property
     def filters(self) -> bool:
@@ -198,6 +201,10 @@ class Index:
         """Return the best memories. Those without an embedding like the query's are found by their words, and
         take turns with the others, because the two kinds of relevance can't be compared.
         """
+        if query.with_neighbors:
+            wide = query._replace(limit=max(query.limit, _CANDIDATES_MIN), with_neighbors=False)
+            matches, bare = await self.search(wide)
+            return SearchHit(await self._work(self._with_neighbors, query, matches), bare)
         await self._drop_expired()
         if query.vector is None:
             return SearchHit(await self._by_words(query, None), [])
@@ -207,6 +214,21 @@ class Index:
         by_words = await self._by_words(query, {each.id for each in others}) if others else []
         best = [each for each in chain(*zip_longest(near, by_words)) if each is not None]
         return SearchHit(best[: query.limit], [each for each in others if each.id not in self._vectors])
+
+    def _with_neighbors(
+        self, query: Query, matches: list[tuple[MemoryRecord, float]]
+    ) -> list[tuple[MemoryRecord, float]]:
+        """Give the neighbors of each match a share of its lead over the memories that were cut off."""
+        least = matches[-1][1] if len(matches) >= _CANDIDATES_MIN else 0.0
+        scores = {record.id: score for record, score in matches}
+        leads = {id: score - least for id, score in scores.items() if score > least}
+        ordered = sorted(filter(query.admits, self._records.values()), key=lambda each: each.created_us)
+        for position, record in enumerate(ordered):
+            for offset in _NEIGHBORS if record.id in leads else ():
+                if 0 <= position + offset < len(ordered):
+                    id = ordered[position + offset].id
+                    scores[id] = scores.get(id, least) + _NEIGHBOR_SHARE * leads[record.id]
+        return self._best(scores.items(), query.limit)
 
     async def _by_both(self, query: Query, vector: bytes) -> SearchHit:
         wide = query._replace(limit=max(query.limit, _CANDIDATES_MIN))

@@ -57,7 +57,7 @@ class MemoryFields:
     """Whether the call that returned it added it. False: the fact was known already."""
     relevance: float | None
     """How well it fits the search that returned it: a cosine similarity, a score above 0 by words, or a
-    hybrid score of at most 1.
+    hybrid score of at most 1. `neighbors` adds to the last two.
     """
 
     @property

@@ -63,6 +63,7 @@ class AsyncMemory:
         *,
         embed: Embed | None = None,
         hybrid: bool = False,
+        neighbors: bool = False,
         keep: Keep = None,
         timeout: float | None = None,
     ) -> None:
@@ -76,8 +77,10 @@ class AsyncMemory:
             raise InvalidArgumentError(
                 "a hybrid search goes by words and by meaning, so it needs `embed`, too", field="hybrid"
             )
+        if neighbors and embed is not None and not hybrid:  # its results may have two kinds of relevance
+            raise InvalidArgumentError("with `embed`, `neighbors` needs `hybrid`, too", field="neighbors")
         self.owner = owner
-        self._is_hybrid = hybrid
+        self._is_hybrid, self._with_neighbors = hybrid, neighbors
         self._rows = MemoryRows(store, owner, timeout)
         self._opened = Opened(self._rows, embed, Caller())
         self._keep_ms = keep_ms_of(keep)
@@ -204,7 +207,9 @@ class AsyncMemory:
         check_metadata(metadata)
         wanted = wanted_metadata(metadata)
         [vector] = await self._opened.vectors([query])
-        asked = Query(query[:CHARACTERS_MAX], vector, limit, kind, wanted, self._is_hybrid)
+        asked = Query(
+            query[:CHARACTERS_MAX], vector, limit, kind, wanted, self._is_hybrid, self._with_neighbors
+        )
         step = self._opened.caller.step
         found = await step(index.search(self._rows, asked))
         if found.bare and not self._rows.store.is_one_commit and await self._embed_some(found.bare):

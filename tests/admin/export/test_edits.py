@@ -118,6 +118,19 @@ def test_an_edited_memory_loses_its_embedding(source: Place) -> None:
     }
 
 
+def test_separate_facts_and_what_was_learned_survive_an_import(source: Place) -> None:
+    memory, chat = source.store.memory("ann"), source.store.conversation("c")
+    chat.append("hello")
+    memory.learn_from(chat, lambda _: [])
+    fork = chat.fork("f")
+    chat.delete()
+    for project in "ab":
+        memory.add("uses tabs", metadata={"project": project}, merge=False)
+    source.take(source.export(), "--replace")
+    assert not memory.add("uses tabs", metadata={"project": "a"}, merge=False).new
+    assert (memory.learn_from(fork, lambda _: ["again"]), memory.count()) == ([], 2)
+
+
 def test_one_persons_file_replaces_nothing_of_another(source: Place) -> None:
     source.store.conversation("c", owner="bob").append("his")
     done = source.attempt(b'{"type": "key", "name": "k", "value": ""}\n' + CHAT, "--replace")

@@ -37,6 +37,9 @@ def test_memories_are_added_found_changed_and_forgotten(
     assert json.loads(memory("search", "ann", "loyal", "--json"))["id"] == made["id"]
     near = memory("search", "ann", "drink", "--limit", "1", "--embed", f"{__name__}:noisy_embed", "--json")
     assert json.loads(near)["id"] == tea
+    both = "--embed", f"{__name__}:noisy_embed", "--hybrid", "--limit", "1", "--json"
+    assert json.loads(memory("search", "ann", "drink", *both))["relevance"] == pytest.approx(0.65)
+    assert tea in memory("search", "ann", "loyal", "--neighbors")
     versions = memory("history", "ann", tea, "--json").splitlines()
     assert [json.loads(each)["text"] for each in versions] == ["likes [tea]", "likes [green] tea"]
     assert memory("forget", "ann", tea) == f"forgot {tea}\n"

@@ -79,7 +79,7 @@ def test_a_memory_takes_them(store: raftstate.Client) -> None:
 
 def test_an_agent_takes_them(store: raftstate.Client) -> None:
     agent = store.agent(T, states={T: {T: T}}, owner=T)
-    agent.send(T, GIVEN, id=T, by=T)
+    agent.send(T, GIVEN, id=T, by=T, why=T)
     assert (agent.state(), agent.data()) == ("t", PLAIN)
 
 
@@ -88,8 +88,15 @@ def test_a_workflow_takes_them(store: raftstate.Client) -> None:
     workflow.checkpoint(GIVEN, metadata=GIVEN, tag=T)
     assert workflow.restore(tag=T).state == PLAIN
     assert workflow.events.append(T, GIVEN, id=T).data == PLAIN
-    with store.run(Text("run")) as run:
+    with workflow.claim() as run:
         assert run.step(T, lambda: GIVEN) == PLAIN
+
+
+def test_a_file_takes_them(store: raftstate.Client) -> None:
+    with store.file(T, "w", owner=T) as file:
+        file.write(T)
+    with store.file(T) as file:
+        assert file.read() == "t"
 
 
 def test_a_job_takes_them(store: raftstate.Client) -> None:

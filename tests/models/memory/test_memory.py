@@ -11,6 +11,7 @@ from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
 
+import msgspec
 import pytest
 
 import raftstate
@@ -71,6 +72,41 @@ def test_the_same_fact_twice_is_one(store: raftstate.Client) -> None:
         other.update("likes tea")
     first.update("likes coffee")
     assert (memory.add("likes tea").new, memory.add("likes coffee").new) == (True, False)
+
+
+def test_metadata_that_a_merge_replaces_stay_in_the_history(store: raftstate.Client) -> None:
+    for metadata in ({"project": "shop"}, {"a": 1}, {"a": 1}, None, {"project": "blog"}):
+        added = store.memory("ann").add("uses tabs", metadata=metadata)
+    assert [each.metadata for each in added.history()] == [
+        {"project": "shop", "a": 1},
+        {"project": "blog", "a": 1},
+    ]
+    assert len({*added.history()}) == 2
+
+
+def test_without_merging_a_fact_is_kept_for_each_project(store: raftstate.Client) -> None:
+    memory, of_shop, of_blog = store.memory("ann"), {"project": "shop"}, {"project": "blog", "a": 1}
+    shop = memory.add("uses tabs", metadata=of_shop)
+    blog = memory.add("uses tabs", metadata=of_blog, merge=False)
+    assert (memory.search("tabs", metadata=of_shop), memory.search("tabs", metadata=of_blog)) == (
+        [shop],
+        [blog],
+    )
+    assert memory.add_many(["Uses tabs."], metadata={"a": 1, "project": "blog"}, merge=False) == [blog]
+    assert memory.add("uses tabs", metadata=of_shop, merge=False) == shop
+    blog.update("uses tabs", metadata={"project": "wiki"})
+    assert memory.add("uses tabs", metadata=of_blog, merge=False).new
+    blog.forget()
+    assert (memory.add("uses tabs"), memory.count()) == (shop, 2)
+
+
+async def test_a_separate_fact_that_an_older_release_has_changed_can_be_added_again() -> None:
+    store = MemoryStore()
+    memory = AsyncMemory(store, "ann")
+    tabs = await memory.add("uses tabs", merge=False)
+    changed = msgspec.structs.replace(tabs._record, text="uses spaces", is_separate=False)
+    await store.put(memory._rows.key_of(tabs.id), msgspec.msgpack.encode(changed))
+    assert (await memory.add("uses tabs", merge=False)).new
 
 
 def test_a_forgotten_memory_cannot_be_changed(store: raftstate.Client) -> None:
@@ -361,6 +397,8 @@ async def test_what_was_forgotten_is_not_learned_again() -> None:
     [
         (lambda store: store.memory(""), "owner must be a str"),
         (lambda store: store.memory("ann", embed="model"), "embed must be a function"),
+        (lambda store: store.memory("ann", hybrid=True), "needs `embed`"),
+        (lambda store: store.memory("ann", embed=embed, neighbors=True), "needs `hybrid`"),
         (lambda store: store.memory("ann", keep=0), "keep must be"),
         (lambda store: store.memory("ann").add(" "), "text must be a str that is not empty"),
         (lambda store: store.memory("ann").add("\ud800"), "UTF-8"),

@@ -76,9 +76,53 @@ async def test_rare_words_count_most_then_the_exact_form_and_then_the_newest() -
     assert texts(await memory.search("likes jazz")) == ["likes jazz", "likes rain", "likes tea", "liked snow"]
 
 
-@pytest.mark.parametrize("how", [None, embed])
+@pytest.mark.parametrize(
+    "pair", ["hobby hobbies", "city cities", "study studied", "run running", "plans planned"]
+)
+def test_english_forms_find_each_other(pair: str) -> None:
+    index = WordIndex((word, word) for word in [*pair.split(), "other"])
+    assert [{*index.scores(word, 9)} for word in pair.split()] == [{*pair.split()}] * 2
+
+
+async def test_question_words_count_less_than_the_topic() -> None:
+    memory = AsyncMemory(MemoryStore(), "ann")
+    await memory.add_many(["paints a lot", "what did"])
+    assert texts(await memory.search("What did she paint?")) == ["paints a lot", "what did"]
+
+
+async def test_a_hybrid_search_adds_words_to_the_cosine() -> None:
+    store = MemoryStore()
+    by_meaning = AsyncMemory(store, "ann", embed=embed)
+    await by_meaning.add_many(["Bob has tea", "Eve has tea", "has a dog"])
+    near = await by_meaning.search("Bob's drink")
+    both = await AsyncMemory(store, "ann", embed=embed, hybrid=True).search("Bob's drink")
+    assert texts(near) == ["Eve has tea", "Bob has tea", "has a dog"]
+    assert texts(both) == ["Bob has tea", "Eve has tea", "has a dog"]
+    assert [each.relevance for each in both] == pytest.approx([1, 0.65, 0.65 * near[2].relevance])
+
+
+async def test_a_hybrid_search_finds_words_beyond_the_nearest_and_without_a_fitting_embedding() -> None:
+    store = MemoryStore()
+    memory = AsyncMemory(store, "ann", embed=embed, hybrid=True)
+    await memory.add_many(["Bob tea dog", *(f"tea {number}" for number in range(110))])
+    await AsyncMemory(store, "ann", embed=lambda _: [[1]]).add("Bob plays chess")
+    assert texts(await memory.search("Bob's drink", 3)) == ["Bob plays chess", "Bob tea dog", "tea 109"]
+
+
+async def test_a_match_lifts_the_two_memories_on_each_side_that_pass_the_filter() -> None:
+    memory = AsyncMemory(MemoryStore(), "ann", neighbors=True)
+    await memory.add_many(["hello", "your hobby?"], kind="turn")
+    await memory.add("aside")
+    await memory.add_many(["chess", "nice", "bye"], kind="turn")
+    found = await memory.search("hobbies", kind="turn")
+    assert texts(found) == ["your hobby?", "nice", "chess", "hello"]
+    assert found[1].relevance == pytest.approx(0.3 * found[0].relevance)
+    assert await memory.search("nothing") == []
+
+
+@pytest.mark.parametrize("how", [{}, {"embed": embed}, {"embed": embed, "hybrid": True}])
 async def test_a_search_filters_by_kind_and_metadata(how) -> None:
-    memory = AsyncMemory(MemoryStore(), "ann", embed=how)
+    memory = AsyncMemory(MemoryStore(), "ann", **how)
     await memory.add("tea one", kind="order", metadata={"cups": 1})
     await memory.add("tea three", kind="order", metadata={"cups": 3})
     await memory.add("tea")

@@ -22,6 +22,7 @@ class MemoryCalls:
         *,
         embed: Callable[[list[str]], Any] | None = None,
         hybrid: bool = False,
+        neighbors: bool = False,
         keep: float | timedelta | None = None,
         timeout: float | None = None,
     ) -> AsyncMemory:
@@ -31,7 +32,9 @@ class MemoryCalls:
             owner: a user, an agent or a team; not empty.
             embed: takes a list of texts, and returns a list of numbers for each. A `Client` calls it on the
                 calling thread. For asyncio it may be a coroutine function. None: search by words.
-            hybrid: search by words and by meaning together, which finds most. This needs `embed`.
+            hybrid: search by words and by meaning together, which finds more. This needs `embed`.
+            neighbors: a match also lifts the two memories added before and after it. For the turns of a
+                dialogue. With `embed`, this needs `hybrid`.
             keep: how long a memory that you add lives after its last use, in seconds or as a timedelta.
                 `math.inf`: for ever. None: for ever, but a fact that is known already keeps its own.
             timeout: seconds for each request to the store; None: the client's.
@@ -44,7 +47,9 @@ class MemoryCalls:
         """
         from raftstate.models import AsyncMemory
 
-        return AsyncMemory(self, owner, embed=embed, hybrid=hybrid, keep=keep, timeout=timeout)
+        return AsyncMemory(
+            self, owner, embed=embed, hybrid=hybrid, neighbors=neighbors, keep=keep, timeout=timeout
+        )
 
     def memories(self: Store, *, timeout: float | None = None) -> AsyncIterator[str]:
         """Return the owners that have memories, as an async iterator. An owner whose memories have all
