@@ -61,7 +61,7 @@ def read(file: str) -> list[Conversation]:
     """Return the conversations of a file. Raises `UnavailableError` if it is not LoCoMo's."""
     try:
         return [_conversation(sample) for sample in json.loads(Path(file).read_bytes())]
-    except (OSError, ValueError, LookupError, TypeError, AttributeError) as error:
+    except (OSError, ValueError, LookupError, OverflowError, TypeError, AttributeError) as error:
         raise UnavailableError(
             f"{file} can't be read as LoCoMo's locomo10.json: {type(error).__name__}: {error}"
         ) from error
@@ -71,12 +71,12 @@ def _conversation(sample: dict[str, Any]) -> Conversation:
     parts = sample["conversation"]
     numbers = sorted(int(found[1]) for name in parts if (found := re.fullmatch(r"session_(\d+)", name)))
     sessions = [parts[f"session_{number}"] for number in numbers]
-    texts = {turn["dia_id"]: f"{turn['speaker']}: {turn['text']}" for turns in sessions for turn in turns}
+    texts = {turn["dia_id"]: turn["speaker"] + ": " + turn["text"] for turns in sessions for turn in turns}
     questions = []
     for asked in sample["qa"]:
         named = re.findall(r"D\d+:\d+", " ".join(asked["evidence"]))  # some entries name several turns
         evidence = {texts[turn] for turn in named if turn in texts}
-        if asked["category"] <= 4 and evidence:
+        if int(asked["category"]) <= 4 and evidence:
             questions.append((asked["question"], evidence))
     return Conversation(list(dict.fromkeys(texts.values())), questions)
 

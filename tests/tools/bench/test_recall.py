@@ -36,7 +36,9 @@ def test_recall_is_the_share_of_the_evidence_that_is_found(tmp_path: Path) -> No
     recall.print_figures(Console(), args, figures)
 
 
-@pytest.mark.parametrize("content", ["", "[]", "[1]", '[{"qa": []}]'])
+@pytest.mark.parametrize(
+    "content", ["", "[]", "[1]", '[{"qa": []}]', json.dumps([SAMPLE]).replace('"Chess."', "null")]
+)
 def test_another_file_is_refused_by_its_name(tmp_path: Path, content: str) -> None:
     (file := tmp_path / "other.json").write_text(content)
     with pytest.raises(UnavailableError, match=r"other\.json"):
