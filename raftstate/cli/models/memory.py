@@ -32,6 +32,12 @@ EmbedOption = Annotated[
         show_default="search by words",
     ),
 ]
+HybridOption = Annotated[
+    bool, typer.Option("--hybrid", help="Search by words and by meaning together. This needs --embed.")
+]
+NeighborsOption = Annotated[
+    bool, typer.Option("--neighbors", help="Let a match lift the memories added just before and after it.")
+]
 KeepOption = Annotated[
     float | None,
     typer.Option(
@@ -78,6 +84,8 @@ def search(
     limit: LimitOption = 10,
     kind: KindOption = None,
     embed: EmbedOption = None,
+    hybrid: HybridOption = False,
+    neighbors: NeighborsOption = False,
 ) -> None:
     """Print the memories that fit a query best. This does not count as a use of them. With --json, one object
     per line.
@@ -86,7 +94,7 @@ def search(
         query: A question, or some words.
     """
     with options.reader() as client, redirect_stdout(sys.stderr):
-        memory = client.memory(owner, embed=embed_function(embed))
+        memory = client.memory(owner, embed=embed_function(embed), hybrid=hybrid, neighbors=neighbors)
         found = memory.search(query, limit, kind=kind, renew=False)
     _print(options, found)
 
@@ -96,7 +104,7 @@ def history(options: ClusterOptions, owner: OwnerArgument, id: IdArgument) -> No
     """Print all versions of a memory, the oldest first. With --json, one object per line."""
     with options.reader() as client:
         versions = _one(client.memory(owner), id).history()
-    table = new_table("since (UTC)", "text", "because", "outcome", "score")
+    table = new_table("since (UTC)", "text", "because", "outcome", "score", "metadata")
     for each in versions:
         if options.json:
             print_json(msgspec.to_builtins(each))
@@ -106,6 +114,7 @@ def history(options: ClusterOptions, owner: OwnerArgument, id: IdArgument) -> No
                 each.because or "",
                 each.result or "",
                 "" if each.score is None else f"{each.score:g}",
+                str(each.metadata or ""),
             )
             table.add_row(f"{each.at:%Y-%m-%d %H:%M:%S}", *map(cell, texts))
     if table.rows:

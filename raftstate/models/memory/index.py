@@ -42,19 +42,29 @@ _ON_THE_LOOP_BYTES_MAX = 100_000
 searched on a thread.
 """
 _READ_TOGETHER = 200
+_WORDS_SHARE = 0.35
+"""The share of the words in a hybrid score, as tuned by `python -m bench recall`. The rest is the cosine."""
+_CANDIDATES_MIN = 100
+"""A hybrid search scores the best memories by words and the best by meaning, at least so many of each."""
+_NEIGHBORS, _NEIGHBOR_SHARE = (-2, -1, 1, 2), 0.3
+"""Which memories around a match gain from it, and how much. Tuned like `_WORDS_SHARE`."""
 
 Entry = tuple[MemoryRecord | None, bytes | None]
 """A memory and its embedding; None: there is none."""
 
 
 class Query(NamedTuple):
-    """What to look for. `vector`: the packed embedding of `text`; None: search by words."""
+    """What to look for. `vector`: the packed embedding of `text`; None: search by words.
+    `is_hybrid`: search by both. `with_neighbors`: a match lifts the memories added around it.
+    """
 
     text: str
     vector: bytes | None
     limit: int
     kind: str | None
     metadata: Mapping[str, Any]
+    is_hybrid: bool = False
+    with_neighbors: bool = False
 
     @property
     def filters(self) -> bool:
@@ -191,13 +201,55 @@ class Index:
         """Return the best memories. Those without an embedding like the query's are found by their words, and
         take turns with the others, because the two kinds of relevance can't be compared.
         """
+        if query.with_neighbors:
+            wide = query._replace(limit=max(query.limit, _CANDIDATES_MIN), with_neighbors=False)
+            matches, bare = await self.search(wide)
+            return SearchHit(await self._work(self._with_neighbors, query, matches), bare)
         await self._drop_expired()
         if query.vector is None:
             return SearchHit(await self._by_words(query, None), [])
+        if query.is_hybrid:
+            return await self._by_both(query, query.vector)
         near, others = await self._work(self._by_vector, query, query.vector)
         by_words = await self._by_words(query, {each.id for each in others}) if others else []
         best = [each for each in chain(*zip_longest(near, by_words)) if each is not None]
         return SearchHit(best[: query.limit], [each for each in others if each.id not in self._vectors])
+
+    def _with_neighbors(
+        self, query: Query, matches: list[tuple[MemoryRecord, float]]
+    ) -> list[tuple[MemoryRecord, float]]:
+        """Give the neighbors of each match a share of its lead over the memories that were cut off."""
+        least = matches[-1][1] if len(matches) >= _CANDIDATES_MIN else 0.0
+        scores = {record.id: score for record, score in matches}
+        leads = {id: score - least for id, score in scores.items() if score > least}
+        ordered = sorted(filter(query.admits, self._records.values()), key=lambda each: each.created_us)
+        for position, record in enumerate(ordered):
+            for offset in _NEIGHBORS if record.id in leads else ():
+                if 0 <= position + offset < len(ordered):
+                    id = ordered[position + offset].id
+                    scores[id] = scores.get(id, least) + _NEIGHBOR_SHARE * leads[record.id]
+        return self._best(scores.items(), query.limit)
+
+    async def _by_both(self, query: Query, vector: bytes) -> SearchHit:
+        wide = query._replace(limit=max(query.limit, _CANDIDATES_MIN))
+        near, others = await self._work(self._by_vector, wide, vector)
+        by_words = await self._by_words(wide, None)
+        cosines = {record.id: cosine for record, cosine in near}
+        # A memory without a fitting embedding counts as just near enough, so that its words decide.
+        assumed = near[: query.limit][-1][1] if near else 0.0
+        unknown, further = {each.id for each in others}, []
+        for record, _ in by_words:
+            if record.id in unknown:
+                cosines[record.id] = assumed
+            elif record.id not in cosines:
+                further.append(record.id)
+        measured = await self._work(nearest, vector, [self._vectors[id] for id in further], len(further))
+        cosines |= {further[position]: cosine for position, cosine in measured.items()}
+        scores = {id: (1 - _WORDS_SHARE) * cosine for id, cosine in cosines.items()}
+        for record, score in by_words:
+            scores[record.id] += _WORDS_SHARE * score / by_words[0][1]
+        bare = [each for each in others if each.id not in self._vectors]
+        return SearchHit(self._best(scores.items(), query.limit), bare)
 
     def _by_vector(
         self, query: Query, vector: bytes
