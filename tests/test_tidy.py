@@ -53,6 +53,7 @@ LAYERS = {
         environment
         peers""",
     "models": """
+        things
         maintenance
         agent memory
         conversation workflow queue web_session files

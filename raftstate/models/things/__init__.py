@@ -1,0 +1,1 @@
+"""What the rows of the models mean, for tools that restore or repair them. Start with `things.Things`."""

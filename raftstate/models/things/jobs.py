@@ -1,0 +1,166 @@
+"""Jobs as things; `queue.rows` has their layout. Groups and parents tie a job to others."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from functools import partial
+from typing import cast
+
+from msgspec.structs import replace
+
+from raftstate.errors import DataLossError, InvalidArgumentError
+from raftstate.models.base.change import Change, commit, commit_all, unmoved
+from raftstate.models.base.names import asked, each_of
+from raftstate.models.base.records import id_component
+from raftstate.models.base.scan import scan
+from raftstate.models.base.store import Row
+from raftstate.models.base.tuples import Element, unpack
+from raftstate.models.queue.limits import NO_LIMITS
+from raftstate.models.queue.record import JobRecord, group_component
+from raftstate.models.queue.rows import RUNNING, WAITING, JobRows
+from raftstate.models.queue.waits.keys import below
+from raftstate.models.queue.waits.parents import link_in, tell_parent
+from raftstate.models.queue.waits.record import JobLink, Parent
+from raftstate.models.things.model import Names, RecordModel
+from raftstate.protocol.operations import Delete, Put
+
+_NO_WORKER = -1
+"""No lease has this id, so workers take the job for that of a dead one."""
+
+
+class Jobs(RecordModel):
+    """Jobs and schedules. A path is the queue and the id."""
+
+    KIND, PLACES = "job", ("queue",)
+    LISTS = (*WAITING, *RUNNING, "waiting turn", "ended", "restricted by key", "slot", "owner", "parked", "parked on")
+
+    def records(self, path: Names) -> JobRows:
+        return JobRows(self.store, path[0])
+
+    def path_of(self, names: Names) -> Names | None:
+        match names:
+            case (_, queue, "record" | "of", id, *_):
+                return queue, id
+            case (_, _, "group", _):
+                return ()
+            case (_, queue, kind, *_, id) if kind in self.LISTS:
+                return queue, id
+        return None
+
+    def path_named(self, name: str) -> Names:
+        queue, _, id = name.partition(":")
+        if not queue or not id:
+            raise InvalidArgumentError(f"name a job as job:QUEUE:ID, not job:{name}")
+        return _path(queue, id)
+
+    def is_list_row(self, names: Names) -> bool:
+        return names[2] in self.LISTS
+
+    def prefixes(self, path: Names) -> list[Names]:
+        return [("queue", path[0], kind, path[1]) for kind in ("record", "of")]
+
+    def turn(self, row: Row) -> int:
+        return row.create_revision
+
+    async def check(self, path: Names) -> None:
+        if await self.records(path).data_of(await self.record(path)) is None:
+            raise DataLossError("its data are missing")
+
+    async def children(self, path: Names) -> list[Names]:
+        """Return the jobs that a job has started."""
+        job = await self.record(path)
+        if job is None:
+            return []
+        links = [link_in(row) async for row in scan(self.store, *self.records(path).keys_of(job).children)]
+        return [_path(link.queue, link.id) for link in links]
+
+    async def prepare_return(self, path: Names, job: JobRecord) -> Change:
+        """Return the change that puts an earlier record of a missing job back, at the end of its group.
+
+        Raises InvalidArgumentError if the group now has another owner.
+        """
+        rows = self.records(path)
+        if job.is_restricted:
+            await rows.change_limits(lambda limits: limits, None)
+        elif job.is_under_way and await rows.read_limits() != NO_LIMITS:
+            job = replace(job, is_restricted=True)
+        if job.status == "running":  # its worker may be alive, but no longer runs it
+            job = replace(job, worker=_NO_WORKER)
+            if job.group is not None:
+                key = rows.key("group", group_component(job.group))
+                group = await self.store.get(key)
+                if group is not None:
+                    job = replace(job.noted("lost"), status="waiting", worker=0)
+                return Change((unmoved(key, group),)) + await _prepare_add(rows, job)
+        return await _prepare_add(rows, job)
+
+    async def delete(self, path: Names) -> None:
+        """Its group moves on. Its parent learns of it only by `repair_shared`, since it may come back."""
+        rows = self.records(path)
+        while (job := await self.record(path)) is not None:
+            await rows.move(replace(job, parent=None), None, rows.taken_from_worker(job))
+        await super().delete(path)
+
+    async def repair_lists(self, path: Names, listed: Collection[bytes]) -> None:
+        await super().repair_lists(path, listed)
+        job, rows = await self.record(path), self.records(path)
+        if job is not None and job.is_restricted:
+            await rows.change_limits(lambda limits: limits, None)
+        # A copy in a list must have the revision of its record.
+        await rows.repair([each.key for each in await self.lists(path) if each.value])
+
+    async def repair_shared(self, paths: Collection[Names]) -> None:
+        async for _ in asked(each_of(paths), self._repair_family):
+            pass
+
+    async def _repair_family(self, path: Names) -> None:
+        """Deliver the outcomes that a job or its parent would wait for in vain."""
+        job, rows = await self.record(path), self.records(path)
+        if job is None:
+            return
+        if job.parent is not None:
+            link = JobLink(cast(str, path[0]), job.id, job.parent.name)
+            await commit(self.store, partial(self._prepare_outcome, job.parent, link))
+        if job.status != "done":
+            async for row in scan(self.store, *below(rows.keys_of(job).of_run("step child"))):
+                link = link_in(row)
+                parent = Parent(cast(str, path[0]), job.id, job.generation, link.name)
+                await commit(self.store, partial(self._prepare_outcome, parent, link))
+
+    async def _prepare_outcome(self, parent: Parent, link: JobLink) -> Change:
+        rows = JobRows(self.store, link.queue)
+        child = await rows.stored(link.id)
+        if child is not None and child.parent != parent:
+            child = None
+        key = rows.of_queue(parent.queue).keys_of(parent).named("step outcome", link.name)
+        if (child is not None and child.is_under_way) or await self.store.get(key) is not None:
+            return Change()
+        told = await tell_parent(rows, JobRecord(link.id, parent=parent), child, None)
+        return Change((unmoved(key, None),)) + told
+
+    async def repair_groups(self, queue: Element) -> None:
+        """Give each group of a queue its row, and a job whose turn it is. No worker may run meanwhile."""
+        rows = JobRows(self.store, queue)
+        groups: dict[Element, list[JobRecord]] = {}
+        async for row in scan(self.store, *rows.span("record")):
+            job = rows.decode(row.value, row.mod_revision)
+            if job.group is not None and job.is_under_way:
+                groups.setdefault(group_component(job.group), []).append(job)
+        stored = {unpack(row.key)[-1]: row async for row in scan(self.store, *rows.span("group"))}
+        changes = [Change((), (Delete(row.key),)) for name, row in stored.items() if name not in groups]
+        for name, jobs in groups.items():
+            first, last_turn = min(jobs, key=lambda job: job.turn), max(job.turn for job in jobs)
+            if first.turn:
+                changes.append(rows.change(first, replace(first, turn=0)))
+            if name not in stored or int(stored[name].value.split()[0]) <= last_turn:
+                value = f"{last_turn + 1} {first.owner_hash.hex()}".strip().encode()
+                changes.append(Change((), (Put(rows.key("group", name), value, owner=first.sealed_for),)))
+        await commit_all(self.store, changes, at_once=1)
+
+
+async def _prepare_add(rows: JobRows, job: JobRecord) -> Change:
+    return await rows.prepare(None, job) + rows.taken_from_worker(job)
+
+
+def _path(queue: str, id: str) -> Names:
+    return id_component(queue, "queue", "name"), id_component(id, "job")

@@ -1,0 +1,317 @@
+"""Describes the things of all models but the queue. Each model's own modules have the layout of its rows."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from contextlib import suppress
+from secrets import token_bytes
+
+import msgspec
+from msgspec.structs import replace
+
+from raftstate.errors import DataLossError, PermissionDeniedError
+from raftstate.models.agent.rows import TIMEOUT, AgentRows
+from raftstate.models.base.arguments import name_component, owner_component
+from raftstate.models.base.change import Change, commit_all
+from raftstate.models.base.index.rows import CHECKED
+from raftstate.models.base.log.rows import LogHead
+from raftstate.models.base.names import names_in
+from raftstate.models.base.records import Records
+from raftstate.models.base.scan import delete_in_batches, scan
+from raftstate.models.base.store import Row, Store
+from raftstate.models.base.ttl import WRITTEN
+from raftstate.models.base.tuples import pack, unpack
+from raftstate.models.codec.codec import decode_row
+from raftstate.models.conversation import index as chats
+from raftstate.models.conversation.notes import NOTES
+from raftstate.models.files import files
+from raftstate.models.maintenance import langgraph_expiry as threads
+from raftstate.models.maintenance.cache_rows import CacheRows
+from raftstate.models.memory.rows import MemoryHead, MemoryRecord, MemoryRows, head_of
+from raftstate.models.things.logs import LogRows
+from raftstate.models.things.model import Model, Names, RecordModel, span_of
+from raftstate.models.web_session.rows import SessionRows
+from raftstate.models.workflow import expiry as workflows
+from raftstate.models.workflow.owner import ABOUT, owner_named_in
+from raftstate.models.workflow.rows import CheckpointRows
+from raftstate.protocol.operations import Delete, Put
+
+
+class Conversations(Model):
+    """Conversations. A fork is a thing of its own."""
+
+    KIND = "conversation"
+    _OWN = (KIND, chats.INDEX_ROWS, chats.PENDING, NOTES)
+    PLACES = (*_OWN, chats.OWNED, chats.RECENT)
+
+    def path_of(self, names: Names) -> Names:
+        return names[-1:] if self.is_list_row(names) else names[1:2]
+
+    def path_named(self, name: str) -> Names:
+        return (chats.component(name, self.KIND),)
+
+    def is_list_row(self, names: Names) -> bool:
+        return names[0] not in self._OWN
+
+    def root(self, path: Names) -> bytes:
+        return pack((self.KIND, *path, "head"))
+
+    def prefixes(self, path: Names) -> list[Names]:
+        return [(place, *path) for place in self._OWN]
+
+    async def logs(self, path: Names) -> list[LogRows]:
+        return [LogRows(self.store, (self.KIND, *path), what="a conversation", unit="message")]
+
+    async def _label(self, path: Names) -> chats.Label | None:
+        row = await self.root_row(path)
+        if row is None:
+            return None
+        return decode_row(decode_row(row.value, LogHead, "its head").label, chats.Label, "its label")
+
+    async def owner(self, path: Names) -> str | None:
+        label = await self._label(path)
+        return None if label is None else label.owner
+
+    async def lists(self, path: Names) -> list[Put]:
+        label = await self._label(path)
+        if label is None or label.owner is None:
+            return []
+        index = chats.ConversationIndex(self.store, label.name)
+        await index.refresh(None)
+        owned = Put(index.owned_key(label.owner), msgspec.msgpack.encode(label))
+        recent = index.list_key(index.seen)
+        return [owned] if recent is None else [owned, Put(recent, label.name.encode())]
+
+    async def repair_lists(self, path: Names, listed: Collection[bytes]) -> None:
+        await super().repair_lists(path, listed)
+        label = await self._label(path)
+        if label is not None and await self.store.get(pack((chats.INDEX_ROWS, *path))) is None:
+            await chats.ConversationIndex(self.store, label.name).repair(None)
+
+
+class Agents(RecordModel):
+    """Agents with their histories."""
+
+    KIND, PLACES, LISTS = "agent", ("agent",), ("by", "until", TIMEOUT)
+
+    def records(self, path: Names) -> AgentRows:
+        return AgentRows(self.store)
+
+    def prefixes(self, path: Names) -> list[Names]:
+        return [("agent", kind, *path) for kind in ("record", "history")]
+
+    async def logs(self, path: Names) -> list[LogRows]:
+        return [LogRows(self.store, ("agent", "history", *path), what="an agent", unit="event")]
+
+    async def check(self, path: Names) -> None:
+        [log] = await self.logs(path)
+        if (await self.record(path)).position and await log.head() is None:
+            raise DataLossError("its history is missing")
+        await log.check()
+
+
+class Files(RecordModel):
+    """Files with their contents."""
+
+    KIND, PLACES, LISTS = "file", ("file",), ("name", "until")
+
+    def records(self, path: Names) -> Records[files.FileRecord]:
+        return files.Files(self.store, None).heads
+
+    def path_of(self, names: Names) -> Names | None:
+        return () if names[1] in ("piece", "note") else super().path_of(names)
+
+    async def held(self, path: Names) -> list[Names]:
+        head = await self.record(path)
+        return [] if head is None else [("file", "piece", head.content)]
+
+    async def held_keys(self, path: Names) -> list[bytes]:
+        return await self.keys_under(await self.held(path))
+
+    async def check(self, path: Names) -> None:
+        if len(await self.held_keys(path)) < (await self.record(path)).count:
+            raise DataLossError("a part of its content is missing")
+
+    async def delete(self, path: Names) -> None:
+        contents = await self.held(path)
+        await super().delete(path)
+        for prefix in contents:
+            await delete_in_batches(self.store, *span_of(prefix))
+        # An unfinished delete would otherwise take the content of a file that comes back.
+        await files.Files(self.store, None).chunks.clear(None)
+
+
+class WebSessions(RecordModel):
+    """Web sessions, by their handles."""
+
+    KIND, PLACES, LISTS = "session", ("web session",), ("owner", "until")
+
+    def records(self, path: Names) -> SessionRows:
+        return SessionRows(self.store, None)
+
+
+class CacheEntries(RecordModel):
+    """The entries of Django's cache."""
+
+    KIND, PLACES, LISTS = "cache entry", ("django cache",), ("until",)
+
+    def records(self, path: Names) -> CacheRows:
+        return CacheRows(self.store)
+
+
+class Memories(Model):
+    """All memories of an owner are one thing, because their commits form a chain."""
+
+    KIND, PLACES = "memory", ("memory",)
+
+    def path_named(self, name: str) -> Names:
+        return (owner_component(name, self.KIND, self.store),)
+
+    def is_list_row(self, names: Names) -> bool:
+        return names[2:3] in (("newest",), ("kind",), ("until",), ("same",))
+
+    def root(self, path: Names) -> bytes:
+        return pack((self.KIND, *path, "about"))
+
+    async def owner(self, path: Names) -> str | None:
+        head = head_of(await self.root_row(path))
+        return None if head is None else head.owner
+
+    async def _record_rows(self, path: Names) -> list[Row]:
+        return [row async for row in scan(self.store, *span_of((self.KIND, *path, "record")))]
+
+    async def check(self, path: Names) -> None:
+        head = head_of(await self.root_row(path))
+        count = len(await self.keys_under([(self.KIND, *path, "record")]))
+        if head is not None and count < head.count:
+            raise DataLossError(f"it lacks {head.count - count:,} of {head.count:,} memories")
+
+    async def lists(self, path: Names) -> list[Put]:
+        head = head_of(await self.root_row(path))
+        if head is None:
+            return []
+        rows, puts = MemoryRows(self.store, head.owner, None), []
+        if rows.head_key != self.root(path):
+            rows.use_hashed_place()
+        for row in await self._record_rows(path):
+            record = rows.decode(row.value, 0)
+            puts += [each for each in rows.change(None, record).operations if each.key != row.key]
+            puts.append(Put(rows.same_key(record, head), record.id.encode()))
+        return puts
+
+    async def delete(self, path: Names) -> None:
+        await delete_in_batches(self.store, *span_of((self.KIND, *path)))  # the head sorts first
+
+    async def repair_lists(self, path: Names, listed: Collection[bytes]) -> None:
+        root, rows = await self.root_row(path), await self._record_rows(path)
+        head = head_of(root)
+        sealed_for = next((row.owner for row in (root, *rows) if row is not None), None)
+        owner = sealed_for or path[0]
+        if head is None and rows and isinstance(owner, str):
+            time_us = max(decode_row(row.value, MemoryRecord, "a memory").updated_us for row in rows)
+            head = MemoryHead(str(owner), token_bytes(16), time_us=time_us)
+        if head is not None and head.count != len(rows):
+            # With a gap in the chain of commits, processes build their indexes anew.
+            head = replace(head, count=len(rows), serial=head.serial + 1, mark=token_bytes(8))
+            put = Put(self.root(path), msgspec.msgpack.encode(head), owner=sealed_for)
+            await commit_all(self.store, [Change((), (put,))])
+        await super().repair_lists(path, listed)
+
+
+class Workflows(Model):
+    """Workflows with their steps and events."""
+
+    KIND, PLACES = "workflow", ("workflow", "workflow events")
+
+    def path_named(self, name: str) -> Names:
+        return (name_component(name),)
+
+    def turn(self, row: Row) -> int:
+        """Revisions tell which steps and events came before a checkpoint, and whether it has expired."""
+        is_fixed = unpack(row.key)[2:3] in (("step",), ("entry",), ("checkpoint",))
+        return row.create_revision if is_fixed else row.mod_revision
+
+    async def logs(self, path: Names) -> list[LogRows]:
+        return [LogRows(self.store, ("workflow events", *path), what="a workflow", unit="event")]
+
+    async def owner(self, path: Names) -> str | None:
+        about = await self.store.get(pack((self.KIND, *path, ABOUT)))
+        return await super().owner(path) if about is None else owner_named_in(about)
+
+    async def check(self, path: Names) -> None:
+        await super().check(path)
+        async for name, _ in names_in(self.store, *span_of((self.KIND, *path)), None):
+            rows = CheckpointRows(self.store, name)
+            newest = await rows.newest(None, None)
+            if newest is not None:
+                await rows.load(newest, None)
+
+    async def repair_shared(self, paths: Collection[Names]) -> None:
+        await _distrust_index(self.store, workflows.INDEX)
+
+
+class Threads(Model):
+    """Threads of LangGraph."""
+
+    KIND, PLACES = "thread", (threads.KIND, threads.RUNS)
+
+    def path_of(self, names: Names) -> Names:
+        return names[-1:] if self.is_list_row(names) else names[1:2]
+
+    def path_named(self, name: str) -> Names:
+        return (name,)
+
+    def is_list_row(self, names: Names) -> bool:
+        return names[0] == threads.RUNS
+
+    def prefixes(self, path: Names) -> list[Names]:
+        return [(threads.KIND, *path)]
+
+    def turn(self, row: Row) -> int:
+        return row.mod_revision if unpack(row.key)[2:3] in ((threads.HEAD,), (WRITTEN,)) else 0
+
+    async def owner(self, path: Names) -> str | None:
+        return (await threads.ThreadExpiry(self.store, str(path[0])).describe(None)).owner
+
+    async def lists(self, path: Names) -> list[Put]:
+        runs = scan(self.store, *span_of((threads.KIND, *path, threads.RUN)))
+        return [
+            Put(threads.run_keys(unpack(row.key)[-1], str(path[0]))[0], row.value, owner=row.owner)
+            async for row in runs
+        ]
+
+    async def delete(self, path: Names) -> None:
+        await threads.delete_thread(self.store, str(path[0]))
+
+    async def repair_shared(self, paths: Collection[Names]) -> None:
+        for [name] in paths:  # a delete has forbidden to go on from the last checkpoint
+            head = await self.store.get(pack((threads.KIND, name, threads.HEAD, "")))
+            if head is not None:
+                ended = threads.ended_key(str(name), "", head.value.decode())
+                await self.store.txn().then(Delete(ended)).commit()
+        await _distrust_index(self.store, threads.INDEX)
+
+
+class OpenAISessions(Model):
+    """Sessions of the OpenAI Agents SDK."""
+
+    KIND, PLACES = "OpenAI session", ("openai session",)
+
+
+class ClaudeSessions(Model):
+    """Sessions of the Claude Agent SDK, with the transcripts of their subagents."""
+
+    KIND, PLACES = "Claude session", ("claude transcript", "claude session", "claude part")
+
+    def path_of(self, names: Names) -> Names:
+        return names[1:3]
+
+    async def logs(self, path: Names) -> list[LogRows]:
+        places = {unpack(key)[:4] for key in await self.keys_under(self.prefixes(path)[:1])}
+        return [LogRows(self.store, place, what="a transcript") for place in places]
+
+
+async def _distrust_index(store: Store, place: str) -> None:
+    """Make the next list check an index against its things; see `base.index.lists`."""
+    with suppress(PermissionDeniedError):  # then `upkeep` does
+        await store.txn().then(Delete(pack((place, CHECKED)))).commit()

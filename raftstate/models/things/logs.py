@@ -1,0 +1,81 @@
+"""The rows of a thing's log; `base.log.log` has their layout."""
+
+from __future__ import annotations
+
+import msgspec
+
+from raftstate.errors import ConflictError, DataLossError
+from raftstate.models.base.change import Change, commit_all
+from raftstate.models.base.log.log import Log
+from raftstate.models.base.log.rows import LogHead
+from raftstate.models.base.scan import scan
+from raftstate.models.base.tuples import Element, unpack
+from raftstate.protocol.operations import Put
+
+
+class LogRows(Log):
+    """A log as a set of rows."""
+
+    async def prefixes(self) -> list[tuple[Element, ...]]:
+        """Return the prefixes of the rows of its own branch."""
+        head = await self.head()
+        if head is None:
+            return []
+        return [unpack(head.key(kind, head.branch)) for kind in ("reads", "entry", "id")]
+
+    async def keys(self) -> list[bytes]:
+        """Return the keys of all rows that it needs in its family."""
+        head = await self.head()
+        if head is None:
+            return []
+        entries = await self._entry_keys(head)
+        return [head.reads()[0], *entries, *(_id_row(head, key).key for key in entries)]
+
+    async def _entry_keys(self, head: LogHead) -> list[bytes]:
+        scans = (scan(self._store, *head.interval(span), keys_only=True) for span in head.spans())
+        return [row.key for rows in scans async for row in rows]
+
+    async def check(self) -> None:
+        """Raise DataLossError if an entry is missing."""
+        head = await self.head()
+        if head is None:
+            return
+        first, keys = head.first, self._store.encryption
+        if head.past and keys is not None and keys.has_forgotten:  # a fork outlives its parent's owner
+            first = max(first, head.past[-1][1] + 1)
+        found = {unpack(key)[-2] for key in await self._entry_keys(head)}
+        for position in range(first, head.length + 1):
+            if position not in found:
+                raise DataLossError(f"{self._unit} {position} is missing")
+
+    async def check_can_rewind(self, head: LogHead) -> None:
+        """Raise ConflictError if appends after an earlier head would take positions that a fork reads."""
+        for reader in await self._readers(head, None):
+            if dict(reader.past).get(head.branch, 0) > head.length:
+                raise ConflictError(
+                    f"a fork was made of a later {self._unit}; delete the fork, or restore a later revision"
+                )
+
+    async def repair(self) -> None:
+        """Write the missing rows that follow from the head and the entries."""
+        head = await self.head()
+        if head is None:
+            return
+        sources = [(Put(*head.reads()), self.head_key)]
+        sources += [(_id_row(head, key), key) for key in await self._entry_keys(head)]
+        rows = scan(self._store, head.key("id"), head.key("reads") + b"\xff", keys_only=True)
+        found = {row.key async for row in rows}
+        for put, source in sources:
+            row = None if put.key in found else await self._store.get(source)
+            if row is not None:
+                await commit_all(self._store, [Change((), (put,)).owned_by(row.owner)])
+
+    async def prepare_delete(self, *, of: Log | None = None, timeout: float | None = None) -> Change:
+        """See `Log.prepare_delete`. That compares a row which may be lost."""
+        await self.repair()
+        return await super().prepare_delete(of=of, timeout=timeout)
+
+
+def _id_row(head: LogHead, entry_key: bytes) -> Put:
+    branch, position, id = unpack(entry_key)[-3:]
+    return Put(head.key("id", branch, id), msgspec.msgpack.encode(position))

@@ -1,0 +1,207 @@
+"""The interface by which a model describes its rows.
+
+A *thing* is what a user names: a job, a conversation, a file. It has rows of its own, and rows in lists,
+which follow from its own. Most things have a *root*, a row without which no reader sees them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from typing import Any, ClassVar, NamedTuple
+
+from raftstate.errors import DataLossError
+from raftstate.models.base.change import Change, commit, commit_all, unmoved
+from raftstate.models.base.records import Records, id_component
+from raftstate.models.base.scan import delete_in_batches, scan
+from raftstate.models.base.store import Row, Store
+from raftstate.models.base.tuples import Element, pack, unpack
+from raftstate.models.things.logs import LogRows
+from raftstate.protocol.operations import Delete, Put
+
+Names = tuple[Element, ...]
+"""The elements of a key."""
+
+
+class Thing(NamedTuple):
+    """A thing. `path`: its name as it appears in keys, where a long or secret name is a hash."""
+
+    kind: str
+    path: Names
+
+    def __str__(self) -> str:
+        *within, name = (each.hex() if isinstance(each, bytes) else str(each) for each in self.path)
+        if self.kind == "job":
+            return f"job {name} of queue {within[0]}"
+        return f"{self.kind} {'/'.join([*within, name])}"
+
+
+class Model:
+    """Describes the things of one kind in a store. Methods that read raise DataLossError for a bad row."""
+
+    KIND: ClassVar[str]
+    PLACES: ClassVar[tuple[str, ...]]
+    """The first elements of its keys."""
+
+    def __init__(self, store: Store) -> None:
+        self.store = store
+
+    # ---- keys
+
+    def path_of(self, names: Names) -> Names | None:
+        """Return the path of the thing that a key belongs to, or lists.
+
+        Empty: the key does not tell, or the row serves several things. None: the row stands by itself.
+        """
+        return names[1:2]
+
+    def path_named(self, name: str) -> Names:
+        """Return the path of the thing that a user names. Raises InvalidArgumentError."""
+        return (id_component(name, self.KIND, "name"),)
+
+    def is_list_row(self, names: Names) -> bool:
+        """Return whether a row of a thing is one that `lists` rebuilds."""
+        return False
+
+    def root(self, path: Names) -> bytes | None:
+        """Return the key of the root; None: the thing exists while it has any row."""
+        return None
+
+    def prefixes(self, path: Names) -> list[Names]:
+        """Return how the keys of the thing's own rows begin."""
+        return [(place, *path) for place in self.PLACES]
+
+    def turn(self, row: Row) -> int:
+        """Return the revision by which readers order a row among those of its thing; 0: they don't."""
+        return 0
+
+    # ---- reading
+
+    async def logs(self, path: Names) -> list[LogRows]:
+        """Return the logs that the thing may have."""
+        return []
+
+    async def held(self, path: Names) -> list[Names]:
+        """Return the prefixes of rows that the thing has written under a random id."""
+        return [prefix for log in await self.logs(path) for prefix in await log.prefixes()]
+
+    async def held_keys(self, path: Names) -> list[bytes]:
+        """Return the keys that the thing needs, but that don't name it. Forks share some."""
+        return [key for log in await self.logs(path) for key in await log.keys()]
+
+    async def keys_under(self, prefixes: Sequence[Names], limit: int | None = None) -> list[bytes]:
+        """Return the keys with these prefixes, up to `limit` for each."""
+        scans = (scan(self.store, *span_of(each), limit=limit, keys_only=True) for each in prefixes)
+        return [row.key for rows in scans async for row in rows]
+
+    async def root_row(self, path: Names) -> Row | None:
+        """Return the root, if there is one."""
+        key = self.root(path)
+        return None if key is None else await self.store.get(key)
+
+    async def exists(self, path: Names) -> bool:
+        """Return whether the store has the thing, whole or not."""
+        if self.root(path) is None:
+            return bool(await self.keys_under(self.prefixes(path), 1))
+        return await self.root_row(path) is not None
+
+    async def owner(self, path: Names) -> str | None:
+        """Return the thing's owner, if it has one."""
+        async for row in scan(self.store, *span_of(self.prefixes(path)[0]), limit=1):
+            return row.owner
+        return None
+
+    async def check(self, path: Names) -> None:
+        """Raise DataLossError if an existing thing lacks a row that its other rows refer to."""
+        for log in await self.logs(path):
+            await log.check()
+
+    async def lists(self, path: Names) -> list[Put]:
+        """Return the rows that should list the thing."""
+        return []
+
+    # ---- writing
+
+    async def delete(self, path: Names) -> None:
+        """Delete all rows of the thing, even if it is not whole."""
+
+        async def prepare() -> Change:
+            root = await self.root_row(path)
+            if root is None:
+                return Change()
+            change, keys = Change((unmoved(root.key, root),)), {root.key}
+            with suppress(DataLossError):  # then `repair_lists` finds the rows
+                keys.update(each.key for each in await self.lists(path))
+            for log in logs:
+                change += await log.prepare_delete()
+            keys.difference_update(each.key for each in change.operations)
+            return change + Change((), tuple(map(Delete, keys)))
+
+        logs = await self.logs(path)
+        await commit(self.store, prepare)
+        for log in logs:
+            await log.delete()
+        for prefix in self.prefixes(path):
+            await delete_in_batches(self.store, *span_of(prefix))
+
+    async def repair_lists(self, path: Names, listed: Collection[bytes]) -> None:
+        """Make the lists agree with the thing. `listed`: the keys that list it now."""
+        root, wanted = await self.root_row(path), await self.lists(path)
+        missing = [each for each in wanted if each.key not in listed]
+        stale = map(Delete, set(listed) - {each.key for each in wanted})
+        owner = None if root is None else root.owner
+        await commit_all(self.store, [Change((), (each,)).owned_by(owner) for each in (*missing, *stale)])
+        for log in await self.logs(path):
+            await log.repair()
+
+    async def repair_shared(self, paths: Collection[Names]) -> None:
+        """Repair what connects these things with others, after they have come or gone."""
+
+
+class RecordModel(Model):
+    """Things that are records in one place; see `base.records`."""
+
+    LISTS: ClassVar[tuple[str, ...]]
+
+    def records(self, path: Names) -> Records[Any]:
+        """Return the records among which the thing is."""
+        raise NotImplementedError
+
+    def path_of(self, names: Names) -> Names | None:
+        """See `Model.path_of`."""
+        if self.is_list_row(names):
+            return names[-1:]
+        return names[2:3] if names[:3] in self.prefixes(names[2:3]) else None
+
+    def is_list_row(self, names: Names) -> bool:
+        """See `Model.is_list_row`."""
+        return names[1] in self.LISTS
+
+    def root(self, path: Names) -> bytes:
+        """See `Model.root`."""
+        return pack(self.prefixes(path)[0])
+
+    def prefixes(self, path: Names) -> list[Names]:
+        """See `Model.prefixes`."""
+        return [(self.PLACES[0], "record", *path)]
+
+    async def record(self, path: Names) -> Any:
+        """Return the thing's record, or None."""
+        row = await self.root_row(path)
+        return None if row is None else self.records(path).decode(row.value, row.mod_revision)
+
+    async def owner(self, path: Names) -> str | None:
+        """See `Model.owner`."""
+        return getattr(await self.record(path), "owner", None) or await super().owner(path)
+
+    async def lists(self, path: Names) -> list[Put]:
+        """See `Model.lists`."""
+        record = await self.record(path)
+        puts = () if record is None else self.records(path).change(None, record).operations
+        return [each for each in puts if self.is_list_row(unpack(each.key))]
+
+
+def span_of(prefix: Names) -> tuple[bytes, bytes]:
+    """Return [start, end) for a key and all that continue it."""
+    start = pack(prefix)
+    return start, start + b"\xff"

@@ -1,0 +1,144 @@
+"""The things of all models in a store."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable
+
+from raftstate.errors import DataLossError, InvalidArgumentError
+from raftstate.models.base.names import asked, each_of, names as model_names
+from raftstate.models.base.scan import delete_in_batches, scan
+from raftstate.models.base.store import Store, load_keys
+from raftstate.models.base.tuples import prefix_range, unpack
+from raftstate.models.maintenance.langgraph_expiry import INDEX as THREAD_INDEX
+from raftstate.models.things import kinds
+from raftstate.models.things.jobs import Jobs
+from raftstate.models.things.model import Model, Names, Thing
+from raftstate.models.workflow.expiry import INDEX as WORKFLOW_INDEX
+
+log = logging.getLogger("raftstate.models")
+
+_MODELS: tuple[type[Model], ...] = (
+    Jobs,
+    kinds.Conversations,
+    kinds.Agents,
+    kinds.Files,
+    kinds.WebSessions,
+    kinds.CacheEntries,
+    kinds.Memories,
+    kinds.Workflows,
+    kinds.Threads,
+    kinds.OpenAISessions,
+    kinds.ClaudeSessions,
+)
+_SHARED = ("log", WORKFLOW_INDEX, THREAD_INDEX, "pydantic-ai left", "pydantic-ai unsaved")
+"""The places of rows that name no thing, and mean nothing by themselves."""
+PLACES = (*(place for model in _MODELS for place in model.PLACES), *_SHARED)
+
+
+class Things:
+    """The things in a store. For an encrypted one, it takes a client with keys."""
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self.models = {model.KIND: model(store) for model in _MODELS}
+        self._by_place = {place: model for model in self.models.values() for place in model.PLACES}
+
+    def thing_of(self, key: bytes) -> Thing | None:
+        """Return the thing that a key names. This reads nothing; see `holders` for the other keys."""
+        kind, path = self._locate(key)
+        return Thing(kind, path) if path else None
+
+    def stands_alone(self, key: bytes) -> bool:
+        """Return whether a row is no part of any thing, like a program's own key."""
+        return self._locate(key)[1] is None
+
+    def _locate(self, key: bytes) -> tuple[str, Names | None]:
+        names = _names_of(key)
+        match names:
+            case (str(place), _, *_) if place in self._by_place:
+                model = self._by_place[place]
+                return model.KIND, model.path_of(names)
+            case (place, _, *_) if place in _SHARED:
+                return "", ()
+        return "", None
+
+    async def all(self) -> dict[Thing, set[bytes]]:
+        """Return each thing of which there is a row, with the keys that list it."""
+        await load_keys(self._store, None)
+        found: dict[Thing, set[bytes]] = {}
+        for place, model in self._by_place.items():
+            async for row in scan(self._store, *prefix_range((place,)), keys_only=True):
+                thing = self.thing_of(row.key)
+                if thing is not None:
+                    listed = found.setdefault(thing, set())
+                    if model.is_list_row(unpack(row.key)):
+                        listed.add(row.key)
+        return found
+
+    async def holders(self, keys: Iterable[bytes]) -> dict[bytes, Thing]:
+        """Return the things whose own rows these are, or were. Rows of lists are left out."""
+        held: dict[Names, Thing] = {}
+        for each in await self.all():
+            held |= dict.fromkeys(await self.models[each.kind].held(each.path), each)
+        found = {}
+        for key in keys:
+            names, thing = _names_of(key), self.thing_of(key)
+            if thing is not None and self.models[thing.kind].is_list_row(names):
+                continue
+            thing = thing or held.get(names[:3]) or held.get(names[:4])
+            if thing is not None:
+                found[key] = thing
+        return found
+
+    async def flaw(self, thing: Thing) -> str | None:
+        """Return what a thing lacks; None: it is whole, as far as its rows tell."""
+        model = self.models[thing.kind]
+        try:
+            if not await model.exists(thing.path):
+                return "its main row is missing"
+            await model.check(thing.path)
+        except DataLossError as error:
+            return error.message
+        return None
+
+    async def broken(self) -> dict[Thing, str]:
+        """Return the things that are not whole, each with its `flaw`."""
+        return {thing: flaw async for thing, flaw in asked(each_of(await self.all()), self.flaw) if flaw}
+
+    async def delete(self, thing: Thing) -> None:
+        """Delete what is left of a thing. Call `repair_lists` after the last one."""
+        await self.models[thing.kind].delete(thing.path)
+
+    async def repair_lists(self) -> None:
+        """Make all lists, groups and counts agree with the things. Nobody else may write meanwhile."""
+        found = await self.all()
+
+        async def repair(thing: Thing) -> None:
+            try:
+                await self.models[thing.kind].repair_lists(thing.path, found[thing])
+            except DataLossError as error:
+                log.warning("%s may be missing from lists: %s", thing, error)
+
+        async for _ in asked(each_of(found), repair):
+            pass
+        async for queue in model_names(self._store, "queue"):
+            await Jobs(self._store).repair_groups(queue)
+        for index in (WORKFLOW_INDEX, THREAD_INDEX):  # the next list builds it anew
+            await delete_in_batches(self._store, *prefix_range((index,)))
+        await self.repair_shared(found)
+
+    async def repair_shared(self, things: Iterable[Thing]) -> None:
+        """Repair what connects these things with others. Programs may run meanwhile."""
+        paths: dict[str, list[Names]] = {}
+        for thing in things:
+            paths.setdefault(thing.kind, []).append(thing.path)
+        for kind, of_kind in paths.items():
+            await self.models[kind].repair_shared(of_kind)
+
+
+def _names_of(key: bytes) -> Names:
+    try:
+        return unpack(key)
+    except InvalidArgumentError:
+        return ()
