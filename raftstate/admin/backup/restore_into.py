@@ -1,100 +1,108 @@
-"""Copies keys into a running store, from a backup or from another running store."""
+"""Copies things and keys into a running store, from a backup or from another running store."""
 
 from __future__ import annotations
 
-import asyncio
-import pickle
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import suppress
-from dataclasses import dataclass
-from tempfile import SpooledTemporaryFile
+import sqlite3
+from collections.abc import Iterable, Sequence
+from contextlib import closing
+from typing import NamedTuple
 
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.key_file_writer import has_had_keys
 from raftstate.admin.backup.layout import BackupRecord
 from raftstate.admin.backup.pending import to_record
 from raftstate.admin.backup.reader import Selection, read_parts
-from raftstate.client import AsyncClient, Client, Put, where
-from raftstate.encryption.key_rows import KEYS, SWEPT
-from raftstate.encryption.sealing import ID, is_sealed
-from raftstate.errors import InvalidArgumentError, NeededKeyMissingError, PermissionDeniedError
-from raftstate.models.base.index.rows import CHECKED
-from raftstate.models.base.ttl import WRITTEN
-from raftstate.models.base.tuples import pack, unpack
-from raftstate.models.maintenance.langgraph_expiry import INDEX as THREAD_INDEX
-from raftstate.models.workflow.expiry import INDEX as WORKFLOW_INDEX
+from raftstate.admin.backup.restore_things import ThingRestorer
+from raftstate.admin.backup.row_writer import RestoredKeys, RowWriter
+from raftstate.admin.backup.saved_rows import SavedRows, SavedStore
+from raftstate.client import AsyncClient, Client
+from raftstate.encryption.key_rows import FORGOTTEN, KEYS, ROOT
+from raftstate.errors import FailedPreconditionError, PermissionDeniedError, ResourceExhaustedError
+from raftstate.models.base.store import Row, Store, load_keys
+from raftstate.models.base.tuples import pack
+from raftstate.models.things.things import PLACES, Things
 from raftstate.protocol import wrapped_keys
 from raftstate.protocol.backup_note import PREFIX
 
-_BATCH_KEYS = 500
-_BATCH_BYTES = 8 << 20
-_OF_WORKFLOWS = tuple(pack((kind,)) for kind in ("workflow", "workflow events", "log"))
+_PLACES = tuple(pack((place,)) for place in PLACES)
+_LOGS = pack(("log",))
+_OF_WORKFLOWS = (pack(("workflow",)), pack(("workflow events",)), _LOGS)
 """The keys of logs don't tell which of them hold events."""
-_HELD_BYTES = 64 << 20
-"""Further rows that wait for their turn go to a temporary file."""
 
 
-@dataclass(slots=True)
-class RestoredKeys:
-    """Counts of keys: `written`, skipped because they are `present` in the cluster or were `leased`.
+class Choice(NamedTuple):
+    """Narrows a restore to the things with these `names`, as KIND:NAME, or to what an `owner` has."""
 
-    `encryption_keys_left_out`: the rows of the key file that another cluster did not get. For an encrypted
-    cluster, `without_key`: skipped because it lacks their encryption key; `in_clear`: written in clear.
-    """
+    names: tuple[str, ...] = ()
+    owner: str | None = None
 
-    written: int = 0
-    present: int = 0
-    leased: int = 0
-    encryption_keys_left_out: int = 0
-    without_key: int = 0
-    in_clear: int = 0
+
+EVERYTHING = Choice()
 
 
 async def restore_into(
-    client: AsyncClient, catalog: Catalog, selection: Selection, prefix: bytes, *, overwrite: bool
+    client: AsyncClient,
+    catalog: Catalog,
+    selection: Selection,
+    prefix: bytes,
+    *,
+    overwrite: bool,
+    choice: Choice = EVERYTHING,
+    with_keys: Store | None = None,
 ) -> RestoredKeys:
-    """Write the keys with a prefix to the cluster, with the values that they had at a revision.
+    """Write the keys with a prefix to the cluster, as they were at a revision. A key brings its whole thing.
 
     Keys with a lease are skipped: their owners are gone, or have put them again. Keys in which the cluster
     stores notes about its own backups are skipped, too. For encryption keys, see `_give_keys`.
 
     Args:
-        client: a client of the cluster.
+        client: a client of the cluster that passes values on as they are stored.
         catalog: the catalog of the backup.
         selection: the chain and the revision to copy from.
         prefix: the prefix of the keys; an empty one matches all.
-        overwrite: also replace keys that exist in the cluster.
+        overwrite: also replace things and keys that exist in the cluster.
+        choice: restore only these things.
+        with_keys: a client of the same cluster with the master keys, if there are any.
 
     Raises:
         DataLossError: a part of the backup is missing or damaged; nothing was written.
+        FailedPreconditionError: it takes the master keys to tell the things apart.
         RaftstateError: as `AsyncClient.put`. Some keys may have been written; call again to copy the rest.
     """
     # First find the last change of each key that was changed after the base. The other keys are not
     # remembered, because there may be too many for the memory.
     latest: dict[bytes, int] = {}
+    needed = _needed(prefix)
     for part in read_parts(catalog, selection):
         latest |= {
             record.key: record.mod_revision
             for record in part.records
-            if record.mod_revision > selection.chain.base_revision and record.key.startswith(prefix)
+            if record.mod_revision > selection.chain.base_revision and record.key.startswith(needed)
         }
     done = RestoredKeys()
     if (keys := selection.keys) is not None:
-        await _give_keys(client, keys.records, prefix, done, (keys.place_id, keys.revision))
+        await _give_keys(client, keys.records, prefix, choice, done, (keys.place_id, keys.revision))
     wanted = (
         record
         for part in read_parts(catalog, selection)
         for record in part.records
         if record.version
-        and record.key.startswith(prefix)
+        and record.key.startswith(needed)
         and latest.get(record.key, record.mod_revision) == record.mod_revision
     )
-    await _write_all(client, wanted, done, overwrite=overwrite)
+    await _write_all(await _writer(client, done, overwrite), wanted, prefix, choice, with_keys)
     return done
 
 
 async def copy_into(
-    client: AsyncClient, source: Client, revision: int, prefix: bytes, *, overwrite: bool
+    client: AsyncClient,
+    source: Client,
+    revision: int,
+    prefix: bytes,
+    *,
+    overwrite: bool,
+    choice: Choice = EVERYTHING,
+    with_keys: Store | None = None,
 ) -> RestoredKeys:
     """Like `restore_into`, but read the keys from a running store of any engine, as of a revision.
 
@@ -104,66 +112,148 @@ async def copy_into(
     done = RestoredKeys()
     # Like a backup, it takes the present encryption keys. An older one may have been forgotten since.
     if keys := list(map(to_record, source.scan(prefix=wrapped_keys.PREFIX))):
-        await _give_keys(client, keys, prefix, done, None)
-    pairs = source.scan(prefix=prefix, revision=revision)
+        await _give_keys(client, keys, prefix, choice, done, None)
+    pairs = (pair for each in _needed(prefix) for pair in source.scan(prefix=each, revision=revision))
     wanted = (to_record(pair) for pair in pairs if not pair.key.startswith(wrapped_keys.PREFIX))
-    await _write_all(client, wanted, done, overwrite=overwrite)
+    await _write_all(await _writer(client, done, overwrite), wanted, prefix, choice, with_keys)
     return done
 
 
-async def _write_all(
-    client: AsyncClient, wanted: Iterable[BackupRecord], done: RestoredKeys, *, overwrite: bool
-) -> None:
-    is_encrypted = await _is_encrypted(client)
-    for records in _batches(_workflows_in_order(wanted)):
-        await _write(client, records, done, overwrite=overwrite, is_encrypted=is_encrypted)
-    for index in (WORKFLOW_INDEX, THREAD_INDEX):  # the next list then looks for things that it lacks
-        with suppress(PermissionDeniedError):  # `upkeep` finds them
-            await client.delete(pack((index, CHECKED)))
+def _needed(prefix: bytes) -> tuple[bytes, ...]:
+    """Return the prefixes to read. A thing has rows in several places."""
+    if prefix.startswith(_PLACES):
+        return _PLACES
+    others = tuple(place for place in _PLACES if not place.startswith(prefix))
+    return (prefix,) if others == _PLACES else (prefix, *others)
 
 
-def _workflows_in_order(records: Iterable[BackupRecord]) -> Iterator[BackupRecord]:
-    """Yield records, those of workflows last, and in the order in which they were written.
-
-    Revisions tell a workflow the order of its steps, which steps and events came before a checkpoint, and
-    whether it has expired. But a base has its rows by their keys, and later parts by their last change.
-    """
-    turns: list[tuple[int, int, int]] = []
-    with SpooledTemporaryFile(_HELD_BYTES) as held:
-        for record in records:
-            if record.key.startswith(_OF_WORKFLOWS):
-                turns.append((*_turn_of(record), held.tell()))
-                pickle.dump(record, held)
-            else:
-                yield record
-        turns.sort()
-        for *_, position in turns:
-            held.seek(position)
-            yield pickle.load(held)
+async def _writer(client: AsyncClient, done: RestoredKeys, overwrite: bool) -> RowWriter:
+    return RowWriter(client, done, overwrite, is_encrypted=await _has_key_row(client, wrapped_keys.REQUIRED))
 
 
-def _turn_of(record: BackupRecord) -> tuple[int, int]:
-    """Return the revision that counts for a row, and its place among the rows of that transaction."""
+async def _has_key_row(client: AsyncClient, key: bytes) -> bool:
     try:
-        kind = unpack(record.key)[2]
-    except (InvalidArgumentError, IndexError):
-        kind = None  # a program's own key that only begins alike
-    if kind in ("step", "entry", "checkpoint"):
-        return record.create_revision, int(kind == "checkpoint")
-    return record.mod_revision, 2 if kind == WRITTEN else 0
-
-
-async def _is_encrypted(client: AsyncClient) -> bool:
-    try:
-        return await client.get(wrapped_keys.REQUIRED) is not None
+        return await client.get(key) is not None
     except PermissionDeniedError:
         return False  # users of a plain store have no reason to have this right
+
+
+async def _write_all(
+    writer: RowWriter, records: Iterable[BackupRecord], prefix: bytes, choice: Choice, with_keys: Store | None
+) -> None:
+    client = writer.client
+    try:
+        with closing(SavedRows(Things(client), prefix)) as saved:
+            for record in records:
+                if record.lease:
+                    writer.done.leased += choice == EVERYTHING and record.key.startswith(prefix)
+                elif not record.key.startswith(PREFIX):
+                    saved.add(record)
+            if not await _can_be_read(writer, saved):
+                return
+            if choice == EVERYTHING and not saved.things():
+                await _write_rows(writer, saved)
+            elif with_keys is not None and with_keys.encryption and await _has_key_row(client, ROOT):
+                await load_keys(with_keys, None)
+                await _write_things(writer, saved, with_keys, prefix, choice)
+            elif writer.is_encrypted or saved.key_ids():
+                await _refuse_if_changed(client, saved, prefix, choice)
+                await _write_rows(writer, saved)
+            else:
+                await _write_things(writer, saved, client, prefix, choice)
+    except sqlite3.OperationalError as error:
+        raise ResourceExhaustedError(
+            f"the restore can't use its temporary file: {error}. Set TMPDIR to a folder with more room"
+        ) from error
+
+
+async def _can_be_read(writer: RowWriter, saved: SavedRows) -> bool:
+    """Drop the rows of forgotten owners. Return whether the store has the encryption keys of all others."""
+    done, counts = writer.done, saved.key_ids()
+    if not counts or not (writer.is_encrypted or done.encryption_keys_left_out):
+        return True
+    present = {pair.key async for pair in writer.client.scan(prefix=wrapped_keys.PREFIX, keys_only=True)}
+    missing = {id for id in counts if KEYS + id not in present}
+    saved.drop_sealed_by(missing)
+    done.without_key += sum(counts[id] for id in missing)
+    unreadable = sum(counts[id] for id in missing if FORGOTTEN + id not in present)
+    if unreadable:
+        done.failed.append(
+            f"everything: this store lacks the encryption keys of {unreadable:,} values. Restore with"
+            ' --prefix "" into a new store that no program with master keys has opened'
+        )
+    return not unreadable
+
+
+async def _write_things(
+    writer: RowWriter, saved: SavedRows, store: Store, prefix: bytes, choice: Choice
+) -> None:
+    is_fresh = not prefix and choice == EVERYTHING and not await _has_things(writer.client)
+    restorer = ThingRestorer(saved, writer, store, is_fresh=is_fresh)
+    things = await restorer.choose(*choice)
+    if choice == EVERYTHING:
+        await writer.write_each(saved.standing_alone())  # first, since the limits of queues are among them
+    elif not choice.names:
+        source, owned = SavedStore(saved, store), []
+        for row in saved.standing_alone():
+            opened = await source.get(row.key)
+            if opened is not None and opened.owner == choice.owner:
+                owned.append(row.key)
+        await writer.write_each(saved.rows_of(owned))
+        if not things and not owned:
+            writer.done.failed.append(f"owner {choice.owner}: has nothing at this revision, or was forgotten")
+    await restorer.restore(things)
+    if is_fresh:  # a later release may keep logs for things that this one doesn't know
+        logs = [row.key for row in saved.uncounted() if row.key.startswith(_LOGS)]
+        await writer.write_each(saved.rows_of(logs))
+        saved.count(logs)
+    if choice == EVERYTHING:
+        writer.done.not_needed = sum(1 for _ in saved.uncounted())
+
+
+async def _has_things(client: AsyncClient) -> bool:
+    for place in _PLACES:
+        if (await client.range(prefix=place, limit=1, keys_only=True, skip_count=True)).kvs:
+            return True
+    return False
+
+
+async def _refuse_if_changed(client: AsyncClient, saved: SavedRows, prefix: bytes, choice: Choice) -> None:
+    """Without master keys, rows can only be copied one by one. That is safe while no thing has changed."""
+    error = FailedPreconditionError(
+        "nothing was restored: the things are encrypted, and it takes the master keys to restore only some of"
+        " them. Set RAFTSTATE_KEYS or RAFTSTATE_KEYS_FILE"
+    )
+    if choice != EVERYTHING or prefix:
+        raise error
+    things = Things(client)
+    for place in _PLACES:
+        async for row in client.scan(prefix=place):
+            earlier = saved.get(row.key)
+            if things.thing_of(row.key) and (earlier is None or earlier.value != row.value):
+                raise error
+
+
+async def _write_rows(writer: RowWriter, saved: SavedRows) -> None:
+    """Write all wanted rows one by one, those of workflows last and in the order of their history."""
+    await writer.write_each(saved.standing_alone())
+    await writer.write_each(row for row in saved.uncounted() if not row.key.startswith(_OF_WORKFLOWS))
+    models = Things(writer.client).models
+    turns = [
+        (models["workflow"].turn(row), row.key)
+        for row in saved.uncounted()
+        if row.key.startswith(_OF_WORKFLOWS)
+    ]
+    await writer.write_each(saved.rows_of(key for _, key in sorted(turns)))
+    for kind in ("workflow", "thread"):
+        await models[kind].repair_shared(())
 
 
 async def _give_keys(
     client: AsyncClient,
     keys: Sequence[BackupRecord],
     prefix: bytes,
+    choice: Choice,
     done: RestoredKeys,
     key_file: tuple[str, int] | None,
 ) -> None:
@@ -172,7 +262,7 @@ async def _give_keys(
     It must have no other keys. Otherwise they could bring back a key that was forgotten since, or mix the
     keys of two stores. `key_file`: its place's id and its revision; None: the rows come from a store.
     """
-    is_covered = wrapped_keys.PREFIX.startswith(prefix)
+    is_covered = choice == EVERYTHING and wrapped_keys.PREFIX.startswith(prefix)
     try:
         present = {pair.key: pair.value async for pair in client.scan(prefix=wrapped_keys.PREFIX)}
         if present and key_file and await has_had_keys(client, *key_file):
@@ -186,58 +276,4 @@ async def _give_keys(
     if not is_covered or not present.items() <= saved.items():
         done.encryption_keys_left_out = len(lacking)
         return
-    for records in _batches(lacking):
-        await _write(client, records, done, overwrite=False, is_encrypted=False)
-
-
-def _batches(records: Iterable[BackupRecord]) -> Iterator[list[BackupRecord]]:
-    batch: list[BackupRecord] = []
-    size = 0
-    for record in records:
-        batch.append(record)
-        size += len(record.value)
-        if len(batch) == _BATCH_KEYS or size >= _BATCH_BYTES:
-            yield batch
-            batch, size = [], 0
-    if batch:
-        yield batch
-
-
-async def _write(
-    client: AsyncClient,
-    records: Sequence[BackupRecord],
-    done: RestoredKeys,
-    *,
-    overwrite: bool,
-    is_encrypted: bool,
-) -> None:
-    async def write(record: BackupRecord) -> None:
-        needs = _needed_key(record) if is_encrypted else None
-        try:
-            if overwrite:
-                await client.put(record.key, record.value, needs=needs)
-            else:
-                put = Put(record.key, record.value, needs=needs)
-                if not (await client.txn().when(where(record.key).missing()).then(put).commit()).succeeded:
-                    done.present += 1
-                    return
-        except NeededKeyMissingError:
-            done.without_key += 1
-            return
-        done.written += 1
-        done.in_clear += needs == wrapped_keys.REQUIRED
-
-    done.leased += sum(record.lease != 0 for record in records)
-    free = [each for each in records if not each.lease and not each.key.startswith(PREFIX)]
-    await asyncio.gather(*map(write, free))
-
-
-def _needed_key(record: BackupRecord) -> bytes | None:
-    """Return the key that a put into an encrypted store needs.
-
-    A sealed value needs its own. So no row of a forgotten owner comes back behind the sweep, where readers
-    would not see it, and compares would.
-    """
-    if is_sealed(record.value):
-        return KEYS + record.value[ID]
-    return None if record.key == SWEPT else wrapped_keys.REQUIRED
+    await RowWriter(client, done).write_each(Row(each.key, each.value, 0, 0, 1) for each in lacking)

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import asdict
 from datetime import datetime
+from functools import partial
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, NamedTuple
 
 import typer
 from pydantic import ValidationError
@@ -19,7 +20,8 @@ from raftstate._util.tomlfile import dump_toml
 from raftstate.admin.backup.catalog import Catalog
 from raftstate.admin.backup.locations import open_place
 from raftstate.admin.backup.reader import Selection, select, time_text
-from raftstate.admin.backup.restore_into import RestoredKeys, copy_into, restore_into
+from raftstate.admin.backup.restore_into import EVERYTHING, Choice, copy_into, restore_into
+from raftstate.admin.backup.row_writer import RestoredKeys
 from raftstate.cli._shared.common import JsonOption, interrupted_once, print_json, program, raw_argument
 from raftstate.cli._shared.remote import TimeoutOption
 from raftstate.cli.cluster.backup import MachineIdentityOption
@@ -36,6 +38,16 @@ _SESSIONS = pack(("web session",))
 _STORE_URL = re.compile(r"embedded:|(raftstate|etcd|postgres[\w+]*)://", re.IGNORECASE)
 
 
+class _Target(NamedTuple):
+    """The options that go with --into."""
+
+    url: str
+    timeout: float
+    prefix: bytes
+    choice: Choice
+    overwrite: bool
+
+
 def restore(
     source: Annotated[str, typer.Argument(metavar="FROM")],
     folder: Annotated[Path | None, typer.Argument(metavar="DIR")] = None,
@@ -49,6 +61,8 @@ def restore(
     ] = None,
     into: Annotated[str | None, typer.Option(metavar="URL")] = None,
     prefix: str | None = None,
+    only: Annotated[list[str] | None, typer.Option(metavar="KIND:NAME")] = None,
+    owner: str | None = None,
     overwrite: bool = False,
     without_keys: bool = False,
     machine_identity: MachineIdentityOption = False,
@@ -59,7 +73,7 @@ def restore(
 
     In a new cluster, keys keep their revisions, versions and leases. The next revisions and lock tokens are
     far above all earlier ones, so that none is given out twice. In a running cluster, the copied keys are new
-    writes.
+    writes. A job, a conversation or another thing comes back whole, and one that exists stays as it is.
 
     Args:
         source: Where the backup is. With --into, also the URL of a running store, with its scheme.
@@ -71,7 +85,10 @@ def restore(
             several, each gets a folder in DIR: the first one has the data, and the others join it.
         into: Copy keys into the running store at this URL, instead of making a new cluster.
         prefix: With --into: copy the keys with this prefix; "" matches every key.
-        overwrite: With --into: also replace keys that exist there.
+        only: With --into: copy this thing, such as conversation:trip or job:QUEUE:ID. The other kinds are
+            agent, file, memory, thread and workflow. Repeat this for several.
+        owner: With --into: copy what belongs to this owner.
+        overwrite: With --into: also replace things and keys that exist there.
         without_keys: Leave out the key file, if both copies are lost. Encrypted values then stay unreadable.
     """
     if revision is not None and time is not None:
@@ -80,16 +97,20 @@ def restore(
         raise InvalidArgumentError("give either DIR, for a new cluster, or --into URL")
     if node and (port is not None or into is not None):
         raise InvalidArgumentError("--node has the port already, and is only for a new cluster")
-    if into is not None and prefix is None:
-        raise InvalidArgumentError('--into needs --prefix; --prefix "" copies everything')
-    if into is None and (prefix is not None or overwrite):
-        raise InvalidArgumentError("--prefix and --overwrite need --into")
+    choice = Choice(tuple(only or ()), owner)
+    if into is not None and [prefix is not None, bool(only), owner is not None].count(True) != 1:
+        raise InvalidArgumentError(
+            '--into needs --prefix, --only or --owner, and just one; --prefix "" copies everything'
+        )
+    if into is None and (prefix is not None or overwrite or choice != EVERYTHING):
+        raise InvalidArgumentError("--only, --owner, --prefix and --overwrite need --into")
+    target = None if into is None else _Target(into, timeout, raw_argument(prefix or ""), choice, overwrite)
     if _STORE_URL.match(source):
-        if into is None or prefix is None or time is not None or without_keys:
+        if target is None or time is not None or without_keys:
             raise InvalidArgumentError(
                 "a running store as FROM needs --into, and takes no --time or --without-keys"
             )
-        _copy_into(source, into, timeout, revision, raw_argument(prefix), overwrite=overwrite, json=json)
+        _copy_into(source, revision, target, json=json)
         return
     time_ms = None if time is None else _time_ms(time)
     if folder is not None:
@@ -120,10 +141,11 @@ def restore(
 
                 restore_folder(catalog, selection, folder, config, is_beside=is_beside)
                 _report(folder, selection, config, json=json)
-            elif into is not None and prefix is not None:
-                _restore_into(
-                    into, timeout, catalog, selection, raw_argument(prefix), overwrite=overwrite, json=json
+            elif target is not None:
+                done = asyncio.run(
+                    _write(partial(restore_into, catalog=catalog, selection=selection), target)
                 )
+                _report_copy(done, selection.revision, target, json=json)
         except DataLossError as error:
             raise DataLossError(
                 f"{error.message}. To see which revisions can be restored:  {program()} backup verify"
@@ -131,54 +153,54 @@ def restore(
             ) from error
 
 
-def _restore_into(
-    url: str,
-    timeout: float,
-    catalog: Catalog,
-    selection: Selection,
-    prefix: bytes,
-    *,
-    overwrite: bool,
-    json: bool,
-) -> None:
-    async def run() -> RestoredKeys:
-        async with connect_async(url, timeout=timeout, keys=False) as client:
-            return await restore_into(client, catalog, selection, prefix, overwrite=overwrite)
-
-    _report_copy(asyncio.run(run()), selection.revision, prefix, json=json)
+async def _write(copy: Callable[..., Awaitable[RestoredKeys]], target: _Target) -> RestoredKeys:
+    url, timeout, prefix, choice, overwrite = target
+    async with (
+        connect_async(url, timeout=timeout, keys=False) as client,
+        connect_async(url, timeout=timeout) as with_keys,
+    ):
+        return await copy(client, prefix=prefix, overwrite=overwrite, choice=choice, with_keys=with_keys)
 
 
-def _copy_into(
-    source_url: str,
-    url: str,
-    timeout: float,
-    revision: int | None,
-    prefix: bytes,
-    *,
-    overwrite: bool,
-    json: bool,
-) -> None:
-    async def run(revision: int) -> RestoredKeys:
-        async with connect_async(url, timeout=timeout, keys=False) as client:
-            return await copy_into(client, source, revision, prefix, overwrite=overwrite)
-
+def _copy_into(source_url: str, revision: int | None, target: _Target, *, json: bool) -> None:
     endpoints = endpoints_of(source_url)
     if engine_of(endpoints).has("folder") and not folder_of(endpoints[0])[0].is_dir():
         raise InvalidArgumentError(f"there is no store at {endpoints[0]}", field="source")
-    with interrupted_once(), connect(source_url, timeout=timeout, keys=False) as source:
-        revision = revision or source.range(prefix=prefix, limit=1, keys_only=True, skip_count=True).revision
-        _report_copy(asyncio.run(run(revision)), revision, prefix, json=json)
+    with interrupted_once(), connect(source_url, timeout=target.timeout, keys=False) as source:
+        revision = (
+            revision or source.range(prefix=target.prefix, limit=1, keys_only=True, skip_count=True).revision
+        )
+        done = asyncio.run(_write(partial(copy_into, source=source, revision=revision), target))
+        _report_copy(done, revision, target, json=json)
 
 
-def _report_copy(done: RestoredKeys, revision: int, prefix: bytes, *, json: bool) -> None:
+def _report_copy(done: RestoredKeys, revision: int, target: _Target, *, json: bool) -> None:
     if json:
         print_json({"revision": revision, **asdict(done)})
-        return
+    else:
+        _print_counts(done, revision, target)
+    for reason in done.failed:
+        typer.echo(f"raftstate: left out {reason}", err=True)
+    if done.failed:
+        raise typer.Exit(1)
+
+
+def _print_counts(done: RestoredKeys, revision: int, target: _Target) -> None:
     typer.echo(f"wrote {done.written:,} keys as they were at revision {revision:,}")
-    if done.written and (_SESSIONS.startswith(prefix) or prefix.startswith(_SESSIONS)):
+    if done.things_written or done.things_present:
+        typer.echo(
+            f"jobs, conversations and other things: {done.things_written:,} came back,"
+            f" {done.things_present:,} stayed as they are"
+        )
+    has_sessions = _SESSIONS.startswith(target.prefix) or target.prefix.startswith(_SESSIONS)
+    if done.written and has_sessions and not target.choice.names:
         _tell_of_logouts()
     if done.present:
-        typer.echo(f"left out {done.present:,} keys that already exist; --overwrite replaces them")
+        typer.echo(
+            f"left out {done.present:,} keys that exist, or whose things do; --overwrite replaces them"
+        )
+    if done.not_needed:
+        typer.echo(f"left out {done.not_needed:,} keys that the store rebuilds, or that nothing uses")
     if done.leased:
         typer.echo(f"left out {done.leased:,} keys that had a lease: their owners have to put them again")
     if done.without_key:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from functools import partial
-from typing import cast
+from typing import Self, cast
 
 from msgspec.structs import replace
 
-from raftstate.errors import DataLossError, InvalidArgumentError
+from raftstate.errors import ConflictError, DataLossError, InvalidArgumentError
 from raftstate.models.base.change import Change, commit, commit_all, unmoved
 from raftstate.models.base.names import asked, each_of
 from raftstate.models.base.records import id_component
@@ -32,7 +32,17 @@ class Jobs(RecordModel):
     """Jobs and schedules. A path is the queue and the id."""
 
     KIND, PLACES = "job", ("queue",)
-    LISTS = (*WAITING, *RUNNING, "waiting turn", "ended", "restricted by key", "slot", "owner", "parked", "parked on")
+    LISTS = (
+        *WAITING,
+        *RUNNING,
+        "waiting turn",
+        "ended",
+        "restricted by key",
+        "slot",
+        "owner",
+        "parked",
+        "parked on",
+    )
 
     def records(self, path: Names) -> JobRows:
         return JobRows(self.store, path[0])
@@ -65,6 +75,19 @@ class Jobs(RecordModel):
     async def check(self, path: Names) -> None:
         if await self.records(path).data_of(await self.record(path)) is None:
             raise DataLossError("its data are missing")
+
+    async def family(self, path: Names) -> tuple[Names, int]:
+        job = await self.record(path)
+        is_in_group = job.group is not None and job.is_under_way
+        return (("group", path[0], job.group), job.turn) if is_in_group else ((), 0)
+
+    async def check_return(self, path: Names, earlier: Self) -> None:
+        try:
+            await self.records(path).prepare(None, await earlier.record(path))
+        except InvalidArgumentError as error:
+            raise ConflictError(
+                "its group now has jobs of another owner; try again when they have ended"
+            ) from error
 
     async def children(self, path: Names) -> list[Names]:
         """Return the jobs that a job has started."""
@@ -130,13 +153,14 @@ class Jobs(RecordModel):
     async def _prepare_outcome(self, parent: Parent, link: JobLink) -> Change:
         rows = JobRows(self.store, link.queue)
         child = await rows.stored(link.id)
+        same = Change((rows.unmoved(child or JobRecord(link.id)),))
         if child is not None and child.parent != parent:
             child = None
         key = rows.of_queue(parent.queue).keys_of(parent).named("step outcome", link.name)
         if (child is not None and child.is_under_way) or await self.store.get(key) is not None:
             return Change()
         told = await tell_parent(rows, JobRecord(link.id, parent=parent), child, None)
-        return Change((unmoved(key, None),)) + told
+        return same + Change((unmoved(key, None),)) + told
 
     async def repair_groups(self, queue: Element) -> None:
         """Give each group of a queue its row, and a job whose turn it is. No worker may run meanwhile."""
@@ -163,4 +187,4 @@ async def _prepare_add(rows: JobRows, job: JobRecord) -> Change:
 
 
 def _path(queue: str, id: str) -> Names:
-    return id_component(queue, "queue", "name"), id_component(id, "job")
+    return queue, id_component(id, "job")

@@ -34,6 +34,7 @@ from raftstate.models.web_session.rows import SessionRows
 from raftstate.models.workflow import expiry as workflows
 from raftstate.models.workflow.owner import ABOUT, owner_named_in
 from raftstate.models.workflow.rows import CheckpointRows
+from raftstate.protocol.compare import where
 from raftstate.protocol.operations import Delete, Put
 
 
@@ -228,8 +229,9 @@ class Workflows(Model):
 
     def turn(self, row: Row) -> int:
         """Revisions tell which steps and events came before a checkpoint, and whether it has expired."""
-        is_fixed = unpack(row.key)[2:3] in (("step",), ("entry",), ("checkpoint",))
-        return row.create_revision if is_fixed else row.mod_revision
+        kind = (*unpack(row.key), None)[2]
+        revision = row.create_revision if kind in ("step", "entry", "checkpoint") else row.mod_revision
+        return 2 * revision + (kind in ("checkpoint", WRITTEN))  # these end their commit
 
     async def logs(self, path: Names) -> list[LogRows]:
         return [LogRows(self.store, ("workflow events", *path), what="a workflow", unit="event")]
@@ -288,7 +290,8 @@ class Threads(Model):
             head = await self.store.get(pack((threads.KIND, name, threads.HEAD, "")))
             if head is not None:
                 ended = threads.ended_key(str(name), "", head.value.decode())
-                await self.store.txn().then(Delete(ended)).commit()
+                is_older = where(ended).mod_revision < head.create_revision
+                await self.store.txn().when(is_older).then(Delete(ended)).commit()
         await _distrust_index(self.store, threads.INDEX)
 
 

@@ -9,6 +9,7 @@ from raftstate.models.base.change import Change, commit_all
 from raftstate.models.base.log.log import Log
 from raftstate.models.base.log.rows import LogHead
 from raftstate.models.base.scan import scan
+from raftstate.models.base.store import Store
 from raftstate.models.base.tuples import Element, unpack
 from raftstate.protocol.operations import Put
 
@@ -48,13 +49,28 @@ class LogRows(Log):
             if position not in found:
                 raise DataLossError(f"{self._unit} {position} is missing")
 
-    async def check_can_rewind(self, head: LogHead) -> None:
-        """Raise ConflictError if appends after an earlier head would take positions that a fork reads."""
-        for reader in await self._readers(head, None):
+    async def entries_in(self, store: Store) -> list[bytes]:
+        """Return the keys of those of its entries that another store has."""
+        head = await self.head()
+        return [] if head is None else await LogRows(store, self._place)._entry_keys(head)
+
+    async def check_fits(self, store: Store) -> None:
+        """Raise ConflictError if, in another store, this log and a relative would use one position twice."""
+        head = await self.head()
+        if head is None:
+            return
+        for reader in await LogRows(store, self._place)._readers(head, None):
             if dict(reader.past).get(head.branch, 0) > head.length:
                 raise ConflictError(
                     f"a fork was made of a later {self._unit}; delete the fork, or restore a later revision"
                 )
+            forked_at = dict(head.past).get(reader.branch, 0)
+            for span in reader.spans(forked_at, forked_at):
+                async for row in scan(self._store, *head.interval(span), keys_only=True):
+                    if await store.get(row.key) is None:
+                        raise ConflictError(
+                            f"it is a fork, and its parent no longer has {self._unit} {forked_at}"
+                        )
 
     async def repair(self) -> None:
         """Write the missing rows that follow from the head and the entries."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 from contextlib import suppress
-from typing import Any, ClassVar, NamedTuple
+from typing import Any, ClassVar, NamedTuple, Self
 
 from raftstate.errors import DataLossError
 from raftstate.models.base.change import Change, commit, commit_all, unmoved
@@ -72,7 +72,7 @@ class Model:
         return [(place, *path) for place in self.PLACES]
 
     def turn(self, row: Row) -> int:
-        """Return the revision by which readers order a row among those of its thing; 0: they don't."""
+        """Return the number by which readers order a row among those of its thing; 0: they don't."""
         return 0
 
     # ---- reading
@@ -119,6 +119,19 @@ class Model:
     async def lists(self, path: Names) -> list[Put]:
         """Return the rows that should list the thing."""
         return []
+
+    async def family(self, path: Names) -> tuple[Names, int]:
+        """Return a name for the things that must come back in order, and this one's place. Empty: none."""
+        for log in await self.logs(path):
+            head = await log.head()
+            if head is not None:
+                return ("log", head.branches[0][0]), len(head.past)
+        return (), 0
+
+    async def check_return(self, path: Names, earlier: Self) -> None:
+        """Raise ConflictError if it would harm other things to bring this one back from an earlier store."""
+        for log in await earlier.logs(path):
+            await log.check_fits(self.store)
 
     # ---- writing
 

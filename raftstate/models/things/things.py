@@ -6,11 +6,12 @@ import logging
 from collections.abc import Iterable
 
 from raftstate.errors import DataLossError, InvalidArgumentError
-from raftstate.models.base.names import asked, each_of, names as model_names
+from raftstate.models.base.names import asked, each_of
 from raftstate.models.base.scan import delete_in_batches, scan
 from raftstate.models.base.store import Store, load_keys
 from raftstate.models.base.tuples import prefix_range, unpack
 from raftstate.models.maintenance.langgraph_expiry import INDEX as THREAD_INDEX
+from raftstate.models.queue.queue import queues
 from raftstate.models.things import kinds
 from raftstate.models.things.jobs import Jobs
 from raftstate.models.things.model import Model, Names, Thing
@@ -33,6 +34,7 @@ _MODELS: tuple[type[Model], ...] = (
 )
 _SHARED = ("log", WORKFLOW_INDEX, THREAD_INDEX, "pydantic-ai left", "pydantic-ai unsaved")
 """The places of rows that name no thing, and mean nothing by themselves."""
+NAMED_KINDS = ("agent", "conversation", "file", "job", "memory", "thread", "workflow")
 PLACES = (*(place for model in _MODELS for place in model.PLACES), *_SHARED)
 
 
@@ -48,6 +50,16 @@ class Things:
         """Return the thing that a key names. This reads nothing; see `holders` for the other keys."""
         kind, path = self._locate(key)
         return Thing(kind, path) if path else None
+
+    def named(self, text: str) -> Thing:
+        """Return the thing that a user names as KIND:NAME. Raises InvalidArgumentError."""
+        kind, _, name = text.partition(":")
+        if kind not in NAMED_KINDS or not name:
+            raise InvalidArgumentError(
+                f"{text!r:.80} is not KIND:NAME, such as conversation:trip or job:mail:7; the kinds are"
+                f" {', '.join(NAMED_KINDS)}"
+            )
+        return Thing(kind, self.models[kind].path_named(name))
 
     def stands_alone(self, key: bytes) -> bool:
         """Return whether a row is no part of any thing, like a program's own key."""
@@ -122,7 +134,7 @@ class Things:
 
         async for _ in asked(each_of(found), repair):
             pass
-        async for queue in model_names(self._store, "queue"):
+        async for queue in queues(self._store):
             await Jobs(self._store).repair_groups(queue)
         for index in (WORKFLOW_INDEX, THREAD_INDEX):  # the next list builds it anew
             await delete_in_batches(self._store, *prefix_range((index,)))

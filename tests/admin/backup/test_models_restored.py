@@ -137,6 +137,12 @@ def test_a_thread_of_langgraph_goes_on(tmp_path: Path, run: Run) -> None:
         assert [*compiled(store).get_state_history(config)] == before
         messages = compiled(store).invoke({"messages": ["later"]}, config)["messages"]
         assert [each.content for each in messages[::2]] == [*NAMES, "later"]
+    with raftstate.connect(first, timeout=60) as store:
+        RaftSaver(store).delete_thread("t")
+        assert run("restore", tmp_path / "backup", "--into", first, "--only", "thread:t").code == 0
+        compiled(store).invoke({"messages": ["again"]}, config)
+        messages = compiled(store).get_state(config).values["messages"]
+        assert [each.content for each in messages[::2]] == [*NAMES, "again"]
 
 
 @pytest.mark.slow

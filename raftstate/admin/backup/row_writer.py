@@ -1,0 +1,103 @@
+"""Writes rows into a running store as they were stored, and counts them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+
+from raftstate.client import AsyncClient, Put, where
+from raftstate.encryption.key_rows import KEYS, SWEPT
+from raftstate.encryption.sealing import ID, is_sealed
+from raftstate.errors import NeededKeyMissingError
+from raftstate.models.base.store import Row
+from raftstate.protocol import wrapped_keys
+
+KEYS_AT_ONCE, BYTES_AT_ONCE = 500, 8 << 20
+
+
+@dataclass(slots=True)
+class RestoredKeys:
+    """What a restore has done. The first seven count keys.
+
+    Attributes:
+        written: were written.
+        present: skipped, because the store has the key or its thing.
+        leased: skipped, because they had a lease.
+        encryption_keys_left_out: the rows of the key file that another store did not get.
+        without_key: skipped, because the store lacks their encryption key.
+        in_clear: written in clear into an encrypted store.
+        not_needed: skipped, because the store rebuilds them, or they were left over from a delete.
+        things_written, things_present: jobs, conversations and so on that came back, and that stayed.
+        failed: says what was asked for and did not come back, and why.
+    """
+
+    written: int = 0
+    present: int = 0
+    leased: int = 0
+    encryption_keys_left_out: int = 0
+    without_key: int = 0
+    in_clear: int = 0
+    not_needed: int = 0
+    things_written: int = 0
+    things_present: int = 0
+    failed: list[str] = field(default_factory=list)
+
+
+@dataclass(frozen=True, slots=True)
+class RowWriter:
+    """Writes through a `client` without keys."""
+
+    client: AsyncClient
+    done: RestoredKeys
+    overwrite: bool = False
+    is_encrypted: bool = False
+
+    def put_of(self, row: Row) -> Put:
+        """Return the put of a row.
+
+        A sealed value needs its own key. So no row of a forgotten owner comes back behind the sweep, where
+        readers would not see it, and compares would.
+        """
+        if not self.is_encrypted or row.key == SWEPT:
+            return Put(row.key, row.value)
+        return Put(
+            row.key, row.value, needs=KEYS + row.value[ID] if is_sealed(row.value) else wrapped_keys.REQUIRED
+        )
+
+    def count_if_clear(self, row: Row) -> None:
+        """Count a written row that the store's clients will refuse."""
+        self.done.in_clear += self.is_encrypted and row.key != SWEPT and not is_sealed(row.value)
+
+    async def write_each(self, rows: Iterable[Row]) -> None:
+        """Write rows one by one, in their order."""
+        for batch in batches(rows, KEYS_AT_ONCE, BYTES_AT_ONCE):
+            await asyncio.gather(*map(self._write, batch))
+
+    async def _write(self, row: Row) -> None:
+        put = self.put_of(row)
+        try:
+            if self.overwrite:
+                await self.client.put(put.key, put.value, needs=put.needs)
+            elif not (await self.client.txn().when(where(row.key).missing()).then(put).commit()).succeeded:
+                self.done.present += 1
+                return
+        except NeededKeyMissingError:
+            self.done.without_key += 1
+            return
+        self.done.written += 1
+        self.count_if_clear(row)
+
+
+def batches(rows: Iterable[Row], count_max: int, bytes_max: int) -> Iterator[list[Row]]:
+    """Yield rows in batches within both limits. A larger row is a batch by itself."""
+    batch: list[Row] = []
+    size = 0
+    for row in rows:
+        if batch and (len(batch) == count_max or size + len(row.value) > bytes_max):
+            yield batch
+            batch, size = [], 0
+        batch.append(row)
+        size += len(row.value)
+    if batch:
+        yield batch

@@ -1,0 +1,136 @@
+"""The rows that a restore chooses from. They wait in a temporary file, since they may not fit into memory."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterable, Iterator
+from typing import Any, NoReturn, cast
+
+from raftstate.admin.backup.layout import BackupRecord
+from raftstate.encryption.keys import Keys
+from raftstate.encryption.sealing import ID, is_sealed
+from raftstate.models.base.middleware import MiddlewareStore
+from raftstate.models.base.store import Row, Store
+from raftstate.models.base.tuples import pack, unpack
+from raftstate.models.things.model import Thing
+from raftstate.models.things.things import Things
+from raftstate.protocol.types import RangeResult
+
+# `thing`: NULL if the row stands alone, and empty if its key does not name its thing.
+_SCHEMA = """
+    CREATE TABLE rows (key BLOB PRIMARY KEY, thing, key_id, is_wanted, created, changed, value);
+    CREATE INDEX by_thing ON rows (thing, key);
+    CREATE TABLE counted (key BLOB PRIMARY KEY) WITHOUT ROWID;
+"""
+_ROW = "SELECT key, value, created, changed, 1 FROM rows"
+
+
+class SavedRows:
+    """Rows as they were stored. A row is *wanted* if it has the prefix; a thing may need others, too."""
+
+    def __init__(self, things: Things, prefix: bytes) -> None:
+        self._things = things
+        self._prefix = prefix
+        self._db = sqlite3.connect("")  # a private file that goes with the process
+        self._db.executescript(_SCHEMA)
+
+    def close(self) -> None:
+        """Delete the file."""
+        self._db.close()
+
+    def add(self, record: BackupRecord) -> None:
+        """Keep a row, if it may be needed."""
+        key, value = record.key, record.value
+        thing = self._things.thing_of(key)
+        label = _label(thing) if thing else None if self._things.stands_alone(key) else b""
+        is_wanted = key.startswith(self._prefix)
+        if is_wanted or label is not None:
+            key_id = value[ID] if is_sealed(value) else None
+            self._db.execute(
+                "REPLACE INTO rows VALUES (?, ?, ?, ?, ?, ?, ?)",
+                (key, label, key_id, is_wanted, record.create_revision, record.mod_revision, value),
+            )
+
+    def key_ids(self) -> dict[bytes, int]:
+        """Return the ids of the encryption keys in use, each with its number of wanted rows."""
+        return dict(
+            self._db.execute("SELECT key_id, sum(is_wanted) FROM rows WHERE key_id NOTNULL GROUP BY 1")
+        )
+
+    def drop_sealed_by(self, key_ids: set[bytes]) -> None:
+        """Forget the rows that these encryption keys have sealed."""
+        self._db.create_function("is_dropped", 1, key_ids.__contains__)
+        self._db.execute("DELETE FROM rows WHERE key_id NOTNULL AND is_dropped(key_id)")
+
+    def get(self, key: bytes) -> Row | None:
+        """Return a row, or None."""
+        return next(self._rows("key = ?", key), None)
+
+    def rows_of(self, keys: Iterable[bytes]) -> Iterator[Row]:
+        """Yield the rows of those keys that exist."""
+        return (row for row in map(self.get, keys) if row is not None)
+
+    def page(self, start: bytes, end: bytes, limit: int, *, keys_only: bool) -> list[Row]:
+        """Return the first rows of [start, end)."""
+        select = _ROW.replace("value", "x''") if keys_only else _ROW
+        found = self._db.execute(
+            f"{select} WHERE key >= ? AND key < ? ORDER BY key LIMIT ?", (start, end, limit)
+        )
+        return [Row(*each) for each in found]
+
+    def standing_alone(self) -> Iterator[Row]:
+        """Yield the wanted rows that are no part of a thing."""
+        return self._rows("thing ISNULL ORDER BY key")
+
+    def things(self) -> list[Thing]:
+        """Return the things that have a wanted row."""
+        found = self._db.execute("SELECT DISTINCT thing FROM rows WHERE thing > x'' AND is_wanted")
+        return [Thing(cast(str, names[0]), names[1:]) for names in (unpack(label) for [label] in found)]
+
+    def keys_naming(self, thing: Thing) -> list[bytes]:
+        """Return the keys of a thing's own rows, and of those that list it."""
+        return [key for [key] in self._db.execute("SELECT key FROM rows WHERE thing = ?", (_label(thing),))]
+
+    def count(self, keys: Iterable[bytes]) -> int:
+        """Note that rows are dealt with. Return how many were not before: forks share rows."""
+        return self._db.executemany("INSERT OR IGNORE INTO counted VALUES (?)", zip(keys)).rowcount
+
+    def uncounted(self) -> Iterator[Row]:
+        """Yield the wanted rows of models that nobody has dealt with."""
+        return self._rows("thing NOTNULL AND is_wanted AND key NOT IN counted")
+
+    def _rows(self, condition: str, *values: bytes) -> Iterator[Row]:
+        return (Row(*each) for each in self._db.execute(f"{_ROW} WHERE {condition}", values))
+
+
+class SavedStore(MiddlewareStore):
+    """Lets models read saved rows. The keys of `target` open the sealed ones."""
+
+    def __init__(self, saved: SavedRows, target: Store) -> None:
+        super().__init__(target, _refuse_write)
+        self._saved = saved
+
+    async def get(self, key: bytes, /, **named: Any) -> Row | None:
+        """See `Store.get`."""
+        return next(iter(await self._opened(self._saved.rows_of([key]))), None)
+
+    async def range(self, start: bytes, end: bytes, /, **named: Any) -> RangeResult:
+        """See `Store.range`."""
+        rows = self._saved.page(start, end, named["limit"], keys_only=named.get("keys_only", False))
+        return RangeResult(tuple(await self._opened(rows)), len(rows) == named["limit"], 0, 0)
+
+    async def _opened(self, rows: Iterable[Row]) -> list[Row]:
+        keys, opened = self.encryption, []
+        for row in rows:
+            opened += (
+                await keys.opened([row], None) if isinstance(keys, Keys) and is_sealed(row.value) else [row]
+            )
+        return opened
+
+
+def _refuse_write(*_: object) -> NoReturn:
+    raise AssertionError("saved rows are only read")
+
+
+def _label(thing: Thing) -> bytes:
+    return pack((thing.kind, *thing.path))
