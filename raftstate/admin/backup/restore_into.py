@@ -245,7 +245,7 @@ async def _write_rows(writer: RowWriter, saved: SavedRows) -> None:
         if row.key.startswith(_OF_WORKFLOWS)
     ]
     await writer.write_each(saved.rows_of(key for _, key in sorted(turns)))
-    for kind in ("workflow", "thread"):
+    for kind in {thing.kind for thing in saved.things()}:
         await models[kind].repair_shared(())
 
 

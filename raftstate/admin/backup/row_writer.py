@@ -78,7 +78,7 @@ class RowWriter:
         put = self.put_of(row)
         try:
             if self.overwrite:
-                await self.client.put(put.key, put.value, needs=put.needs)
+                await self.client.put(put.key, put.value, needs=put.needs or None)
             elif not (await self.client.txn().when(where(row.key).missing()).then(put).commit()).succeeded:
                 self.done.present += 1
                 return
