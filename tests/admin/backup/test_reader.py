@@ -206,9 +206,6 @@ class Counted:
     async def put(self, key: bytes, value: bytes, *, needs: None) -> None:
         self.keys += 1
 
-    async def delete(self, key: bytes) -> None:
-        return None
-
 
 @pytest.mark.gate
 async def test_copying_keys_into_a_cluster_needs_little_memory(catalog: Catalog) -> None:
