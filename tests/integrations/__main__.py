@@ -28,6 +28,14 @@ FOLDER = ROOT / "out" / "integrations"
 SUITES = Path(__file__).with_name("suites")
 
 
+class LongSuite(NamedTuple):
+    """The folder `tests` of a source archive. `Framework` explains the attributes."""
+
+    source: str
+    plugin: str
+    packages: tuple[str, ...]
+
+
 class Framework(NamedTuple):
     """The tests for one framework.
 
@@ -38,6 +46,7 @@ class Framework(NamedTuple):
         plugin: a pytest plugin that makes the tests from `source` use raftstate. Empty: `suite` imports
             these tests, and runs in the folder of `source`.
         packages: more packages that the tests need.
+        long_suite: more of the framework's own tests, which `--only-on-store` leaves out.
     """
 
     tests: str
@@ -45,6 +54,7 @@ class Framework(NamedTuple):
     suite: tuple[str, ...] = ()
     plugin: str = ""
     packages: tuple[str, ...] = ()
+    long_suite: LongSuite | None = None
 
 
 FRAMEWORKS = {
@@ -73,6 +83,7 @@ FRAMEWORKS = {
             "numpy",
             "psycopg[binary]",
         ),
+        long_suite=LongSuite("langgraph", "suite_langgraph_graphs", ("pytest-mock", "redis", "syrupy")),
     ),
     "pydantic-ai": Framework(
         "tests/integrations/pydantic_ai/test_*.py", suite=("suite_pydantic_ai.py",), packages=("fastmcp",)
@@ -170,7 +181,9 @@ def run(name: str, framework: Framework, store: Store, results: Path | None, *, 
     )
     # "integrations" also matches each program in the docs that imports one: its test's id ends so.
     chosen = "integrations or _agent or frameworks or objects"
-    ours = (*tests, "-m", "any_store") if only_on_store else (*tests, *shared, "-k", chosen)
+    ours = (
+        (*tests, "-m", "any_store") if only_on_store else (*tests, *shared, "-k", chosen, "-m", "not prove")
+    )
     of_ours, of_suite = (results and results / f"{name}-{part}" for part in ("ours", "suite"))
     passes = run_tests(store, python, ROOT, of_ours, *ours)
     if framework.source:
@@ -181,14 +194,23 @@ def run(name: str, framework: Framework, store: Store, results: Path | None, *, 
         # Without raftstate's pytest settings, which disable the plugins that these suites need.
         options = ("-c", os.devnull, "--rootdir", ".")
         passes = run_tests(store, python, SUITES, of_suite, *options, *framework.suite) and passes
+    if framework.long_suite and not only_on_store:
+        source, plugin_name, packages = framework.long_suite
+        _pip(python, "install", "-c", str(ROOT / "constraints.txt"), *packages)
+        of_long = results and results / f"{name}-long"
+        # These tests time their nodes, so an election would fail them.
+        arguments = ("-p", plugin_name, "-p", "no:asyncio", "tests")
+        passes = run_tests(store, python, fetch(python, source), of_long, *arguments, faults=False) and passes
     return passes
 
 
-def run_tests(store: Store, python: Path, folder: Path, results: Path | None, *arguments: str) -> bool:
+def run_tests(
+    store: Store, python: Path, folder: Path, results: Path | None, *arguments: str, faults: bool = True
+) -> bool:
     """Run pytest on a store, and return whether all tests passed.
 
-    After the first test, and then after every `KILL_EVERY` tests, cause a fault. Meanwhile the next test is
-    running.
+    With `faults`, cause one after the first test, and then after every `KILL_EVERY` tests. Meanwhile the next
+    test is running.
     """
     command = [python, "-m", "pytest", "-v", "-ra", "-p", "no:cacheprovider", *arguments]
     if results:
@@ -205,7 +227,7 @@ def run_tests(store: Store, python: Path, folder: Path, results: Path | None, *a
                 print(line, end="", flush=True)
                 if " PASSED" not in line:
                     continue
-                if passed % KILL_EVERY == 0:
+                if faults and passed % KILL_EVERY == 0:
                     print(cause_fault(), flush=True)
                 passed += 1
     return tests.returncode == 0 and passed > 0
@@ -221,7 +243,9 @@ def main() -> int:
     parser.add_argument("names", nargs="*", metavar="NAME")
     parser.add_argument("--postgres", action="store_true")
     parser.add_argument(
-        "--only-on-store", action="store_true", help="leave out the tests that use a store of their own"
+        "--only-on-store",
+        action="store_true",
+        help="leave out long suites, and tests that use a store of their own",
     )
     parser.add_argument("--results", type=Path, metavar="FOLDER", help="keep junit.xml and the store's logs")
     options = parser.parse_args()

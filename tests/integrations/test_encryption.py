@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import operator
 from typing import Annotated, TypedDict
 
@@ -168,6 +169,26 @@ def test_items_of_langgraphs_store_get_their_owner_from_their_namespace(store):
     assert (
         items.list_namespaces() == [item.namespace for item in items.search(("users",))] == [("users", "bob")]
     )
+
+
+def test_a_put_keeps_the_owner_that_another_worker_has_just_given_an_item(store, monkeypatch):
+    pytest.importorskip("langgraph.graph")
+    from raftstate.integrations.langgraph import RaftStore
+
+    items, hers = RaftStore(store), RaftStore(store, owner=lambda namespace: "ann")
+    get = items._store.get
+
+    async def is_overtaken(key):
+        row = await get(key)
+        if row is None:
+            await asyncio.to_thread(hers.put, ("ann",), "food", {"likes": "tea"})
+        return row
+
+    monkeypatch.setattr(items._store, "get", is_overtaken)
+    items.put(("ann",), "food", {"likes": "green tea"})
+    assert hers.get(("ann",), "food").value == {"likes": "green tea"}
+    store.forget("ann")
+    assert hers.get(("ann",), "food") is None
 
 
 async def test_a_session_of_openais_sdk_goes_with_its_owner(store, raw):

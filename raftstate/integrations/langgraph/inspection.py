@@ -213,7 +213,10 @@ def _following(values: dict[str, Any]) -> list[str]:
 
 async def _values(reader: Reader, entry: CheckpointEntry) -> dict[str, Any]:
     """Return the values of all channels, also of those that a checkpoint does not hold itself."""
-    values = _dict(entry.content.values)
+    stored = entry.content.values
+    if isinstance(stored, dict) and stored and all(map(_is_encrypted, stored.values())):
+        stored = b"".join(stored.values())  # one note says so, with their size
+    values = _dict(stored)
     for channel, pointer in entry.content.transcripts.items():
         entries, _ = await reader.transcript(entry.place, pointer)
         values[channel] = [_plain(value) for _, value in entries]
@@ -226,6 +229,11 @@ async def _values(reader: Reader, entry: CheckpointEntry) -> dict[str, Any]:
                 _merged(seed, writes) if channel == _MESSAGES else {"snapshot": seed, "writes since": writes}
             )
     return values
+
+
+def _is_encrypted(tree: Tree) -> bool:
+    """Return whether a value's type names a cipher, as in "msgpack+aes"."""
+    return isinstance(tree, bytes) and b"+" in tree.partition(b"\x00")[0]
 
 
 def _merged(seed: Any, writes: list[Any]) -> list[Any]:

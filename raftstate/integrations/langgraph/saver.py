@@ -6,8 +6,8 @@
     with RaftSaver("embedded:./state") as saver:
         graph = builder.compile(checkpointer=saver)
 
-`RaftSaver` serves `invoke` and `ainvoke`. `AsyncRaftSaver` serves `ainvoke` alone, on the program's own event
-loop.
+`RaftSaver` serves `invoke` and `ainvoke`. `AsyncRaftSaver` works on the program's own event loop, and serves
+`invoke` only from other threads.
 """
 
 from __future__ import annotations
@@ -48,6 +48,7 @@ from raftstate.integrations.langgraph.configs import (
     worker_of,
 )
 from raftstate.integrations.langgraph.deltas import has_deltas, history, needed
+from raftstate.integrations.langgraph.queued import Queued
 from raftstate.integrations.langgraph.reading import ThreadSummary
 from raftstate.integrations.langgraph.removal import copy_thread, forget_runs, remove, threads_of
 from raftstate.integrations.langgraph.rows import (
@@ -67,8 +68,10 @@ from raftstate.integrations.langgraph.turns import Worker
 from raftstate.integrations.langgraph.values import (
     Tree,
     detached,
+    pack_channels,
     pack_leaf,
     pack_tree,
+    plain_name,
     rough_size,
     size_of,
     unpack_tree,
@@ -86,12 +89,19 @@ there is one. LangGraph 1.3 needs up to 7.
 """
 
 
+class _WrongThreadError(NotImplementedError, asyncio.InvalidStateError):
+    """A sync call would wait for ever. LangGraph's own async savers raise the second of these classes."""
+
+
 class AsyncRaftSaver(BaseCheckpointSaver):
     """A checkpointer for graphs that run on an event loop.
 
         async with AsyncRaftSaver("raftstate://host1:7001,host2:7001") as saver:
             graph = builder.compile(checkpointer=saver)
             await graph.ainvoke(inputs, {"configurable": {"thread_id": "1"}})
+
+    Sync calls work from other threads, such as those of plain nodes. On the event loop's own thread, they
+    raise NotImplementedError.
 
     If two workers run the same thread, the second one's run raises `ConflictError`. So does a run whose
     thread is deleted meanwhile.
@@ -115,6 +125,7 @@ class AsyncRaftSaver(BaseCheckpointSaver):
         client = store if isinstance(store, AsyncClient) else connect_async(store)
         self._owned = None if client is store else client
         self._threads = Threads(client, keep_ms)
+        self._threads.loop = _running_loop()
 
     @classmethod
     def from_conn_string(cls, conn_string: str, *, serde: Any = None, keep: Keep = None) -> Self:
@@ -122,6 +133,7 @@ class AsyncRaftSaver(BaseCheckpointSaver):
         return cls(conn_string, serde=serde, keep=keep)
 
     async def __aenter__(self) -> Self:
+        self._threads.loop = asyncio.get_running_loop()
         return self
 
     async def __aexit__(
@@ -139,13 +151,19 @@ class AsyncRaftSaver(BaseCheckpointSaver):
 
     async def _do(self, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine that uses the store."""
+        self._threads.loop = asyncio.get_running_loop()
         return await work
 
-    def get_tuple(self, config: Config) -> Any:
-        """Raise NotImplementedError, and say what to do: `invoke` and `get_state` of a graph begin here."""
-        raise NotImplementedError(
-            "AsyncRaftSaver serves ainvoke, aget_state and so on; for invoke and get_state, take RaftSaver"
-        )
+    def _wait(self, work: Coroutine[Any, Any, T]) -> T:
+        """Run a coroutine that uses the store, and block until it ends."""
+        loop = self._threads.loop
+        if loop is None or not loop.is_running() or loop is _running_loop():
+            work.close()
+            raise _WrongThreadError(
+                "AsyncRaftSaver serves sync calls only from other threads, while its event loop runs. Use"
+                " ainvoke, aget_state and so on; or for invoke and get_state, take RaftSaver"
+            )
+        return asyncio.run_coroutine_threadsafe(work, loop).result()
 
     async def aget_tuple(self, config: Config) -> Any:
         """Return the checkpoint that `config` names, or the newest of its thread, or None.
@@ -317,11 +335,12 @@ class AsyncRaftSaver(BaseCheckpointSaver):
         content = Content(
             pack_leaf(frame, self.serde),
             pack_leaf(metadata, self.serde),
-            self._pack(values),
+            pack_channels(values, self.serde, whole=self._is_encrypted()),
             pointers,
         )
         run = metadata.get("run_id")
         run = None if run is None else str(run)
+        is_queued = is_run(config) and metadata.get("source") in ("input", "loop", "fork")
         return place, Draft(
             checkpoint["id"],
             parent,
@@ -333,6 +352,7 @@ class AsyncRaftSaver(BaseCheckpointSaver):
             content,
             additions,
             owner_of(names),
+            Queued(checkpoint, metadata, new_versions, self.serde) if is_queued else None,
         )
 
     def _check_same(self, draft: Draft, stored: CheckpointEntry | None) -> None:
@@ -340,10 +360,11 @@ class AsyncRaftSaver(BaseCheckpointSaver):
         if stored is None:
             return
         # Equal values may have different bytes: sets, and everything encrypted.
-        pairs = [
-            (getattr(draft.content, name), getattr(stored.content, name))
-            for name in ("checkpoint", "metadata", "values")
-        ]
+        new, old = draft.content, stored.content
+        values = new.values
+        if draft.queued is not None and isinstance(old.values, dict):
+            values = values | {each: old.values[each] for each in draft.queued.channels & old.values.keys()}
+        pairs = [(new.checkpoint, old.checkpoint), (new.metadata, old.metadata), (values, old.values)]
         if any(a != b and unpack_tree(a, self.serde) != unpack_tree(b, self.serde) for a, b in pairs):
             raise ConflictError(
                 f"checkpoint {draft.id} of thread {stored.place.thread!r} is stored already, with another"
@@ -352,9 +373,11 @@ class AsyncRaftSaver(BaseCheckpointSaver):
 
     def _pack(self, value: Any) -> Tree:
         # Encrypted values have different bytes each time, so cutting them into chunks saves nothing.
+        return pack_leaf(value, self.serde) if self._is_encrypted() else pack_tree(value, self.serde)
+
+    def _is_encrypted(self) -> bool:
         # `isinstance` would take longer than packing, because the class is a protocol.
-        is_encrypted = EncryptedSerializer in type(self.serde).__mro__
-        return pack_leaf(value, self.serde) if is_encrypted else pack_tree(value, self.serde)
+        return EncryptedSerializer in type(self.serde).__mro__
 
     def _tuple(self, entry: CheckpointEntry, *, begins: bool = False) -> Any:
         """Return a checkpoint. `begins`: a run starts from the result."""
@@ -393,7 +416,7 @@ class AsyncRaftSaver(BaseCheckpointSaver):
         self, config: Config, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str
     ) -> Coroutine[Any, Any, None]:
         packed = tuple(
-            Write(WRITES_IDX_MAP.get(channel, index), channel, self._pack(value))
+            Write(WRITES_IDX_MAP.get(channel, index), plain_name(channel), self._pack(value))
             for index, (channel, value) in enumerate(writes)
         )
         place, names = place_of(config), config["configurable"]
@@ -485,6 +508,80 @@ class AsyncRaftSaver(BaseCheckpointSaver):
             return {channel: {"writes": []} for channel in channels}
         return await history(self._threads, place, checkpoint_id, channels, self.serde)
 
+    # ---- the same calls for threads
+
+    def get_tuple(self, config: Config) -> Any:
+        """See `AsyncRaftSaver.aget_tuple`."""
+        entry = self._wait(self._get(config))
+        return None if entry is None else self._tuple(entry, begins=is_run(config))
+
+    def list(
+        self,
+        config: Config | None,
+        *,
+        filter: dict[str, Any] | None = None,
+        before: Config | None = None,
+        limit: int | None = None,
+    ) -> Iterator[Any]:
+        """See `AsyncRaftSaver.alist`."""
+        for each in [config] if config is not None else self._wait(self._configs()):
+            if limit == 0:
+                return
+            entries = self._wait(self._list(each, filter, before, limit))
+            for entry in entries:
+                yield self._tuple(entry, begins=is_replay(config))
+            limit = None if limit is None else limit - len(entries)
+
+    def threads(
+        self,
+        *,
+        since: datetime | None = None,
+        until: datetime | None = None,
+        newest_first: bool = False,
+        owner: str | None = None,
+    ) -> Iterator[ThreadSummary]:
+        """See `AsyncRaftSaver.athreads`."""
+        found = self._threads.summaries(Selection.of(since, until, newest_first), owner)
+        while (thread := self._wait(_next(found))) is not None:
+            yield thread
+
+    def put(self, config: Config, checkpoint: Any, metadata: Any, new_versions: Any) -> Config:
+        """See `AsyncRaftSaver.aput`."""
+        place, draft = self._draft(config, checkpoint, metadata, new_versions)
+        self._check_same(draft, self._wait(self._threads.put(place, draft)))
+        return config_of(place, draft.id)
+
+    def put_writes(
+        self, config: Config, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = ""
+    ) -> None:
+        """See `AsyncRaftSaver.aput_writes`."""
+        self._wait(self._put_writes(config, writes, task_id, task_path))
+
+    def get_transcript(self, *, config: Config, ref: Any) -> Any:
+        """See `AsyncRaftSaver.aget_transcript`."""
+        found = self._wait(self._threads.transcript(place_of(config), tuple(ref)))
+        return transcript_of(ref, *found, self.serde)
+
+    def get_delta_channel_history(self, *, config: Config, channels: Sequence[str]) -> dict[str, Any]:
+        """See `AsyncRaftSaver.aget_delta_channel_history`."""
+        return self._wait(self._history(config, channels))
+
+    def delete_thread(self, thread_id: str) -> None:
+        """See `AsyncRaftSaver.adelete_thread`."""
+        self._wait(self._delete(thread_id))
+
+    def delete_for_runs(self, run_ids: Sequence[str]) -> None:
+        """See `AsyncRaftSaver.adelete_for_runs`."""
+        self._wait(self._delete_for_runs(run_ids))
+
+    def copy_thread(self, source_thread_id: str, target_thread_id: str) -> None:
+        """See `AsyncRaftSaver.acopy_thread`."""
+        self._wait(copy_thread(self._threads, str(source_thread_id), str(target_thread_id)))
+
+    def prune(self, thread_ids: Sequence[str], *, strategy: str = "keep_latest") -> None:
+        """See `AsyncRaftSaver.aprune`."""
+        self._wait(self._prune(thread_ids, strategy))
+
 
 class RaftSaver(WithClient, AsyncRaftSaver):
     """A checkpointer for any graph. Threads and event loops may share it.
@@ -508,77 +605,15 @@ class RaftSaver(WithClient, AsyncRaftSaver):
         """See `close`."""
         await asyncio.to_thread(self.close)
 
-    def get_tuple(self, config: Config) -> Any:
-        """See `AsyncRaftSaver.aget_tuple`."""
-        entry = self.client._run(self._get(config))
-        return None if entry is None else self._tuple(entry, begins=is_run(config))
+    def _wait(self, work: Coroutine[Any, Any, T]) -> T:
+        return self.client._run(work)
 
-    def list(
-        self,
-        config: Config | None,
-        *,
-        filter: dict[str, Any] | None = None,
-        before: Config | None = None,
-        limit: int | None = None,
-    ) -> Iterator[Any]:
-        """See `AsyncRaftSaver.alist`."""
-        for each in [config] if config is not None else self.client._run(self._configs()):
-            if limit == 0:
-                return
-            entries = self.client._run(self._list(each, filter, before, limit))
-            for entry in entries:
-                yield self._tuple(entry, begins=is_replay(config))
-            limit = None if limit is None else limit - len(entries)
 
-    def threads(
-        self,
-        *,
-        since: datetime | None = None,
-        until: datetime | None = None,
-        newest_first: bool = False,
-        owner: str | None = None,
-    ) -> Iterator[ThreadSummary]:
-        """See `AsyncRaftSaver.athreads`."""
-        found = self._threads.summaries(Selection.of(since, until, newest_first), owner)
-        while (thread := self.client._run(_next(found))) is not None:
-            yield thread
-
-    def put(self, config: Config, checkpoint: Any, metadata: Any, new_versions: Any) -> Config:
-        """See `AsyncRaftSaver.aput`."""
-        place, draft = self._draft(config, checkpoint, metadata, new_versions)
-        self._check_same(draft, self.client._run(self._threads.put(place, draft)))
-        return config_of(place, draft.id)
-
-    def put_writes(
-        self, config: Config, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = ""
-    ) -> None:
-        """See `AsyncRaftSaver.aput_writes`."""
-        self.client._run(self._put_writes(config, writes, task_id, task_path))
-
-    def get_transcript(self, *, config: Config, ref: Any) -> Any:
-        """See `AsyncRaftSaver.aget_transcript`."""
-        found = self.client._run(self._threads.transcript(place_of(config), tuple(ref)))
-        return transcript_of(ref, *found, self.serde)
-
-    def get_delta_channel_history(self, *, config: Config, channels: Sequence[str]) -> dict[str, Any]:
-        """See `AsyncRaftSaver.aget_delta_channel_history`."""
-        return self.client._run(self._history(config, channels))
-
-    def delete_thread(self, thread_id: str) -> None:
-        """See `AsyncRaftSaver.adelete_thread`."""
-        self.client._run(self._delete(thread_id))
-
-    def delete_for_runs(self, run_ids: Sequence[str]) -> None:
-        """See `AsyncRaftSaver.adelete_for_runs`."""
-        self.client._run(self._delete_for_runs(run_ids))
-
-    def copy_thread(self, source_thread_id: str, target_thread_id: str) -> None:
-        """See `AsyncRaftSaver.acopy_thread`."""
-        self.client._run(copy_thread(self._threads, str(source_thread_id), str(target_thread_id)))
-
-    def prune(self, thread_ids: Sequence[str], *, strategy: str = "keep_latest") -> None:
-        """See `AsyncRaftSaver.aprune`."""
-        self.client._run(self._prune(thread_ids, strategy))
+def _running_loop() -> asyncio.AbstractEventLoop | None:
+    try:
+        return asyncio.get_running_loop()
+    except RuntimeError:
+        return None
 
 
 async def _serializing(size_bytes: int, function: Callable[..., T], *args: Any) -> T:

@@ -194,11 +194,24 @@ class RaftStore(WithClient, BaseStore):
             return await self._namespaces(operation) if isinstance(operation, ListNamespacesOp) else None
 
         results = await asyncio.gather(*map(read, operations))
-        puts = _last_puts(operations).items()
-        writes = await asyncio.gather(*(self._write_of(key, put, embeddings) for key, put in puts))
-        for part in parts(writes, lambda write: write.size_bytes):
-            await self._store.txn().then(*part).commit()
+        puts = _last_puts(operations)
+        while puts:
+            puts = await self._try_puts(puts, embeddings)
         return results
+
+    async def _try_puts(self, puts: dict[bytes, Any], embeddings: dict[str, bytes]) -> dict[bytes, Any]:
+        """Store items. Return those to try again, because another worker has changed what they take over."""
+        keys = [key for key, put in puts.items() if put.value is not None]
+        rows = dict(zip(keys, await asyncio.gather(*map(self._store.get, keys)), strict=True))
+        writes = [self._write_of(key, put, rows.get(key), embeddings) for key, put in puts.items()]
+        # Only an item's owner is worth a retry. Otherwise the last put wins, as in LangGraph's own stores.
+        keeps_owners = self._store.encryption is not None and self._owner_of is None
+        refused: dict[bytes, Any] = {}
+        for part in parts(writes, lambda write: write.size_bytes):
+            same = [unmoved(each.key, rows[each.key]) for each in part if keeps_owners and each.key in rows]
+            if not (await self._store.txn().when(*same).then(*part).commit()).succeeded:
+                refused |= {each.key: puts[each.key] for each in part}
+        return refused
 
     async def _get(self, operation: Any) -> Any:
         row = await self._store.get(_key(operation.namespace, operation.key))
@@ -257,14 +270,13 @@ class RaftStore(WithClient, BaseStore):
                 _, next_key = prefix_range((_KIND, *namespace))
         return view.batch([operation])[0]
 
-    async def _write_of(self, key: bytes, put: Any, embeddings: dict[str, bytes]) -> Any:
+    def _write_of(self, key: bytes, put: Any, row: Row | None, embeddings: dict[str, bytes]) -> Any:
         if put.value is None:
             return raftstate.Delete(key)
         if not isinstance(put.value, Mapping):
             raise InvalidArgumentError(
                 f"an item is a dict, and this is a {type(put.value).__name__}; put it into one", field="value"
             )
-        row = await self._store.get(key)
         old = None if row is None else _value(row)
         now = datetime.fromtimestamp(self._now(), UTC)
         value = _Value(

@@ -67,7 +67,7 @@ class Written(NamedTuple):
         `stored`: what the row has so far. `secret`, `known`: see `Splitter`.
         """
         merged = {} if stored is None else {write.number: write for write in stored.writes}
-        has_result = self.task != NO_TASK and any(number >= 0 for number in merged)
+        has_result = not self._may_add() and any(number >= 0 for number in merged)
         merged |= {
             each.number: each
             for each in self.new.writes
@@ -79,6 +79,18 @@ class Written(NamedTuple):
         row = TaskWrites((stored or self.new).path, cut)
         value = write_row(row, "what a task wrote", sum(put.size_bytes for put in chunks))
         return [Put(self.key, value), *chunks]
+
+    def _may_add(self) -> bool:
+        """Return whether writes with new numbers are added to a stored result, as LangGraph's savers do it.
+
+        A task that runs again needs that for its delta channels. There, `Turn` keeps two workers apart.
+        """
+        worker = self.worker
+        if self.task == NO_TASK:
+            return True
+        if worker is None or self.id != worker.first:
+            return False
+        return worker.has_deltas or worker.newest != worker.first
 
     def can_wait(self) -> bool:
         """Return whether these are a task's first writes, and the next checkpoint can take them along."""

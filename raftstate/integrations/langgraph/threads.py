@@ -12,16 +12,18 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Sequence
+from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
 import raftstate
 from raftstate.client import AsyncClient
-from raftstate.errors import ConflictError, InvalidArgumentError
+from raftstate.errors import ConflictError, DataLossError, InvalidArgumentError
 from raftstate.integrations._shared.batches import parts
 from raftstate.integrations._shared.retry import RetryingStore
 from raftstate.integrations.langgraph.listing import Listings
+from raftstate.integrations.langgraph.queued import Queued
 from raftstate.integrations.langgraph.reading import Reader
 from raftstate.integrations.langgraph.rows import (
     CHECKPOINT,
@@ -74,6 +76,7 @@ class Draft(NamedTuple):
         content: packed.
         additions: to transcripts.
         owner: of a new thread.
+        queued: restores values that the run has changed since; None: no run has queued it.
     """
 
     id: str
@@ -86,6 +89,7 @@ class Draft(NamedTuple):
     content: Content
     additions: Sequence[Addition]
     owner: str | None = None
+    queued: Queued | None = None
 
 
 class EarlyWrites(NamedTuple):
@@ -177,6 +181,7 @@ class Threads(Reader):
         self._things = OwnedThings(self.store, "thread")
         self._listings = Listings(self.store)
         self._keep_ms = keep_ms
+        self.loop: asyncio.AbstractEventLoop | None = None  # of an async saver and all its copies
         self.unfinished = unfinished_of(client)
         self._early: dict[tuple[Namespace, str], list[EarlyWrites]] = {}
         self._early_inner: dict[str, list[EarlyCheckpoint]] = {}
@@ -265,7 +270,7 @@ class Threads(Reader):
             try:
                 secret = await _secret(store, place)
                 change = await self._change(place, draft, last, secret)
-            except InvalidArgumentError:  # perhaps because what it follows is gone
+            except (InvalidArgumentError, DataLossError):  # perhaps because what it follows is gone
                 now = await self.store.txn().then(*expected.reads()).commit()
                 if await self._is_there(expected, last, now.responses):
                     return False  # so are its additions
@@ -339,7 +344,10 @@ class Threads(Reader):
         before = None if last is None else content_of(last)
         known = () if before is None else set(names_in(before.values))
         cutter = Splitter(known, secret=secret)
-        values = await in_thread(size_of(draft.content.values), cutter.cut, draft.content.values)
+        values = draft.content.values
+        if before is not None and draft.queued is not None:
+            values = await draft.queued.restore(values, before, partial(self.filled, place))
+        values = await in_thread(size_of(draft.content.values), cutter.cut, values)
         content = msgspec.structs.replace(draft.content, values=values)
         pointers = {} if before is None else before.transcripts
         added = await plan(self.store, place, draft.additions, pointers, cutter)
@@ -393,7 +401,7 @@ class Threads(Reader):
 
     async def put_writes(self, written: Written, *, may_wait: bool) -> None:
         """Store what a task wrote. Existing writes with numbers from 0 up are its result, and stay as they
-        are: if two workers run a task, their results are not mixed.
+        are: if two workers run a task, their results are not mixed. A replay may add to them.
 
         LangGraph stores a checkpoint while the tasks after it run, so a task may end first. Its writes are
         then kept in memory, and stored together with the checkpoint. So a refused checkpoint leaves no writes

@@ -70,6 +70,17 @@ def pack_tree(value: Any, serde: Any, depth: int = _DEPTH_MAX) -> Tree:
     return pack_leaf(value, serde)
 
 
+def pack_channels(values: Mapping[str, Any], serde: Any, *, whole: bool) -> dict[str, Tree]:
+    """Return a tree for each channel of a checkpoint. `whole`: each is a single leaf."""
+    depth = 0 if whole else _DEPTH_MAX - 1
+    return {plain_name(channel): pack_tree(value, serde, depth) for channel, value in values.items()}
+
+
+def plain_name(channel: str) -> str:
+    """Return the name of a channel as a plain str, because msgspec refuses subclasses."""
+    return str.__str__(channel)
+
+
 def pack_leaf(value: Any, serde: Any) -> bytes:
     """Return a value that is serialized as a whole."""
     kind, data = serde.dumps_typed(value)

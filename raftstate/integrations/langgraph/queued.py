@@ -1,0 +1,96 @@
+"""Keeps later steps out of a checkpoint that had to wait.
+
+LangGraph queues a checkpoint and goes on with the run. Both share their objects, so the saver may get values
+that later steps have changed. The checkpoint's versions are copies, and tell what its own step has done.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Collection
+from contextvars import copy_context
+from typing import Any
+
+from raftstate.integrations.langgraph.rows import Content
+from raftstate.integrations.langgraph.values import Tree, pack_leaf, unpack_tree
+
+_JOIN = "join:"
+"""Begins the name of a channel with the set of nodes that have arrived at a join."""
+_SENDS = "__pregel_tasks"
+_RESUMED = "__interrupt__"
+"""Under this name, a checkpoint has the versions with which a run has resumed."""
+
+
+class Queued:
+    """A checkpoint of a run.
+
+    Args:
+        checkpoint: as LangGraph gives it.
+        metadata: of the checkpoint.
+        changed: the channels that have another version than in its parent.
+        serde: LangGraph's serializer.
+
+    Attributes:
+        channels: those whose values `restore` may replace.
+    """
+
+    def __init__(self, checkpoint: Any, metadata: Any, changed: Collection[str], serde: Any) -> None:
+        self._seen, self._metadata, self._serde = checkpoint["versions_seen"], metadata, serde
+        self._context = copy_context()  # the program's serializer may read context variables
+        channels = checkpoint["channel_values"].keys() & checkpoint["channel_versions"].keys()
+        self._unchanged = channels.difference(changed)
+        self._joins = {each for each in channels - self._unchanged if each.startswith(_JOIN)}
+        self._format = checkpoint["v"]
+        self.channels: set[str] = self._unchanged | self._joins
+
+    async def restore(
+        self, values: dict[str, Tree], parent: Content, fill: Callable[[list[Tree]], Awaitable[list[Tree]]]
+    ) -> dict[str, Tree]:
+        """Return the checkpoint's packed values as they were when it was queued. `fill`: reads chunks."""
+        if not isinstance(parent.values, dict):  # an older release has encrypted them as a whole
+            return values
+        kept = {each: parent.values[each] for each in self._unchanged & values.keys() & parent.values.keys()}
+        if self._joins:
+            [sends] = await fill([parent.values.get(_SENDS, [])])
+            kept |= self._context.run(self._restore_joins, values, parent, sends)
+        return values | kept
+
+    def _restore_joins(self, values: dict[str, Tree], parent: Content, sends: Tree) -> dict[str, Tree]:
+        """Return the joins without the nodes that have arrived in later steps."""
+        if unpack_tree(parent.metadata, self._serde).get("step") != self._metadata["step"] - 1:
+            return {}  # the run stores only its end, so no step follows
+        before = unpack_tree(parent.checkpoint, self._serde)
+        if before["v"] != self._format:
+            return {}  # LangGraph has converted the parent
+        seen = before["versions_seen"]
+        ran = self._nodes_of_step(before, sends) if self._metadata["source"] == "loop" else set()
+        joins = {}
+        for channel in self._joins:
+            allowed = set(ran)
+            was_emptied = any(
+                now.get(channel) != seen.get(node, {}).get(channel)
+                for node, now in self._seen.items()
+                if channel.endswith(f":{node}")
+            )
+            if not was_emptied and channel in parent.values:
+                allowed |= _arrived(unpack_tree(parent.values[channel], self._serde))
+            value = unpack_tree(values[channel], self._serde)
+            if not _arrived(value) <= allowed:
+                _arrived(value).intersection_update(allowed)
+                joins[channel] = pack_leaf(value, self._serde)
+        return joins
+
+    def _nodes_of_step(self, parent: Any, sends: Tree) -> set[str]:
+        """Return the nodes that may have run since the parent."""
+        seen = parent["versions_seen"]
+        known = (seen.get(_RESUMED, {}).get(_SENDS), parent["channel_versions"].get(_SENDS))
+        if self._seen.get(_RESUMED, {}).get(_SENDS) not in known:
+            return set(self._seen)  # the run's input had a `Send`, which no checkpoint shows
+        # LangGraph ignores a `Send` that its serializer has not restored.
+        sent = {each.node for each in unpack_tree(sends, self._serde) if hasattr(each, "node")}
+        return sent | {node for node, now in self._seen.items() if now != seen.get(node)}
+
+
+def _arrived(join: Any) -> set[str]:
+    """Return the set in the value of a join. That of a deferred node has a flag beside it."""
+    nodes = join[0] if isinstance(join, list | tuple) and join else join
+    return nodes if isinstance(nodes, set) else set()

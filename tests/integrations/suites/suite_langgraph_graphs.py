@@ -1,0 +1,64 @@
+"""A pytest plugin that runs LangGraph's own graph tests with raftstate's saver, store and cache.
+
+They take the place of one variant of each fixture. Tests with other variants, or with none, are left out.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+import raftstate
+from raftstate.integrations.langgraph import AsyncRaftSaver, RaftCache, RaftSaver, RaftStore
+
+os.environ.update(NO_DOCKER="true", LANGSMITH_TRACING="false")
+
+URL = os.environ["RAFTSTATE_TEST_URL"]
+REPLACED = {
+    "sync_checkpointer": "sqlite",
+    "async_checkpointer": "sqlite_aio",
+    "sync_store": "in_memory",
+    "async_store": "in_memory",
+    "cache": "sqlite",
+}
+
+
+def pytest_ignore_collect(collection_path: Path) -> bool | None:
+    """Don't import files that use none of the fixtures: some need servers, or more packages."""
+    if collection_path.match("test_*.py"):
+        text = collection_path.read_text()
+        return not any(name in text for name in REPLACED)
+    return None
+
+
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Keep the tests that get raftstate."""
+
+    def is_ours(item: pytest.Item) -> bool:
+        given = item.callspec.params if hasattr(item, "callspec") else {}
+        return {given[name] == variant for name, variant in REPLACED.items() if name in given} == {True}
+
+    items[:] = filter(is_ours, items)
+
+
+@pytest.fixture(scope="session")
+def raftstate_client() -> Iterator[raftstate.Client]:
+    with raftstate.connect(URL) as client:
+        yield client
+
+
+@pytest.fixture(autouse=True)
+def on_raftstate(raftstate_client: raftstate.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Empty the store, and replace what LangGraph's fixtures call."""
+    raftstate_client.delete("", prefix=True)
+    makers = {
+        "_checkpointer_sqlite": lambda: RaftSaver(raftstate_client),
+        "_checkpointer_sqlite_aio": lambda: AsyncRaftSaver(URL),
+        "_store_memory": lambda: RaftStore(raftstate_client),
+        "SqliteCache": lambda path: RaftCache(raftstate_client),
+    }
+    for name, make in makers.items():
+        monkeypatch.setattr(f"tests.conftest.{name}", make)
