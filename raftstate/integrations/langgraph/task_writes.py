@@ -67,7 +67,9 @@ class Written(NamedTuple):
         `stored`: what the row has so far. `secret`, `known`: see `Splitter`.
         """
         merged = {} if stored is None else {write.number: write for write in stored.writes}
-        has_result = not self._may_add() and any(number >= 0 for number in merged)
+        has_result = (
+            stored is not None and not self._may_add(stored) and any(number >= 0 for number in merged)
+        )
         merged |= {
             each.number: each
             for each in self.new.writes
@@ -80,13 +82,14 @@ class Written(NamedTuple):
         value = write_row(row, "what a task wrote", sum(put.size_bytes for put in chunks))
         return [Put(self.key, value), *chunks]
 
-    def _may_add(self) -> bool:
+    def _may_add(self, stored: TaskWrites) -> bool:
         """Return whether writes with new numbers are added to a stored result, as LangGraph's savers do it.
 
         A task that runs again needs that for its delta channels. There, `Turn` keeps two workers apart.
         """
         worker = self.worker
-        if self.task == NO_TASK:
+        # `update_state` takes the id of a task, with another path.
+        if self.task == NO_TASK or self.new.path != stored.path:
             return True
         if worker is None or self.id != worker.first:
             return False

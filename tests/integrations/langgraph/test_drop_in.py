@@ -69,6 +69,14 @@ def test_a_node_that_runs_again_keeps_its_write_to_a_delta_channel(store: raftst
     assert returned == graph.get_state(thread()).values == {"plain": ["a", "yes"], "said": ["again"]}
 
 
+def test_an_update_as_a_finished_node_keeps_its_write_to_a_delta_channel(store: raftstate.Client) -> None:
+    nodes = {"a": lambda state: {"plain": ["a"]}, "b": lambda state: interrupt("ok?")}
+    graph = test_deltas.graph_of(RaftSaver(store), **nodes)
+    graph.invoke({"plain": []}, thread())
+    graph.update_state(thread(), {"plain": ["edit"], "said": ["edit"]}, as_node="a")
+    assert graph.get_state(thread()).values["said"] == ["edit"]
+
+
 async def test_the_async_saver_serves_other_threads(async_store: raftstate.AsyncClient) -> None:
     saver = await asyncio.to_thread(AsyncRaftSaver, async_store)  # where no loop runs
     graph = graph_of(saver, lambda state: graph_of(None).invoke({"said": []}))
