@@ -83,7 +83,9 @@ FRAMEWORKS = {
             "numpy",
             "psycopg[binary]",
         ),
-        long_suite=LongSuite("langgraph", "suite_langgraph_graphs", ("pytest-mock", "redis", "syrupy")),
+        long_suite=LongSuite(
+            "langgraph", "suite_langgraph_graphs", ("pycryptodome", "pytest-mock", "redis", "syrupy")
+        ),
     ),
     "pydantic-ai": Framework(
         "tests/integrations/pydantic_ai/test_*.py", suite=("suite_pydantic_ai.py",), packages=("fastmcp",)

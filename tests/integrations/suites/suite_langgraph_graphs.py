@@ -1,6 +1,6 @@
 """A pytest plugin that runs LangGraph's own graph tests with raftstate's saver, store and cache.
 
-They take the place of one variant of each fixture. Tests with other variants, or with none, are left out.
+They take the place of some variants of its fixtures. Tests with other variants, or with none, are left out.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ os.environ.update(NO_DOCKER="true", LANGSMITH_TRACING="false")
 
 URL = os.environ["RAFTSTATE_TEST_URL"]
 REPLACED = {
-    "sync_checkpointer": "sqlite",
-    "async_checkpointer": "sqlite_aio",
-    "sync_store": "in_memory",
-    "async_store": "in_memory",
-    "cache": "sqlite",
+    "sync_checkpointer": ("sqlite", "sqlite_aes"),
+    "async_checkpointer": ("sqlite_aio",),
+    "sync_store": ("in_memory",),
+    "async_store": ("in_memory",),
+    "cache": ("sqlite",),
 }
 
 
@@ -39,7 +39,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
     def is_ours(item: pytest.Item) -> bool:
         given = item.callspec.params if hasattr(item, "callspec") else {}
-        return {given[name] == variant for name, variant in REPLACED.items() if name in given} == {True}
+        return {given[name] in ours for name, ours in REPLACED.items() if name in given} == {True}
 
     items[:] = filter(is_ours, items)
 
@@ -55,10 +55,10 @@ def on_raftstate(raftstate_client: raftstate.Client, monkeypatch: pytest.MonkeyP
     """Empty the store, and replace what LangGraph's fixtures call."""
     raftstate_client.delete("", prefix=True)
     makers = {
-        "_checkpointer_sqlite": lambda: RaftSaver(raftstate_client),
-        "_checkpointer_sqlite_aio": lambda: AsyncRaftSaver(URL),
-        "_store_memory": lambda: RaftStore(raftstate_client),
-        "SqliteCache": lambda path: RaftCache(raftstate_client),
+        "conftest_checkpointer.SqliteSaver.from_conn_string": lambda path: RaftSaver(raftstate_client),
+        "conftest._checkpointer_sqlite_aio": lambda: AsyncRaftSaver(URL),
+        "conftest._store_memory": lambda: RaftStore(raftstate_client),
+        "conftest.SqliteCache": lambda path: RaftCache(raftstate_client),
     }
     for name, make in makers.items():
-        monkeypatch.setattr(f"tests.conftest.{name}", make)
+        monkeypatch.setattr(f"tests.{name}", make)
