@@ -87,7 +87,9 @@ def play(seed: int, saver: Any, background: str) -> list[Any]:
         action = draw.choice(["input", "input", "resume", "replay", "fork", "update"]) if turn else "input"
         start = config
         if action in ("replay", "fork"):
-            start = draw.choice(list(graph.get_state_history(config, limit=8))).config
+            # Step -2 only holds writes, and no run can begin there.
+            history = graph.get_state_history(config, limit=8)
+            start = draw.choice([each for each in history if each.metadata["step"] > -2]).config
         if action in ("resume", "replay"):
             answers = {each.id: "yes" for each in graph.get_state(start).interrupts}
             given = Command(resume=answers, update={"log": ["resumed"]}) if answers else None
