@@ -47,6 +47,13 @@ podSecurityContext:
   runAsNonRoot: true
   seccompProfile: {type: RuntimeDefault}
 
+updater:
+  # It restarts a ready node only while all others are ready. It needs a Role, and must reach the API server.
+  # false: Kubernetes restarts the nodes, even if that costs the majority.
+  enabled: true
+  resources:
+    requests: {cpu: 10m, memory: 32Mi}
+
 backup:
   # Set one of these two, and backups begin.
   to: ""  # a bucket: s3://BUCKET/PATH, gs://... or az://...

@@ -60,9 +60,24 @@ raftstate://{{ include "raftstate.hosts" . | replace " " ":7001," }}:7001
 {{- else -}}
 {{- $name := include "raftstate.name" . -}}
 {{- $noted := lookup "v1" "ConfigMap" .Release.Namespace $name | dig "data" "founded" "false" -}}
-{{- $ready := lookup "apps/v1" "StatefulSet" .Release.Namespace $name | dig "status" "readyReplicas" 0 -}}
-{{- or (eq $noted "true") (gt (int $ready) 0) -}}
+{{- $kept := lookup "v1" "ConfigMap" .Release.Namespace (printf "%s-founded" $name) | dig "data" "founded" "false" | eq "true" -}}
+{{- if and $kept .Release.IsInstall -}}
+{{- /* An uninstalled cluster exists for as long as one of its volumes does. */ -}}
+{{- $kept = false -}}
+{{- range until (int .Values.nodes) -}}
+{{- if lookup "v1" "PersistentVolumeClaim" $.Release.Namespace (printf "data-%s-%d" $name .) -}}
+{{- $kept = true -}}
 {{- end -}}
+{{- end -}}
+{{- end -}}
+{{- $ready := lookup "apps/v1" "StatefulSet" .Release.Namespace $name | dig "status" "readyReplicas" 0 -}}
+{{- or $kept (eq $noted "true") (gt (int $ready) 0) -}}
+{{- end -}}
+{{- end -}}
+
+{{/* Empty if not. With --reuse-values, the values of an older chart have no `updater`. */}}
+{{- define "raftstate.hasUpdater" -}}
+{{- if .Values.updater | default dict | dig "enabled" true }}true{{ end -}}
 {{- end -}}
 
 {{/* What all pods share. */}}

@@ -1,93 +1,28 @@
 {{- $name := include "raftstate.name" . }}
 {{- $selector := include "raftstate.selector" (list . "node") }}
-{{- $scheme := ternary "HTTPS" "HTTP" .Values.tls.enabled }}
+{{- $founded := include "raftstate.founded" . }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   {{- include "raftstate.metadata" (list . "node" "") | nindent 2 }}
+  annotations:
+    raftstate/pod: {{ include "raftstate.nodePod" . | sha256sum | quote }}
 spec:
   replicas: {{ .Values.nodes }}
   serviceName: {{ $name }}-nodes
-  # No node is ready before all have been up, so they must not wait for each other. Updates still go one by one.
+  # No node is ready before all have been up, so they must not wait for each other.
   podManagementPolicy: Parallel
+  {{- if include "raftstate.hasUpdater" . }}
+  # Kubernetes restarts no pod; updater.py does. Server-side apply can't switch an existing set to OnDelete.
+  updateStrategy: {type: RollingUpdate, rollingUpdate: {partition: {{ .Values.nodes }}}}
+  {{- end }}
   # A node that has lost its volume is ready shortly before it gets its vote back.
   minReadySeconds: 10
   selector:
     matchLabels:
       {{- $selector | nindent 6 }}
   template:
-    metadata:
-      labels:
-        {{- $selector | nindent 8 }}
-      annotations: {{ toJson .Values.podAnnotations }}
-    spec:
-      {{- include "raftstate.pod" . | nindent 6 }}
-      {{- with .Values.priorityClassName }}
-      priorityClassName: {{ quote . }}
-      {{- end }}
-      # A leader hands over before it stops.
-      terminationGracePeriodSeconds: 30
-      affinity:
-        podAntiAffinity:
-          {{- if eq .Values.antiAffinity "required" }}
-          requiredDuringSchedulingIgnoredDuringExecution:
-            - topologyKey: kubernetes.io/hostname
-              labelSelector: {matchLabels: {{ fromYaml $selector | toJson }}}
-          {{- end }}
-          preferredDuringSchedulingIgnoredDuringExecution:
-            {{- range list "kubernetes.io/hostname" "topology.kubernetes.io/zone" }}
-            - weight: 100
-              podAffinityTerm:
-                topologyKey: {{ . }}
-                labelSelector: {matchLabels: {{ fromYaml $selector | toJson }}}
-            {{- end }}
-      containers:
-        - name: node
-          args: [serve, --data, /data/state]
-          {{- include "raftstate.container" . | nindent 10 }}
-            - {name: RAFTSTATE_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
-            - {name: RAFTSTATE_CLUSTER__CLUSTER_ID, value: {{ include "raftstate.clusterId" . | quote }}}
-            # Every pod knows all members, so one with an empty volume asks the others before it does anything.
-            - {name: RAFTSTATE_CLUSTER__MEMBERS, value: {{ include "raftstate.members" . | quote }}}
-            # This comes from the ConfigMap, so that changing it restarts no pod.
-            - {name: RAFTSTATE_JOIN, valueFrom: {configMapKeyRef: {name: {{ $name }}, key: founded}}}
-            {{- if not .Values.tls.enabled }}
-            - {name: RAFTSTATE_INSECURE, value: "true"}
-            {{- end }}
-            {{- $listeners := dict "listen_client" "0.0.0.0:7001" "listen_peer" "0.0.0.0:7101" "listen_metrics" "0.0.0.0:7201" "listen_streams" "0.0.0.0:7301" }}
-            {{- range $key, $value := mergeOverwrite $listeners .Values.settings }}
-            {{- if has (lower $key) (list "name" "join" "data_dir" "tls" "cluster" "cluster__members" "cluster__cluster_id") }}
-            {{- fail (printf "settings.%s: the chart sets this itself; leave it out" $key) }}
-            {{- end }}
-            {{- /* Helm reads numbers as floats, and would print a large one with an exponent. */}}
-            - {name: RAFTSTATE_{{ upper $key }}, value: {{ ternary (int64 $value) $value (kindIs "float64" $value) | quote }}}
-            {{- end }}
-          ports:
-            - {name: client, containerPort: 7001}
-            - {name: peer, containerPort: 7101}
-            - {name: metrics, containerPort: 7201}
-            - {name: streams, containerPort: 7301}
-          # After a crash, a node may check its files for minutes before it opens a port.
-          startupProbe:
-            httpGet: {path: /livez, port: metrics, scheme: {{ $scheme }}}
-            periodSeconds: 2
-            timeoutSeconds: 5
-            failureThreshold: 1800
-          livenessProbe:
-            httpGet: {path: /livez, port: metrics, scheme: {{ $scheme }}}
-            periodSeconds: 10
-            timeoutSeconds: 10
-            failureThreshold: 12
-          readinessProbe:
-            httpGet: {path: /readyz, port: metrics, scheme: {{ $scheme }}}
-            periodSeconds: 2
-            timeoutSeconds: 5
-          resources: {{ toJson .Values.resources }}
-          volumeMounts:
-            - {name: data, mountPath: /data}
-            {{- include "raftstate.mounts" . | nindent 12 }}
-      volumes:
-        {{- include "raftstate.volumes" (list . "node") | nindent 8 }}
+    {{- include "raftstate.nodePod" . | nindent 4 }}
   volumeClaimTemplates:
     - apiVersion: v1
       kind: PersistentVolumeClaim
@@ -120,4 +55,15 @@ metadata:
   {{- include "raftstate.metadata" (list . "node" "") | nindent 2 }}
 data:
   url: {{ include "raftstate.url" . | quote }}
-  founded: {{ include "raftstate.founded" . | quote }}
+  # Pods of an older chart read this until they are replaced.
+  founded: {{ quote $founded }}
+---
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  {{- include "raftstate.metadata" (list . "node" "-founded") | nindent 2 }}
+  annotations:
+    # A hook, so that neither a rollback nor an uninstall touches it.
+    helm.sh/hook: pre-install,pre-upgrade
+data:
+  founded: {{ quote $founded }}

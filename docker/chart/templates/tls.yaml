@@ -19,12 +19,21 @@
 {{- $_ := set $data $kind (dict "ca.crt" (b64enc $ca.Cert) "tls.crt" (b64enc $each.Cert) "tls.key" (b64enc $each.Key)) }}
 {{- end }}
 {{- end }}
+{{- $certificate := regexReplaceAll "-----[A-Z ]+-----|\\s" (get $data.node "tls.crt" | b64dec) "" | b64dec }}
+{{- range include "raftstate.hosts" . | splitList " " }}
+{{- if and $.Release.IsInstall (not (contains . $certificate)) }}
+{{- fail (printf "the certificate of an earlier install lacks the name %s; for a new cluster, delete the old volumes and the secrets %s-node-tls and %s-client-tls" . $name $name) }}
+{{- end }}
+{{- end }}
 {{- range $kind, $files := $data }}
 ---
 apiVersion: v1
 kind: Secret
 metadata:
   {{- include "raftstate.metadata" (list $ $kind (printf "-%s-tls" $kind)) | nindent 2 }}
+  annotations:
+    # The volumes outlive an uninstall, and so do programs that have mounted the clients' certificate.
+    helm.sh/resource-policy: keep
 type: kubernetes.io/tls
 # `helm template` makes another CA each time. Applying that must not lock out the clients of a running cluster.
 immutable: true

@@ -37,6 +37,7 @@ def needs(program: str, package: str) -> pytest.MarkDecorator:
 
 needs_helm = needs("helm", "kubernetes-helm")
 needs_api_server = needs("kube-apiserver", "kubernetes-server")
+needs_controllers = needs("kube-controller-manager", "kubernetes-server")
 
 
 class HelmError(Exception):
@@ -103,8 +104,26 @@ class ApiServer:
     def helm(self, *arguments: object) -> str:
         return helm(*arguments, kubeconfig=self._kubeconfig)
 
-    def call(self, method: str, path: str, body: Any = None, kind: str = "json") -> tuple[int, str]:
+    @contextmanager
+    def controllers(self) -> Iterator[None]:
+        """Run the controllers of StatefulSets and disruption budgets."""
+        options = "--controllers=statefulset,disruption", "--leader-elect=false", "--secure-port=0"
+        command = ["kube-controller-manager", f"--kubeconfig={self._kubeconfig}", *options]
+        with (
+            self._kubeconfig.with_name("controllers.log").open("wb") as log,
+            subprocess.Popen(command, stdout=log, stderr=log) as process,
+        ):
+            try:
+                yield
+            finally:
+                process.kill()
+
+    def call(
+        self, method: str, path: str, body: Any = None, kind: str = "json", user: str = ""
+    ) -> tuple[int, str]:
         headers = {"Authorization": f"Bearer {self._token}", "Content-Type": f"application/{kind}"}
+        if user:
+            headers["Impersonate-User"] = user
         data = None if body is None else json.dumps(body).encode()
         try:
             answer = self._opener.open(urllib.request.Request(self._url + path, data, headers, method=method))

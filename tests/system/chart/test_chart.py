@@ -109,7 +109,12 @@ def test_an_api_server_takes_all_objects_and_their_pods_as_restricted(
     objects = render(*values, namespace=namespace)
     assert {name: why for name, each in objects.items() if (why := server.apply(each))} == {}
 
-    for kind, name in (NODES_SET, ("Deployment", UI), ("CronJob", BACKUP)):
+    for kind, name in (
+        NODES_SET,
+        ("Deployment", UI),
+        ("Deployment", "raftstate-updater"),
+        ("CronJob", BACKUP),
+    ):
         spec = pod_of(objects[kind, name])["spec"]
         spec["volumes"].append({"name": "data", "persistentVolumeClaim": {"claimName": "data"}})
         pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "namespace": namespace}}
@@ -136,7 +141,7 @@ def test_an_upgrade_keeps_pods_and_certificates_and_notes_that_the_cluster_exist
             == 200
         )
         server.helm("upgrade", *release)
-        return server.get(objects["ConfigMap", "raftstate"])["data"]["founded"]
+        return server.get(objects["ConfigMap", "raftstate-founded"])["data"]["founded"]
 
     assert "no backups yet" in server.helm("install", *release)
     before = installed()

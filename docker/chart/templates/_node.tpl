@@ -1,0 +1,78 @@
+{{/* The template for the pods of the nodes. */}}
+{{- define "raftstate.nodePod" -}}
+{{- $name := include "raftstate.name" . }}
+{{- $selector := include "raftstate.selector" (list . "node") }}
+{{- $scheme := ternary "HTTPS" "HTTP" .Values.tls.enabled -}}
+metadata:
+  labels:
+    {{- $selector | nindent 4 }}
+  annotations: {{ toJson .Values.podAnnotations }}
+spec:
+  {{- include "raftstate.pod" . | nindent 2 }}
+  {{- with .Values.priorityClassName }}
+  priorityClassName: {{ quote . }}
+  {{- end }}
+  # A leader hands over before it stops.
+  terminationGracePeriodSeconds: 30
+  affinity:
+    podAntiAffinity:
+      {{- if eq .Values.antiAffinity "required" }}
+      requiredDuringSchedulingIgnoredDuringExecution:
+        - topologyKey: kubernetes.io/hostname
+          labelSelector: {matchLabels: {{ fromYaml $selector | toJson }}}
+      {{- end }}
+      preferredDuringSchedulingIgnoredDuringExecution:
+        {{- range list "kubernetes.io/hostname" "topology.kubernetes.io/zone" }}
+        - weight: 100
+          podAffinityTerm:
+            topologyKey: {{ . }}
+            labelSelector: {matchLabels: {{ fromYaml $selector | toJson }}}
+        {{- end }}
+  containers:
+    - name: node
+      args: [serve, --data, /data/state]
+      {{- include "raftstate.container" . | nindent 6 }}
+        - {name: RAFTSTATE_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+        - {name: RAFTSTATE_CLUSTER__CLUSTER_ID, value: {{ include "raftstate.clusterId" . | quote }}}
+        # Every pod knows all members, so one with an empty volume asks the others before it does anything.
+        - {name: RAFTSTATE_CLUSTER__MEMBERS, value: {{ include "raftstate.members" . | quote }}}
+        # This comes from a ConfigMap, so that changing it restarts no pod.
+        - {name: RAFTSTATE_JOIN, valueFrom: {configMapKeyRef: {name: {{ $name }}-founded, key: founded}}}
+        {{- if not .Values.tls.enabled }}
+        - {name: RAFTSTATE_INSECURE, value: "true"}
+        {{- end }}
+        {{- $listeners := dict "listen_client" "0.0.0.0:7001" "listen_peer" "0.0.0.0:7101" "listen_metrics" "0.0.0.0:7201" "listen_streams" "0.0.0.0:7301" }}
+        {{- range $key, $value := mergeOverwrite $listeners .Values.settings }}
+        {{- if has (lower $key) (list "name" "join" "data_dir" "tls" "cluster" "cluster__members" "cluster__cluster_id") }}
+        {{- fail (printf "settings.%s: the chart sets this itself; leave it out" $key) }}
+        {{- end }}
+        {{- /* Helm reads numbers as floats, and would print a large one with an exponent. */}}
+        - {name: RAFTSTATE_{{ upper $key }}, value: {{ ternary (int64 $value) $value (kindIs "float64" $value) | quote }}}
+        {{- end }}
+      ports:
+        - {name: client, containerPort: 7001}
+        - {name: peer, containerPort: 7101}
+        - {name: metrics, containerPort: 7201}
+        - {name: streams, containerPort: 7301}
+      # After a crash, a node may check its files for minutes before it opens a port.
+      startupProbe:
+        httpGet: {path: /livez, port: metrics, scheme: {{ $scheme }}}
+        periodSeconds: 2
+        timeoutSeconds: 5
+        failureThreshold: 1800
+      livenessProbe:
+        httpGet: {path: /livez, port: metrics, scheme: {{ $scheme }}}
+        periodSeconds: 10
+        timeoutSeconds: 10
+        failureThreshold: 12
+      readinessProbe:
+        httpGet: {path: /readyz, port: metrics, scheme: {{ $scheme }}}
+        periodSeconds: 2
+        timeoutSeconds: 5
+      resources: {{ toJson .Values.resources }}
+      volumeMounts:
+        - {name: data, mountPath: /data}
+        {{- include "raftstate.mounts" . | nindent 8 }}
+  volumes:
+    {{- include "raftstate.volumes" (list . "node") | nindent 4 }}
+{{- end -}}
