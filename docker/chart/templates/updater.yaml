@@ -33,16 +33,16 @@ spec:
             - -c
             - |
               {{- .Files.Get "updater.py" | trim | nindent 14 }}
-          args: {{ list .Release.Namespace $name (include "raftstate.nodePod" . | sha256sum) "/tmp/done" | toJson }}
+          args: {{ list .Release.Namespace $name (include "raftstate.nodePod" . | sha256sum) "/status/done" | toJson }}
           {{- omit (include "raftstate.container" . | fromYaml) "env" | toYaml | nindent 10 }}
           readinessProbe:
-            exec: {command: [test, -e, /tmp/done]}
+            exec: {command: [test, -e, /status/done]}
             periodSeconds: 5
             timeoutSeconds: 5
             failureThreshold: 1
           resources: {{ toJson (.Values.updater).resources }}
-          volumeMounts: [{name: tmp, mountPath: /tmp}]
-      volumes: [{name: tmp, emptyDir: {}}]
+          volumeMounts: [{name: status, mountPath: /status}]
+      volumes: [{name: status, emptyDir: {}}]
 ---
 apiVersion: v1
 kind: ServiceAccount
