@@ -69,7 +69,7 @@ def test_a_name_that_services_or_pods_cannot_have_is_refused(release: str) -> No
 
 def test_a_parent_chart_may_switch_this_one_and_replace_its_security_settings() -> None:
     values = "tls.enabled=false,ui.enabled=false,enabled=true,podSecurityContext.fsGroupChangePolicy=Always"
-    text = helm("template", CHART, f"--set={values}")
+    text = helm("template", CHART, f"--set={values},updater.enabled=false")
     assert (text.count("fsGroupChangePolicy"), "Always" in text) == (1, True)  # strict YAML has no key twice
 
 
