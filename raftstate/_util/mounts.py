@@ -2,11 +2,19 @@
 
 from __future__ import annotations
 
+import os
 import re
+import sys
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from raftstate._util.shortages import SHORTAGES
+
+LOCAL = f"local on {sys.platform}"
+"""The `lock_scope` of a local disk. It names the system, because a Mac's folder may look local in its VM."""
+_LOCKING_SERVERS = ("nfs", "nfs4", "ceph")
+_LOCAL_LOCKS = frozenset({"nolock", "local_lock=all", "local_lock=flock"})
 _REMOTE = re.compile(
     r"^(nfs\d?|cifs|smb\d?|smbfs|9p|afs|ceph|glusterfs|lustre|fuse.*|virtiofs|vboxsf|davfs)$"
 )
@@ -32,11 +40,27 @@ def read_mounts() -> list[Mount]:
 
 def is_remote(path: Path) -> bool:
     """Return whether a path is known to be on a file system that other machines may share."""
+    return lock_scope(path) != LOCAL
+
+
+def lock_scope(path: Path) -> str:
+    """Return a name that is the same for processes whose file locks in a folder exclude each other.
+
+    Raises `OSError` if that can't be told at the moment.
+    """
     try:
         mount = mount_of(path.resolve(), read_mounts())
-    except OSError:
-        return False
-    return mount is not None and mount.is_remote
+    except OSError as error:
+        if error.errno in SHORTAGES:
+            raise
+        return LOCAL
+    if mount is None or not mount.is_remote:
+        return LOCAL
+    if mount.kind in _LOCKING_SERVERS and not mount.options & _LOCAL_LOCKS:
+        return mount.kind
+    boot = Path("/proc/sys/kernel/random/boot_id")  # some sandboxes hide it
+    machine = boot.read_text("ascii").strip() if boot.exists() else os.uname().nodename
+    return f"device {path.stat().st_dev} of {machine}"
 
 
 def parse_mounts(lines: Iterable[str]) -> list[Mount]:

@@ -16,6 +16,7 @@ from raftstate._util import job_process, unix_socket
 from raftstate._util.exit_cleanup import at_end
 from raftstate._util.logs import get_logger
 from raftstate._util.loop_calls import Call, CallQueue, Outcome
+from raftstate._util.shortages import shortage_behind
 from raftstate._util.threads import OwnThread
 from raftstate.client.connection.engine import EMBEDDED
 from raftstate.client.connection.url import endpoints_of, folder_of
@@ -30,6 +31,7 @@ from raftstate.server.rpc.methods import Method as NodeMethod
 from raftstate.server.rpc.methods import StreamMethod, serve
 from raftstate.server.rpc.stream import Stream
 from raftstate.server.storage.directory import SOCKET, DataDirectory, holder_of
+from raftstate.server.storage.files import disk_failure, shortage_errors
 
 log = get_logger("raftstate.embedded.node")
 
@@ -51,12 +53,13 @@ def open_node(url: str) -> EmbeddedNode:
         DataLossError, StorageError, WrongClusterError: it can't be opened.
     """
     folder, listen = _parse(url)
-    node = _share(folder, listen)
-    try:
-        node.started.result()
-    except BaseException:
-        node.release()
-        raise
+    with shortage_errors("opening the store", folder):
+        node = _share(folder, listen)
+        try:
+            node.started.result()
+        except BaseException:
+            node.release()
+            raise
     return node
 
 
@@ -95,7 +98,7 @@ _nodes = _Nodes()
 def _share(folder: Path, listen: str | None) -> EmbeddedNode:
     while True:
         node = _nodes.of(folder, listen)
-        sharing = Call(node.share(listen))
+        sharing = Call(node.share_unless_gone(listen))
         try:
             node.begin(sharing)
             if sharing.result():
@@ -160,7 +163,28 @@ class EmbeddedNode:
         self._problem = ""
         """Why the last attempt to take the folder over has failed."""
         self._helper = HelperProcess(EMBEDDED.scheme + str(folder) + (f"?listen={listen}" if listen else ""))
-        OwnThread("raftstate-node", self._serve).start()
+        self._directory: DataDirectory | None = None
+        """The directory, while this process is the host."""
+        self._loop_runs: Outcome[None] = Outcome()
+        try:
+            OwnThread("raftstate-node", self._serve).start()
+        except FailedPreconditionError:
+            self.loop.close()
+            raise
+        try:
+            self._loop_runs.result()
+        except BaseException:
+            self.end()
+            raise
+
+    async def share_unless_gone(self, listen: str | None) -> bool:
+        """Like `share`. If the folder was deleted or replaced, halt instead, so that a new node opens it."""
+        if self.started.is_known and not self.ending:
+            is_lost = self._directory is not None and self._directory.is_lost()
+            if is_lost or not self._exists():
+                self.failure, self.ending = self._deleted(), True
+                self._stop.set()
+        return await self.share(listen)
 
     async def share(self, listen: str | None) -> bool:
         """Add a user of the node. Runs on the node's loop. False: the node is closing, or has halted.
@@ -261,8 +285,21 @@ class EmbeddedNode:
 
     def _serve(self) -> None:
         asyncio.set_event_loop(self.loop)
+        # The loop runs only once, because each run needs new descriptors.
+        life = self._live()
         try:
-            self.loop.run_until_complete(self._run())
+            self.loop.run_until_complete(life)
+        except OSError as error:
+            life.close()
+            self._loop_runs.fail(error)
+        finally:
+            self.loop.close()
+            self.ended.succeed(None)
+
+    async def _live(self) -> None:
+        self._loop_runs.succeed(None)
+        try:
+            await self._run()
         except BaseException as error:  # reported by `open_node`, or at the users' next call
             self.failure = self.failure or error
             if self.started.is_known:
@@ -275,12 +312,10 @@ class EmbeddedNode:
             has_served = self.started.is_known
             if not has_served:
                 self.started.fail(self.failure or ClosedError("the node was stopped at its start"))
-            self.loop.run_until_complete(self._drain(has_served))
-            self.loop.close()
-            self.ended.succeed(None)
+            await self._drain(has_served)
 
     async def _run(self) -> None:
-        """Serve until told to stop, or until the node halts for another reason than its disk."""
+        """Serve until told to stop, or until the node halts for good."""
         await self._shared.wait()
         if self._stop.is_set():
             return
@@ -308,7 +343,8 @@ class EmbeddedNode:
         try:
             if self.started.is_known:
                 self._check_exists()
-                restarts.settings = self._read_settings()  # it may have been recovered or restored since
+                with shortage_errors("reading the settings", self.folder):
+                    restarts.settings = self._read_settings()  # it may have been recovered or restored since
             with closing(restarts):
                 while not await self._host_until_restart(restarts):
                     pass
@@ -341,7 +377,8 @@ class EmbeddedNode:
         self._check_exists()
         self.has_files = True  # locking a new directory already makes them
         try:
-            directory = restarts.locked or await self._lock(restarts)
+            with shortage_errors("locking a data directory", self.socket.parent):
+                directory = self._directory = restarts.locked or await self._lock(restarts)
             if directory is None:
                 self._problem = ""
                 return
@@ -350,7 +387,7 @@ class EmbeddedNode:
                 with closing(stores):
                     await self._run_node(restarts, stores)
         finally:
-            self.has_files = False
+            self.has_files, self._directory = False, None
         if self._is_wanted.is_set():
             await self._pause(HAND_OVER_S)
 
@@ -364,8 +401,22 @@ class EmbeddedNode:
 
     def _check_exists(self) -> None:
         """Keep a guest from beginning an empty store in place of one that was deleted or unmounted."""
-        if self.started.is_known and not os.path.exists(self.socket.parent / "identity"):
-            raise FailedPreconditionError(f"{self.folder} was deleted or moved while it was open")
+        if self.started.is_known and not self._exists():
+            raise self._deleted()
+
+    def _exists(self) -> bool:
+        try:
+            os.stat(self.socket.parent / "identity")
+        except OSError as error:
+            if shortage_behind(error):
+                raise disk_failure("looking for the store", self.folder, error) from error
+            return False
+        return True
+
+    def _deleted(self) -> FailedPreconditionError:
+        return FailedPreconditionError(
+            f"{self.folder} was deleted or moved while it was open; connect again to start afresh"
+        )
 
     async def _run_node(self, restarts: Restarts, stores: Stores) -> None:
         voters = len(stores.machine.conf_state().voters)
@@ -394,14 +445,15 @@ class EmbeddedNode:
             self._set_started()
             await either(self._stop, halted, self._is_wanted)
         finally:
-            if self._stop.is_set() or not isinstance(node.failure, StorageError | None):
+            may_pass = isinstance(node.failure, StorageError | None) or shortage_behind(node.failure)
+            if self._stop.is_set() or not may_pass:
                 self.ending = True
                 self.failure = self.failure or node.failure
             self.methods = {}
             await node.stop()
             for task in self._streams:
                 task.cancel()
-        if isinstance(node.failure, StorageError) and not self.ending:
+        if node.failure is not None and not self.ending:
             raise node.failure
 
     def _hand_over(self) -> str:

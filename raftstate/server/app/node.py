@@ -16,6 +16,7 @@ from raftstate._util.address import split_address
 from raftstate._util.logs import get_logger, name_nodes
 from raftstate.config.settings import NodeSettings
 from raftstate.errors import FailedPreconditionError, StorageError
+from raftstate.server.app.directory_watch import DirectoryWatch
 from raftstate.server.app.parameters import peer_addresses
 from raftstate.server.app.ports import client_server, open_metrics, open_streams
 from raftstate.server.app.security import NO_PORTS, port_security
@@ -58,6 +59,8 @@ if TYPE_CHECKING:
 
 log = get_logger("raftstate.server.node")
 
+VERSION = importlib.metadata.version("raftstate")
+"""Read once: while descriptors are short, the package would seem to be missing."""
 SERVED = "`raftstate serve` serves it"
 HANDOVER_S_MAX = 0.3
 """How long a stopping leader tries to hand leadership over. It takes about 10 ms if the other node is alive,
@@ -188,6 +191,7 @@ class Node(DriverPart):
         raw = RawNode(core_config(settings.node_id, storage, timing, machine.applied_index, rng))
         retention_ns = settings.cluster.history_retention_s * 1_000_000_000
         self.driver = Driver(raw, machine, world, timing, history_retention_ns=retention_ns)
+        self._directory_watch = DirectoryWatch(self.driver, self._stores.directory)
         LeaderLogging(self.driver)
 
     def _make_links(self, *, seed: int) -> PeerLinks:
@@ -297,12 +301,13 @@ class Node(DriverPart):
             self._stores.log,
             self._stores.state,
             on_damage=self.integrity.damaged,
+            before_read=self._directory_watch.before_read,
             applier=self._applier,
             scrubber=self._scrubber,
             defragmenter=self._defragmenter,
             eraser=self._eraser,
             name=self._settings.name,
-            version=importlib.metadata.version("raftstate"),
+            version=VERSION,
         )
 
     def _watch_disk(self) -> None:
@@ -333,6 +338,7 @@ class Node(DriverPart):
             await self._links.start(host, port)
         self._applier.start()
         self.disk_watch.start()
+        self._directory_watch.start()
         self.driver.start()
         self._defragmenter.start()
         self._eraser.start()
@@ -365,7 +371,7 @@ class Node(DriverPart):
 
         parts = Parts(
             name=settings.name,
-            version=importlib.metadata.version("raftstate"),
+            version=VERSION,
             driver=self.driver,
             service=self.service,
             applier=self._applier,
@@ -411,6 +417,7 @@ class Node(DriverPart):
                 await self._ops.close()
         finally:
             self.disk_watch.close()
+            self._directory_watch.close()
             try:
                 self._log_writer.close()
             except StorageError as error:

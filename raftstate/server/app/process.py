@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator
 
 from raftstate._util.address import is_loopback, split_address
 from raftstate._util.logs import get_logger
+from raftstate._util.shortages import is_shortage
 from raftstate.config.settings import NodeSettings
 from raftstate.errors import RaftstateError, StorageError
 from raftstate.server.app.node import Node
@@ -24,7 +25,7 @@ from raftstate.server.app.startup import open_stores
 from raftstate.server.node.environment import GoneError
 from raftstate.server.node.members.member_cache import noted_members
 from raftstate.server.storage.directory import DataDirectory, mark_eio
-from raftstate.server.storage.files import is_full
+from raftstate.server.storage.files import is_full, shortage_errors
 from raftstate.server.storage.log.renewal import must_copy
 from raftstate.server.storage.state.start import distrust_state
 
@@ -38,6 +39,8 @@ RESTART_S_MIN, RESTART_S_MAX = 0.2, 10.0
 """The wait before restarting a node that its disk has stopped. It is short at first, because the cluster
 needs the node. A disk that needs repair does not come back faster if it is tried more often.
 """
+SHORTAGE_S_MAX = 1.0
+"""The longest such wait while descriptors or memory are short."""
 
 
 async def serve(settings: NodeSettings, *, ready: Callable[[], None] | None = None) -> None:
@@ -76,7 +79,8 @@ async def _serve_again_and_again(
 ) -> None:
     while True:
         try:
-            directory = restarts.locked or await take_directory(settings)
+            with shortage_errors("locking a data directory", settings.data_path):
+                directory = restarts.locked or await take_directory(settings)
             assert directory is not None
             with restarts.holding(directory):
                 await _serve_once(directory, stop, restarts, ready)
@@ -191,8 +195,12 @@ class Restarts:
         """
         self.locked, keeps = directory, False
         try:
-            yield
+            with shortage_errors("running the node", directory.path):
+                yield
         except StorageError as failure:
+            if directory.is_lost():  # the files at its path are not the ones that have failed
+                failure.detail.pop("distrust", None)
+                self.distrust.clear()
             self._note(failure)
             keeps = not self._mark(directory)
             raise
@@ -219,7 +227,7 @@ class Restarts:
                 mark_eio(directory.path, "the disk has failed a write of the log")
             if "state" in self.distrust:
                 distrust_state(directory.path)
-        except RaftstateError:
+        except (RaftstateError, OSError):
             return False
         return True
 
@@ -244,6 +252,8 @@ class Restarts:
             and (not is_full(failure) or not must_copy(self.settings.data_path))
         ):
             return False
+        if is_shortage(failure) and not is_full(failure):
+            self._pause_s = min(self._pause_s, SHORTAGE_S_MAX)
         log.error(
             "the disk has stopped this node; it starts again",
             node=self.settings.name,

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from contextlib import nullcontext, suppress
+from contextlib import ExitStack, nullcontext, suppress
 
 from raftstate._util import unix_socket
 from raftstate.config.folder import only_maker
@@ -96,7 +96,10 @@ def _lock(settings: NodeSettings) -> DataDirectory:
     # Others would take a directory that is half made for one that holds foreign files.
     file = settings.config_file
     is_new = not os.path.exists(settings.data_path / "identity")
-    with only_maker(file.parent) if is_new and file is not None else nullcontext():
-        directory = open_directory(settings)
-        directory.share()
+    with ExitStack() as undo:
+        with only_maker(file.parent) if is_new and file is not None else nullcontext():
+            directory = open_directory(settings)
+            undo.callback(directory.close)
+            directory.share()
+        undo.pop_all()
     return directory

@@ -270,10 +270,10 @@ def open_directory(settings: NodeSettings) -> DataDirectory:
         directory = DataDirectory.open(path, identity)
         try:
             replacement.finish(directory, lambda fresh: make_data(settings, fresh))
+            data_made(settings)  # repeated if a crash came between the two
         except BaseException:
             directory.close()
             raise
-        data_made(settings)  # repeated if a crash came between the two
         return directory
     if settings.require_data:
         require_directory(path)
@@ -297,5 +297,9 @@ def open_directory(settings: NodeSettings) -> DataDirectory:
     if founds_alone:
         identity = msgspec.structs.replace(identity, format_version=FORMAT_VERSION)
     directory = DataDirectory.create(path, identity, populate)
-    data_made(settings)
+    try:
+        data_made(settings)
+    except BaseException:
+        directory.close()
+        raise
     return directory

@@ -88,6 +88,7 @@ class LocalService(DriverPart):
         eraser: Eraser,
         name: str,
         version: str,
+        before_read: Callable[[], None] = lambda: None,
     ) -> None:
         self._driver = driver
         self._membership = membership
@@ -95,6 +96,7 @@ class LocalService(DriverPart):
         self._state = state
         self._clock = clock = driver.world.clock
         self._on_damage = on_damage
+        self._before_read = before_read
         self._applier = applier
         self._scrubber = scrubber
         self.defragmenter = defragmenter
@@ -294,6 +296,7 @@ class LocalService(DriverPart):
         A bounded read uses the newest existing confirmation. If that is too old, the read is confirmed like a
         linearizable one, and again if that takes longer than `max_staleness_ms`.
         """
+        self._before_read()  # it may halt the driver
         if not self._driver.running:
             raise ClosedError("this node is not serving")
         self._require_shown()

@@ -2,6 +2,7 @@
 
     identity    cluster, node, incarnation, name, format version: JSON, with a checksum
     lock        an exclusive flock for as long as the node runs; holds its process id
+    host-...    the claim of the lock's holder, for processes that the lock does not reach (`claim`)
     socket      while a node that is alone in its cluster runs: other processes reach it here
     creating    exists while the directory is being filled for the first time
     recovering  exists while `offline.recover` turns the data into another cluster
@@ -32,7 +33,9 @@ from raftstate._util import unix_socket
 from raftstate._util.inherited import leave_to_parent
 from raftstate._util.mounts import is_remote
 from raftstate._util.permissions import FILE_MODE, entries, make_folder, require_access, shut_out_others
+from raftstate._util.shortages import FULL, SHORTAGES
 from raftstate.errors import DataLossError, FailedPreconditionError, WrongClusterError
+from raftstate.server.storage.claim import Claim, is_claim
 from raftstate.server.storage.files import (
     check_held,
     disk_errors,
@@ -45,6 +48,7 @@ from raftstate.server.storage.files import (
     read_if_there,
     remove,
 )
+from raftstate.server.storage.state.start import distrust_state
 
 FORMAT_VERSION = 3
 """The newest format of a data directory that this release supports. The formats differ only in their number.
@@ -93,6 +97,7 @@ class _Lock:
     """An open lock file. Its number may be reused after a fork, so it is known by identity."""
 
     descriptor: int
+    claim: Claim
 
 
 class DataDirectory:
@@ -104,7 +109,7 @@ class DataDirectory:
         self._lock = lock
         self.listener: socket.socket | None = None
         """The socket, after `share`."""
-        held[path] = path.stat()
+        held[path] = lock.claim
 
     @classmethod
     def create(
@@ -127,8 +132,8 @@ class DataDirectory:
             make_folder(path)
             _check_free(path)
             lock = _take_lock(path)
-            shut_out_others(path)
         try:
+            shut_out_others(path)
             # Check again, now that nobody else can be filling it.
             _check_free(path)
             durable_write(path / _CREATING, b"")
@@ -194,20 +199,43 @@ class DataDirectory:
         """Listen on the socket until `close`. From now on, other processes wait for this one to answer.
 
         On a network file system, or one without sockets, this does nothing. Others are refused there.
+        Raises `StorageError` if descriptors or memory are short.
         """
-        if is_remote(self.path):
-            return
-        with suppress(OSError):
+        try:
+            if is_remote(self.path):
+                return
             with _not_forking:
                 self.listener = unix_socket.listen(self.path / SOCKET)
                 leave_to_parent(self.listener)
             (self.path / SOCKET).chmod(FILE_MODE)
             if os.geteuid() == 0:  # the directory's owner must get in, too
                 os.chown(self.path / SOCKET, self.path.stat().st_uid, -1, follow_symlinks=False)
+        except OSError as error:
+            if error.errno in SHORTAGES and error.errno not in FULL:  # a full disk must not keep readers out
+                raise disk_failure("sharing a data directory", self.path, error) from error
+
+    def is_lost(self) -> bool:
+        """Whether the directory is known to be deleted, replaced, or taken over by another process."""
+        try:
+            return bool(self._lock.claim.why_lost())
+        except OSError:
+            return False
+
+    def check(self) -> None:
+        """Raise `StorageError` unless the directory is surely still this process's."""
+        try:
+            self._lock.claim.check()
+        except OSError as error:
+            raise disk_failure("checking the data directory", self.path, error) from error
+
+    def defend(self) -> None:
+        """Like `check`, and turn away openers that the lock does not reach. Call this once a second."""
+        with disk_errors("checking the data directory", self.path):
+            self._lock.claim.defend()
 
     def close(self) -> None:
         """Unlock the directory. Closing twice does nothing."""
-        lock, self._lock = self._lock, _Lock(-1)
+        lock = self._lock
         if lock not in _locks:
             return
         if self.listener is not None:
@@ -234,9 +262,12 @@ _not_forking = threading.RLock()
 
 
 def _unlock(lock: _Lock) -> None:
+    with suppress(OSError):  # the next holder removes it
+        lock.claim.release()
     with _not_forking:
         # Unlock explicitly: a child that has not reached its exec yet still has the descriptor.
-        fcntl.flock(lock.descriptor, fcntl.LOCK_UN)
+        with suppress(OSError):  # closing unlocks, too
+            fcntl.flock(lock.descriptor, fcntl.LOCK_UN)
         _locks.discard(lock)
         os.close(lock.descriptor)
 
@@ -288,7 +319,7 @@ def clear_eio(path: Path) -> None:
 
 
 def _check_free(path: Path) -> None:
-    names = {entry.name for entry in entries(path)}
+    names = {entry.name for entry in entries(path) if not is_claim(entry.name)}
     if _IDENTITY in names:
         raise FailedPreconditionError(f"{path} is a data directory already; open it, or choose another one")
     if _CREATING not in names and names - _LEFT_BY_CREATION:
@@ -301,18 +332,25 @@ def _check_free(path: Path) -> None:
 def _clear(path: Path) -> None:
     """Remove the remains of an interrupted creation. Nothing in them was ever acknowledged."""
     for entry in entries(path):
-        if entry.name not in _LEFT_BY_CREATION:
+        if entry.name not in _LEFT_BY_CREATION and not is_claim(entry.name):
             remove(entry)
 
 
 def _take_lock(path: Path) -> _Lock:
+    claim = Claim(path)
     with _not_forking:
-        lock = _Lock(os.open(path / _LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, FILE_MODE))
+        lock = _Lock(os.open(path / _LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, FILE_MODE), claim)
         _locks.add(lock)
     try:
         fcntl.flock(lock.descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         if unix_socket.is_listening(path / SOCKET):  # somebody has deleted the file that its holder locked
             raise BlockingIOError(errno.EWOULDBLOCK, "in use")
+        if not claim.take(lambda: _fence(path)):
+            raise FailedPreconditionError(
+                f"{path} is in use by process {holder_of(path)} on the other side of a shared mount, as in a"
+                " VM or a container; stop it first. For both sides, have `raftstate serve` serve the data,"
+                " and connect to its port"
+            )
         pid = f"{os.getpid()}\n".encode()
         os.pwrite(lock.descriptor, pid, 0)
         os.ftruncate(lock.descriptor, len(pid))
@@ -326,7 +364,18 @@ def _take_lock(path: Path) -> _Lock:
                 detail={"pid": holder},
             ) from error
         raise
+    except BaseException:
+        _unlock(lock)
+        raise
     return lock
+
+
+def _fence(path: Path) -> None:
+    """Make the next start copy log and state, because a paused process may still write to their files."""
+    if (path / _IDENTITY).exists():
+        mark_eio(path, "a process on the other side of a shared mount has not closed the log")
+        with suppress(DataLossError):  # opening the state reports it, and a recovery must get the lock
+            distrust_state(path)
 
 
 def encode_identity(identity: Identity) -> bytes:

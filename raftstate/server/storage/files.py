@@ -17,7 +17,9 @@ import lmdb
 
 from raftstate._util.fsync import sync_file, sync_folder
 from raftstate._util.permissions import FILE_MODE, opener
+from raftstate._util.shortages import FULL, SHORTAGES, shortage_behind
 from raftstate.errors import DataLossError, StorageError
+from raftstate.server.storage.claim import Claim
 
 _COPY_BYTES = 16 << 20
 _READ_BYTES = 1 << 20
@@ -28,8 +30,12 @@ _ADVICE = {
     errno.EIO: "the disk failed: check the kernel's log, the disk and its free space",
     errno.EROFS: "the file system is read-only: check the kernel's log, remount it, start the node again",
     errno.EACCES: "permission was denied: the node's user needs to own the data directory",
+    errno.EMFILE: "close files or raise the limit (ulimit -n), and the node continues by itself",
+    errno.ENFILE: "close files or raise the system's limit, and the node continues by itself",
+    errno.ESTALE: "connect again to use the store that is there now",
     errno.ENOMEM: (
-        "log and state are mapped into memory, and this process has too little address space for that: "
+        "free some memory. Log and state are mapped into it, so this process may also have too little "
+        "address space: "
         "remove its limit (ulimit -v), or lower log_map_bytes and state_map_bytes (in the environment "
         "RAFTSTATE_LOG_MAP_BYTES and RAFTSTATE_STATE_MAP_BYTES)"
     ),
@@ -49,6 +55,7 @@ def disk_failure(doing: str, path: Path, error: OSError | lmdb.Error) -> Storage
     """
     # py-lmdb sets `code` on LMDB's errors, but not when opening an environment fails.
     code = getattr(error, "code", 0) if isinstance(error, lmdb.Error) else error.errno or 0
+    code = code or next((each for each in SHORTAGES if str(error).endswith(os.strerror(each))), 0)
     if isinstance(error, lmdb.MapFullError):
         code = errno.ENOSPC
         advice = "the LMDB map is full: start the node again with a larger map"
@@ -73,8 +80,16 @@ def disk_errors(doing: str, path: Path) -> Iterator[None]:
         raise disk_failure(doing, path, error) from error
 
 
-FULL = (errno.ENOSPC, errno.EDQUOT)
-"""The operating system's errors for a full disk."""
+@contextmanager
+def shortage_errors(doing: str, path: Path) -> Iterator[None]:
+    """Raise any error that a shortage has caused as `StorageError`. Arguments as for `disk_failure`."""
+    try:
+        yield
+    except Exception as error:
+        code = shortage_behind(error)
+        if not code or isinstance(error, StorageError):
+            raise
+        raise disk_failure(doing, path, OSError(code, os.strerror(code))) from error
 
 
 def is_full(error: BaseException) -> bool:
@@ -84,17 +99,18 @@ def is_full(error: BaseException) -> bool:
     return isinstance(error, StorageError) and error.detail.get("errno") in FULL
 
 
-held: dict[Path, os.stat_result] = {}
+held: dict[Path, Claim] = {}
 """The data directories that this process has locked."""
 
 
 def check_held(path: Path) -> None:
-    """Raise `OSError` if the locked directory of a file is no longer at its path. Another store may be there
-    now, which this node's files would destroy.
+    """Raise `OSError` if the locked directory of a file is no longer this process's. Another store may be
+    there now, which this node's files would destroy.
     """
     for folder in path.parents:
-        if (locked := held.get(folder)) is not None and not os.path.samestat(locked, folder.stat()):
-            raise OSError(errno.ESTALE, f"{folder} was deleted or moved while it was open")
+        claim = held.get(folder)
+        if claim is not None:
+            claim.check()
 
 
 def fsync_directory(path: Path) -> None:
@@ -135,6 +151,7 @@ def marked_anyway(marker: Path) -> Iterator[None]:
         yield
     except StorageError:
         with suppress(OSError):
+            check_held(marker)
             marker.touch(FILE_MODE)
         raise
 

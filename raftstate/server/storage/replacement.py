@@ -23,6 +23,7 @@ from pathlib import Path
 import msgspec
 
 from raftstate._util.permissions import entries, make_folder
+from raftstate.server.storage.claim import is_claim
 from raftstate.server.storage.directory import DataDirectory, decode_identity, encode_identity
 from raftstate.server.storage.files import disk_errors, durable_remove, durable_write, fsync_directory, remove
 
@@ -94,4 +95,4 @@ def finish(directory: DataDirectory, populate: Callable[[Path], None]) -> bool:
 
 
 def _data(path: Path, *, kept: Set[str]) -> list[Path]:
-    return [entry for entry in entries(path) if entry.name not in kept]
+    return [entry for entry in entries(path) if entry.name not in kept and not is_claim(entry.name)]

@@ -14,7 +14,8 @@ import threading
 from pathlib import Path
 
 from raftstate._util.permissions import FILE_MODE
-from raftstate.server.storage.files import FULL, disk_failure
+from raftstate._util.shortages import FULL
+from raftstate.server.storage.files import disk_failure
 
 RESERVE_NAME = "reserve"
 

@@ -258,6 +258,7 @@ class ReadyWork:
 
     def _membership_changed(self) -> None:
         driver = self._driver
+        driver.seen_elsewhere_index = self._raw.raft.raft_log.last_index()
         before, self._with_members = self._with_members, driver.applied
         log.info("members", members=[f"{m.name}{' (learner)' * m.learner}" for m in driver.applied.members])
         driver.snapshots.own.membership_changed(driver.applied_index)

@@ -17,6 +17,7 @@ import msgspec
 
 from raftstate._util.histogram import Histogram
 from raftstate._util.logs import get_logger
+from raftstate._util.shortages import is_shortage
 from raftstate._util.threads import Workers
 from raftstate.errors import DataLossError, RaftstateError
 from raftstate.server.machine.machine import Machine
@@ -28,7 +29,6 @@ from raftstate.server.node.files.state_queue import StateQueue
 from raftstate.server.node.files.sweep import Sweep
 from raftstate.server.raft.storage import payload_bytes
 from raftstate.server.raft.types import ConfState, Entry
-from raftstate.server.storage.files import is_full
 from raftstate.server.storage.log.writer import LogWriter
 from raftstate.server.storage.state.state import StateStore
 
@@ -330,9 +330,9 @@ class StateApplier:
             self._fail(error)
 
     def _wait_for_room(self, error: BaseException) -> None:
-        """Handle a failed transaction. If only disk space is short, undo its effects on the machine, and try
+        """Handle a failed transaction. After a mere shortage, undo its effects on the machine, and try
         again later. Otherwise halt."""
-        if not is_full(error) or self._state.failure is not None:
+        if not is_shortage(error) or self._state.failure is not None:
             self._fail(error)
             return
         try:
@@ -379,7 +379,7 @@ class StateApplier:
             try:
                 self._state.checkpoint(self._machine.applied_index)
             except RaftstateError as error:
-                if is_full(error) and self._state.failure is None:
+                if is_shortage(error) and self._state.failure is None:
                     log.warning("stopped without a last checkpoint", reason=str(error))
                     return False
                 self._fail(error)

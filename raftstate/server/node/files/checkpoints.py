@@ -10,11 +10,11 @@ from collections.abc import Callable
 
 from raftstate._util.histogram import Histogram
 from raftstate._util.logs import get_logger
+from raftstate._util.shortages import is_shortage
 from raftstate.errors import DataLossError, ResourceExhaustedError
 from raftstate.server.machine.machine import Machine
 from raftstate.server.node.environment import Clock, Thread
 from raftstate.server.node.files.state_queue import Job, StateQueue
-from raftstate.server.storage.files import is_full
 from raftstate.server.storage.state.checkpoint import Checkpoint
 from raftstate.server.storage.state.state import StateStore
 
@@ -131,7 +131,7 @@ class Checkpoints:
         self._sync(checkpoint)
 
     def _not_begun(self, error: Exception) -> None:
-        if isinstance(error, ResourceExhaustedError) or (is_full(error) and self._state.failure is None):
+        if isinstance(error, ResourceExhaustedError) or (is_shortage(error) and self._state.failure is None):
             # No reader slot is free, or the disk has no room for the buffered rows. The log keeps everything
             # until a later checkpoint.
             log.warning("checkpoint postponed", reason=str(error))
@@ -148,7 +148,7 @@ class Checkpoints:
 
     def _synced(self, checkpoint: Checkpoint, error: BaseException | None) -> None:
         if error is not None:
-            self._sync_again_if_full(checkpoint, error)
+            self._sync_again_or_halt(checkpoint, error)
             return
         try:
             checkpoint.finish()
@@ -163,10 +163,10 @@ class Checkpoints:
         self._finished()
         self.take_if_due()
 
-    def _sync_again_if_full(self, checkpoint: Checkpoint, error: BaseException) -> None:
-        """Handle a failed sync. If the disk had no room for the checkpoint's small file, write that again
+    def _sync_again_or_halt(self, checkpoint: Checkpoint, error: BaseException) -> None:
+        """Handle a failed sync. If a shortage has hit the checkpoint's small file, write that again
         later. The checkpoint stays in progress until then. Otherwise halt."""
-        if not is_full(error) or self._state.failure is not None:
+        if not is_shortage(error) or self._state.failure is not None:
             self._on_halt(error)
             return
         log.warning("checkpoint waits for room", reason=str(error))

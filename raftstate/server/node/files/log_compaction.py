@@ -6,8 +6,8 @@ from collections import deque
 from collections.abc import Callable
 
 from raftstate._util.logs import get_logger
+from raftstate._util.shortages import is_shortage
 from raftstate.errors import ClosedError
-from raftstate.server.storage.files import is_full
 from raftstate.server.storage.log.writer import LogWriter
 from raftstate.server.storage.state.state import StateStore
 
@@ -122,7 +122,7 @@ class LogCompaction:
                 self._cut_to = to_index
                 if self.space_is_short:
                     self.cut()  # space may have become short since this cut began
-            elif is_full(error):
+            elif is_shortage(error):
                 log.warning("log not cut", reason=str(error))  # a later checkpoint tries again
             elif not self._closing and not isinstance(error, ClosedError):
                 self._on_halt(error)

@@ -28,6 +28,7 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from raftstate._util.logs import get_logger
+from raftstate._util.shortages import is_shortage
 from raftstate.server.node.consensus.driver import Driver
 from raftstate.server.node.consensus.driver_part import DriverPart
 from raftstate.server.node.environment import Timer
@@ -35,7 +36,6 @@ from raftstate.server.node.peers.messages import RecordsReply, RecordsRequest
 from raftstate.server.raft.errors import Compacted, Damaged
 from raftstate.server.raft.roles import Role
 from raftstate.server.raft.types import NONE, Entry, Message, MessageType
-from raftstate.server.storage.files import is_full
 
 log = get_logger("raftstate.node.repair.log_repair")
 
@@ -250,7 +250,7 @@ class Refill(DriverPart):
         self._writing = False
         if not self._driver.running:
             return
-        if error is not None and is_full(error):
+        if error is not None and is_shortage(error):
             self._pause()  # nothing was written; try again when there may be room
             return
         if error is not None:

@@ -18,6 +18,7 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from raftstate._util.logs import get_logger
+from raftstate._util.shortages import is_shortage
 from raftstate._util.threads import Workers
 from raftstate.errors import ClosedError, DataLossError, RaftstateError, StorageError
 from raftstate.server.machine.digest import SumChanges
@@ -131,7 +132,7 @@ class Scrubber(DriverPart):
 
     async def _run(self) -> None:
         try:
-            self._found_in_log(await self._thread.call(self._log.verify_rest))
+            self._found_in_log(await self._verify_rest())
         except ClosedError:
             return
         except StorageError as error:
@@ -141,6 +142,16 @@ class Scrubber(DriverPart):
             await self._hurried.wait()
             self._hurried.clear()
         await self._pass_after_pass()
+
+    async def _verify_rest(self) -> tuple[int, ...]:
+        while True:
+            try:
+                return await self._thread.call(self._log.verify_rest)
+            except StorageError as error:
+                if not is_shortage(error):
+                    raise
+                log.warning("scrub interrupted", reason=str(error))
+            await asyncio.sleep(RETRY_S)
 
     async def _pass_after_pass(self) -> None:
         before_ns: int | None = None

@@ -10,9 +10,10 @@ from pathlib import Path
 import lmdb
 
 from raftstate._util.permissions import FOLDER_MODE
+from raftstate._util.shortages import SHORTAGES
 from raftstate.errors import DataLossError, FailedPreconditionError, StorageError
 from raftstate.server.raft.types import HardState
-from raftstate.server.storage.files import FULL, disk_errors, disk_failure, fsync_directory
+from raftstate.server.storage.files import disk_errors, disk_failure, fsync_directory
 from raftstate.server.storage.log import format
 from raftstate.server.storage.log.format import EMPTY, HARD_STATE_KEY, META_KEY, page_checksum
 from raftstate.server.storage.pages.meta_page import LMDB_VERSION, read_meta_pages
@@ -53,21 +54,19 @@ def open_environment(path: Path, map_bytes: int, *, create: bool = False) -> lmd
 
 
 def allocate(path: Path, size_bytes: int) -> bool:
-    """Give the data file disk space for its first `size_bytes`. Return False if the disk is full.
+    """Give the data file disk space for its first `size_bytes`. Return False during a shortage.
 
     Raises OSError.
     """
     if sys.platform == "darwin":
         return True  # it has no such call
-    file = os.open(path / DATA_FILE, os.O_RDWR | os.O_CLOEXEC)
     try:
-        os.posix_fallocate(file, 0, size_bytes)
+        with open(path / DATA_FILE, "r+b", buffering=0) as file:
+            os.posix_fallocate(file.fileno(), 0, size_bytes)
     except OSError as error:
-        if error.errno not in FULL:
+        if error.errno not in SHORTAGES:
             raise
         return False
-    finally:
-        os.close(file)
     return True
 
 

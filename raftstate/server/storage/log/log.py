@@ -96,14 +96,18 @@ class LogStore(LogTransactions):
             data_file = os.open(path / DATA_FILE, os.O_RDONLY | os.O_CLOEXEC)
             try:
                 environment = open_environment(path, map_bytes)
-            except lmdb.Error:
+                try:
+                    store = cls(path, environment, data_file, newest.page_bytes)
+                except BaseException:
+                    environment.close()  # or this process could never open it again
+                    raise
+            except BaseException:
                 os.close(data_file)
                 raise
         except lmdb.Error as error:
             raise read_failure(path, error) from error
         except OSError as error:
             raise disk_failure("opening the log", path, error) from error
-        store = cls(path, environment, data_file, newest.page_bytes)
         try:
             with environment.begin(buffers=True) as txn:
                 meta = format.decode_meta(txn.get(META_KEY))

@@ -16,12 +16,13 @@ from pathlib import Path
 import lmdb
 import msgspec
 
+from raftstate._util.shortages import is_shortage
 from raftstate.errors import DataLossError, InvariantError, StorageError
 from raftstate.server.raft.errors import Damaged
 from raftstate.server.raft.storage import payload_bytes
 from raftstate.server.raft.types import Entry, HardState
 from raftstate.server.storage.directory import mark_eio
-from raftstate.server.storage.files import disk_errors, disk_failure, is_full
+from raftstate.server.storage.files import disk_errors, disk_failure
 from raftstate.server.storage.log import format
 from raftstate.server.storage.log.check import check_hard_state
 from raftstate.server.storage.log.copy import copy_log
@@ -204,7 +205,7 @@ class LogTransactions:
             InvariantError: the entries leave a gap, are not contiguous, or replace committed or compacted
                 ones; or the hard state goes backwards. Nothing was written.
             StorageError: the disk or LMDB failed, now or earlier. Whether this write is on disk is unknown,
-                and all later writes are refused. But if the disk or the map is full (`files.is_full`),
+                and all later writes are refused. But after a shortage (`is_shortage`), such as a full map,
                 nothing was written, and you can retry.
         """
         target = self._hard_state if hard_state is None else hard_state
@@ -476,7 +477,7 @@ class LogTransactions:
             self._commit(txn)
         except (lmdb.Error, OSError) as error:
             failure = disk_failure("writing the log", self._path, error)
-            if not is_full(failure):
+            if not is_shortage(failure):
                 self._fail(failure)
             raise failure from error
 
@@ -484,7 +485,7 @@ class LogTransactions:
         """Refuse all further writes in this run. If the page cache can't be trusted any more, also refuse
         them for this file in later runs.
 
-        A full disk is different: the failed attempt only leaves unreferenced pages, and the next one writes
+        A shortage is different: the failed attempt only leaves unreferenced pages, and the next one writes
         all of its pages again.
         """
         self._failure = failure

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import lmdb
 
+from raftstate._util.shortages import is_shortage
 from raftstate.errors import ClosedError, DataLossError, RaftstateError
 from raftstate.server.raft.errors import Damaged
 from raftstate.server.storage.log import format
@@ -64,7 +65,7 @@ class UnverifiedPart:
         Raises:
             ClosedError: `stop` was called, and nobody is in a hurry.
             DataLossError: more than records is damaged. Later calls raise it again.
-            StorageError: the disk failed. Later calls raise it again.
+            StorageError: the disk failed. Later calls raise it again, unless it was a shortage.
         """
         if hurry:
             self.hurry()
@@ -81,7 +82,8 @@ class UnverifiedPart:
                     self._failure = DataLossError(f"the pages of {self._data_file} are damaged: {error}")
                     raise self._failure from error
                 except RaftstateError as error:
-                    self._failure = error
+                    if not is_shortage(error):
+                        self._failure = error
                     raise
                 self._transaction.abort()
             return self._damaged

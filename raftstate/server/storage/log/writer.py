@@ -23,11 +23,11 @@ from queue import Empty, SimpleQueue
 import msgspec
 
 from raftstate._util.histogram import Histogram
+from raftstate._util.shortages import is_shortage
 from raftstate._util.threads import OwnThread
 from raftstate.errors import ClosedError, InvariantError, StorageError
 from raftstate.server.raft.storage import payload_bytes
 from raftstate.server.raft.types import Entry, HardState
-from raftstate.server.storage.files import is_full
 from raftstate.server.storage.log.check import check_hard_state
 from raftstate.server.storage.log.log import LogStore
 from raftstate.server.storage.log.transactions import LogWrite
@@ -380,7 +380,7 @@ class LogWriter:
             try:
                 write = work()
             except StorageError as error:
-                if not is_full(error):
+                if not is_shortage(error):
                     raise
                 self.full = error.message
                 self._log.hurry_verifying()  # it pins pages

@@ -29,12 +29,12 @@ from threading import get_ident
 import lmdb
 import xxhash
 
+from raftstate._util.shortages import is_shortage
 from raftstate.errors import DataLossError, InvariantError, StorageError
 from raftstate.server.storage.files import (
     disk_failure,
     durable_write,
     fsync_directory,
-    is_full,
     marked_anyway,
     read_if_there,
 )
@@ -195,8 +195,8 @@ class Checkpoint:
         This blocks on the disk. Don't call it on the event loop's thread or on the thread that applies.
 
         Raises:
-            StorageError: it failed. Either the state has stopped (`StateStore.failure`), or there was no
-                space for the file `checkpoint`. In the second case the state continues, and you can call this
+            StorageError: it failed. Either the state has stopped (`StateStore.failure`), or a shortage
+                has hit the file `checkpoint`. In the second case the state continues, and you can call this
                 again: both P's are still held, so a crash may find either file.
         """
         path = self._generation.path
@@ -217,7 +217,7 @@ class Checkpoint:
         try:
             self._publish()
         except StorageError as failure:
-            if not is_full(failure):
+            if not is_shortage(failure):
                 self._never_again(failure)
             raise
         self._published = True

@@ -19,9 +19,10 @@ from types import TracebackType
 import lmdb
 
 from raftstate._util.histogram import Histogram
+from raftstate._util.shortages import is_shortage
 from raftstate.errors import ClosedError, InvariantError, RaftstateError, StorageError
 from raftstate.server.machine.rows.tables import Table
-from raftstate.server.storage.files import disk_errors, disk_failure, is_full, remove
+from raftstate.server.storage.files import disk_errors, disk_failure, remove
 from raftstate.server.storage.pages.tables import mapped, table_tree
 from raftstate.server.storage.space import Reader, Space, environment_space, file_system, parse_readers
 from raftstate.server.storage.state.buffer import BufferedReads, BufferedWrites, Buffers, BufferVersion
@@ -426,14 +427,12 @@ class OpenGeneration:
         self._writing = False
 
     def _write_failure(self, doing: str, error: lmdb.Error, wanted_bytes: int) -> RaftstateError:
-        """Return the error for a failed write. It stops the state, unless the only problem is a lack of
-        space.
-        """
+        """Return the error for a failed write. It stops the state, unless the only problem is a shortage."""
         failure = lmdb_failure(doing, self.path, error)
         # If the disk had room for only a part of a write, LMDB reports EIO.
         if failure.detail.get("errno") == errno.EIO and file_system(self.path).free_bytes < wanted_bytes:
             failure = disk_failure(doing, self.path, OSError(errno.ENOSPC, os.strerror(errno.ENOSPC)))
-        if not is_full(failure):
+        if not is_shortage(failure):
             self._stop(failure)
         return failure
 

@@ -25,6 +25,7 @@ from lmdb.verify import VerifyError
 from lmdb.verify import verify as verify_pages
 
 from raftstate._util.permissions import FOLDER_MODE
+from raftstate._util.shortages import is_shortage
 from raftstate.errors import DataLossError, FailedPreconditionError, StorageError
 from raftstate.server.machine.rows.tables import ReadTables, Table
 from raftstate.server.storage.files import (
@@ -231,10 +232,14 @@ def _copy(generation: Generation, record: CheckpointRecord) -> Generation:
     remove(copy.path)  # left by an interrupted start; CURRENT never named it, so nobody has it open
     copy.make_directory()
     size = (record.meta.last_page + 1) * record.meta.page_bytes
-    with disk_errors(f"copying {generation.data_file}", copy.data_file):
-        copy_file(
-            generation.data_file, copy.data_file, size, lambda file: write_meta_pages(file, record.meta)
-        )
+    try:
+        with disk_errors(f"copying {generation.data_file}", copy.data_file):
+            copy_file(
+                generation.data_file, copy.data_file, size, lambda file: write_meta_pages(file, record.meta)
+            )
+    except StorageError:
+        remove(copy.path)  # it may have filled the disk
+        raise
     _verify(copy)
     distrusted = read_if_there(generation.distrust_file)
     if distrusted is not None:
@@ -252,11 +257,14 @@ def _verify(generation: Generation) -> None:
         if problems:
             raise DataLossError(f"{_BAD_COPY}: {problems[0]} ({len(problems)} such findings); {_REPLACE}")
         with (
+            disk_errors("reading the copy", generation.path),
             lmdb.open(environment_path, max_dbs=len(Table), readonly=True, lock=False) as environment,
             environment.begin() as transaction,
         ):
             walk(Rows(transaction, open_tables(environment, transaction), generation.path))
     except (lmdb.Error, VerifyError, StorageError) as error:
+        if is_shortage(error):
+            raise
         raise DataLossError(f"{_BAD_COPY}: {error}; {_REPLACE}") from error
 
 
