@@ -165,16 +165,10 @@ class EmbeddedNode:
         self._helper = HelperProcess(EMBEDDED.scheme + str(folder) + (f"?listen={listen}" if listen else ""))
         self._directory: DataDirectory | None = None
         """The directory, while this process is the host."""
-        self._loop_runs: Outcome[None] = Outcome()
         try:
             OwnThread("raftstate-node", self._serve).start()
         except FailedPreconditionError:
             self.loop.close()
-            raise
-        try:
-            self._loop_runs.result()
-        except BaseException:
-            self.end()
             raise
 
     async def share_unless_gone(self, listen: str | None) -> bool:
@@ -285,21 +279,8 @@ class EmbeddedNode:
 
     def _serve(self) -> None:
         asyncio.set_event_loop(self.loop)
-        # The loop runs only once, because each run needs new descriptors.
-        life = self._live()
         try:
-            self.loop.run_until_complete(life)
-        except OSError as error:
-            life.close()
-            self._loop_runs.fail(error)
-        finally:
-            self.loop.close()
-            self.ended.succeed(None)
-
-    async def _live(self) -> None:
-        self._loop_runs.succeed(None)
-        try:
-            await self._run()
+            self.loop.run_until_complete(self._run())
         except BaseException as error:  # reported by `open_node`, or at the users' next call
             self.failure = self.failure or error
             if self.started.is_known:
@@ -312,7 +293,9 @@ class EmbeddedNode:
             has_served = self.started.is_known
             if not has_served:
                 self.started.fail(self.failure or ClosedError("the node was stopped at its start"))
-            await self._drain(has_served)
+            self.loop.run_until_complete(self._drain(has_served))
+            self.loop.close()
+            self.ended.succeed(None)
 
     async def _run(self) -> None:
         """Serve until told to stop, or until the node halts for good."""

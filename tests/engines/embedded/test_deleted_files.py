@@ -10,6 +10,7 @@ from contextlib import suppress
 import pytest
 
 import raftstate
+from raftstate.server.app import directory_watch
 
 pytestmark = [pytest.mark.processes, pytest.mark.gate]
 
@@ -41,3 +42,32 @@ def test_the_host_of_a_deleted_folder_leaves_the_new_store_there_alone(tmp_path)
     with raftstate.connect(url, timeout=60) as store:
         assert store.get("other") is not None
         assert store.get("before") is None
+
+
+@pytest.mark.parametrize("call", ["get", "put"])
+def test_the_host_of_a_moved_folder_gives_no_more_answers(tmp_path, monkeypatch, call):
+    monkeypatch.setattr(directory_watch, "READS_NS", 0)
+    with raftstate.connect(f"embedded:{tmp_path}/state", timeout=60) as store:
+        store.put("k", b"")
+        (tmp_path / "state").rename(tmp_path / "old")
+        arguments = ("k",) if call == "get" else ("k", b"")
+        with pytest.raises(raftstate.RaftstateError):
+            getattr(store, call)(*arguments, timeout=0.5)
+    assert not (tmp_path / "state").exists()
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_a_new_client_starts_afresh_while_one_of_the_old_folder_is_open(tmp_path, is_replaced):
+    url = f"embedded:{tmp_path}/state"
+    raftstate.connect(f"embedded:{tmp_path}/other").close()
+    with raftstate.connect(url, timeout=60) as old:
+        old.put("k", b"old")
+        (tmp_path / "state").rename(tmp_path / "old")
+        if is_replaced:
+            (tmp_path / "other").rename(tmp_path / "state")
+        with raftstate.connect(url, timeout=60) as new:
+            assert new.get("k") is None
+            new.put("k", b"new")
+            with pytest.raises(raftstate.RaftstateError):
+                old.get("k", timeout=1)
+    assert (tmp_path / "state/data/CURRENT").read_text() == "state-1\n"

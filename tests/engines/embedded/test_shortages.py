@@ -1,6 +1,7 @@
 """A lack of descriptors, memory or disk space is no damage, and ends no client.
 
-strace fails the nth call of one kind in each thread of a program, for every n that occurs.
+strace fails the nth call of one kind in each thread of a program, for every n that occurs: once, or
+together with all later ones for a while.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import shutil
 import socket
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -28,6 +30,7 @@ pytestmark = [
 ]
 
 HANG_S = 60
+SHORTAGE_S = 0.3
 OPENING = "openat socket socketpair accept4 epoll_create1 eventfd2 pipe2"
 WRITING = "openat write writev pwrite64 ftruncate fallocate fsync fdatasync /^mkdir /^rename bind"
 OTHERS = "read pread64 mmap /^(new)?f?stat(at|x)?$ /statfs getdents64 flock /^unlink /chmod connect /^clone"
@@ -76,17 +79,29 @@ class Program:
                 time.sleep(0.01)
 
     @contextmanager
-    def failing(self, call: str, error: str, when: int) -> Iterator[None]:
+    def failing(self, call: str, error: str, when: str) -> Iterator[None]:
         command = ["strace", "-f", "-o", str(self.trace), "-p", str(self.process.pid), "-e", f"trace={call}"]
         command += ["-e", f"inject={call}:error={error}:when={when}"]
         if call in ONLY_ON_FILES:
             command += [f"-P{self.folder}/{name}{end}" for name in FILES.split() for end in ("", ".new")]
+        self.trace.write_text("")
+        done = threading.Event()
+
+        def end_shortage() -> None:
+            while "(INJECTED)" not in self.trace.read_text() and not done.wait(0.05):
+                pass
+            done.wait(SHORTAGE_S)
+            strace.terminate()
+
         with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as strace:
+            ending = threading.Thread(target=end_shortage)
+            ending.start()
             try:
                 assert any("attached" in line for line in strace.stderr)
                 yield
             finally:
-                strace.terminate()
+                done.set()
+                ending.join()
                 strace.communicate()
 
 
@@ -103,7 +118,7 @@ def program(tmp_path: Path) -> Iterator[Program]:
         program.socket.close()
 
 
-def survive(program: Program, phase: str, call: str, error: str, when: int) -> bool:
+def survive(program: Program, phase: str, call: str, error: str, when: str) -> bool:
     """Return whether there was such a call."""
     print(phase, call, error, when, file=sys.stderr)
     shutil.rmtree(program.folder)
@@ -154,10 +169,11 @@ def require_acknowledged(program: Program) -> None:
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("phase", PHASES)
 @pytest.mark.parametrize("error", CALLS)
-def test_a_shortage_at_any_system_call_passes(program: Program, phase: str, error: str) -> None:
+@pytest.mark.parametrize("later", ["", "+"], ids=["once", "for a while"])
+def test_a_shortage_at_any_system_call_passes(program: Program, phase: str, error: str, later: str) -> None:
     for call in dict.fromkeys(CALLS[error].split()):
         for when in itertools.count(1):
-            if not survive(program, phase, call, error, when):
+            if not survive(program, phase, call, error, f"{when}{later}"):
                 break
 
 
@@ -165,11 +181,11 @@ def test_a_shortage_at_any_system_call_passes(program: Program, phase: str, erro
 @pytest.mark.parametrize(
     ("phase", "call", "error", "when"),
     [
-        ("start", "socketpair", "EMFILE", 1),
-        ("write and checkpoint", "openat", "EMFILE", 1),
-        ("write and checkpoint", "pwrite64", "ENOSPC", 1),
-        ("takeover", "flock", "ENOMEM", 1),
+        ("start", "epoll_create1", "EMFILE", "1+"),
+        ("write and checkpoint", "openat", "EMFILE", "1+"),
+        ("write and checkpoint", "/^rename", "ENOMEM", "1+"),
+        ("takeover", "openat", "EMFILE", "1+"),
     ],
 )
-def test_a_shortage_passes(program: Program, phase: str, call: str, error: str, when: int) -> None:
+def test_a_shortage_passes(program: Program, phase: str, call: str, error: str, when: str) -> None:
     assert survive(program, phase, call, error, when)

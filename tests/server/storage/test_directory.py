@@ -12,6 +12,7 @@ import pytest
 import xxhash
 
 from raftstate.errors import DataLossError, FailedPreconditionError, StorageError, WrongClusterError
+from raftstate.server.storage.claim import is_claim
 from raftstate.server.storage.directory import (
     GIVEN_UP,
     DataDirectory,
@@ -171,7 +172,7 @@ def test_the_identity_file_is_written_last(tmp_path: Path) -> None:
         tmp_path, MINE, lambda path: seen.extend(sorted(entry.name for entry in path.iterdir()))
     )
     made.close()
-    assert seen == ["creating", "lock"]
+    assert [name for name in seen if not is_claim(name)] == ["creating", "lock"]
 
 
 def test_a_durable_write_replaces_the_whole_file(tmp_path: Path) -> None:

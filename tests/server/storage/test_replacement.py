@@ -11,6 +11,7 @@ import pytest
 
 from raftstate.errors import DataLossError
 from raftstate.server.storage import replacement
+from raftstate.server.storage.claim import is_claim
 from raftstate.server.storage.directory import DataDirectory, Identity
 from raftstate.server.storage.files import durable_write
 
@@ -38,7 +39,7 @@ def content(path: Path) -> dict[str, bytes]:
     return {
         str(each.relative_to(path)): each.read_bytes()
         for each in sorted(path.rglob("*"))
-        if each.is_file() and each.name not in ("lock", "identity")
+        if each.is_file() and each.name not in ("lock", "identity") and not is_claim(each.name)
     }
 
 
