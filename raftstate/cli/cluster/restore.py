@@ -22,11 +22,11 @@ from raftstate.admin.backup.locations import open_place
 from raftstate.admin.backup.reader import Selection, select, time_text
 from raftstate.admin.backup.restore_into import EVERYTHING, Choice, copy_into, restore_into
 from raftstate.admin.backup.row_writer import RestoredKeys
+from raftstate.admin.looking import missing_store
 from raftstate.cli._shared.common import JsonOption, interrupted_once, print_json, program, raw_argument
 from raftstate.cli._shared.remote import TimeoutOption
 from raftstate.cli.cluster.backup import MachineIdentityOption
-from raftstate.client.connection.engine import engine_of
-from raftstate.client.connection.url import endpoints_of, folder_of
+from raftstate.client.connection.url import endpoints_of
 from raftstate.config.folder import CLIENT_PORT_DEFAULT, HOST, NAME_DEFAULT, PEER_PORT_OFFSET, new_cluster_id
 from raftstate.config.settings import ClusterConfig, MemberConfig
 from raftstate.errors import ConfigError, DataLossError, InvalidArgumentError
@@ -163,9 +163,8 @@ async def _write(copy: Callable[..., Awaitable[RestoredKeys]], target: _Target) 
 
 
 def _copy_into(source_url: str, revision: int | None, target: _Target, *, json: bool) -> None:
-    endpoints = endpoints_of(source_url)
-    if engine_of(endpoints).has("folder") and not folder_of(endpoints[0])[0].is_dir():
-        raise InvalidArgumentError(f"there is no store at {endpoints[0]}", field="source")
+    if missing_store(source_url):
+        raise InvalidArgumentError(f"there is no store at {endpoints_of(source_url)[0]}", field="source")
     with interrupted_once(), connect(source_url, timeout=target.timeout, keys=False) as source:
         revision = (
             revision or source.range(prefix=target.prefix, limit=1, keys_only=True, skip_count=True).revision
