@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 from raftstate.errors import InvalidArgumentError
 from raftstate.pb.v1 import common_pb2, kv_pb2, pipeline_pb2, txn_pb2
 from raftstate.server.machine.types import KeyValue, covers
@@ -23,6 +25,12 @@ RANGE_PAIRS_MAX = 10_000
 """Converting a pair takes about 1 us on the event loop. A reply of many small pairs must not delay
 heartbeats.
 """
+LARGE_BYTES_MIN = 64 << 10
+"""Answers of this size are spread over the turns of the loop. Copying a hundred large values in one turn
+takes longer than followers wait for a heartbeat.
+"""
+PAIR_BYTES = 1 << 10
+"""So many bytes of a value take about as much time as a small pair."""
 
 
 def confirm_s(request: kv_pb2.GetRequest | kv_pb2.RangeRequest, timeout_s: float) -> float:
@@ -32,13 +40,6 @@ def confirm_s(request: kv_pb2.GetRequest | kv_pb2.RangeRequest, timeout_s: float
     return min(timeout_s, (request.max_staleness_ms or STALENESS_MS_DEFAULT) / 1_000)
 
 
-def _get_response(head: common_pb2.ResponseHeader, kv: KeyValue | None) -> kv_pb2.GetResponse:
-    response = kv_pb2.GetResponse(header=head)
-    if kv is not None:
-        fill_kv(response.kv, kv)
-    return response
-
-
 class KVHandlers:
     """Answers for one node."""
 
@@ -46,6 +47,7 @@ class KVHandlers:
         self._service = service
         self._writes = writes
         self._pace = pace
+        self._large_pace = Pace()  # small answers don't wait in this line
         self._gets = CallGroups(self._get_together, write=False)
 
     async def delete(self, request: kv_pb2.DeleteRequest, timeout_s: float) -> kv_pb2.DeleteResponse:
@@ -111,7 +113,7 @@ class KVHandlers:
         async with open_reader(self._service, request, confirm_s(request, timeout_s)) as reader:
             kv = reader.get(request.key, revision=request.revision)
             head = read_header(self._service, reader, of_past=request.revision > 0)
-        return _get_response(head, kv)
+        return await self._get_response(head, kv)
 
     async def plain_get(self, request: kv_pb2.GetRequest, timeout_s: float) -> kv_pb2.GetResponse:
         """Do the same as `get`. Linearizable gets that arrive together share a read transaction."""
@@ -119,16 +121,35 @@ class KVHandlers:
         if not is_usual or asking.get().is_program:  # an embedded node answers without any wait
             return await self.get(request, timeout_s)
         check_get(request)
-        return await self._gets.call(None, request, 0, timeout_s)
+        head, kv = await self._gets.call(None, request, 0, timeout_s)
+        return await self._get_response(head, kv)
 
     async def _get_together(
         self, _key: None, requests: list[kv_pb2.GetRequest], timeout_s: float
-    ) -> list[kv_pb2.GetResponse | Exception]:
+    ) -> list[tuple[common_pb2.ResponseHeader, KeyValue | None]]:
+        pairs: dict[bytes, KeyValue | None] = dict.fromkeys(request.key for request in requests)
+        turn_bytes = 0
         # Only damage fails such a get, and then the node serves no read at all.
         async with open_reader(self._service, requests[0], timeout_s) as reader:
-            pairs = [reader.get(request.key) for request in requests]
+            for key in pairs:
+                if turn_bytes > RANGE_BYTES_MAX:
+                    turn_bytes = 0
+                    await asyncio.sleep(0)
+                kv = pairs[key] = reader.get(key)
+                turn_bytes += 0 if kv is None else len(kv.value)
             head = read_header(self._service, reader)
-        return [_get_response(head, kv) for kv in pairs]
+        return [(head, pairs[request.key]) for request in requests]
+
+    async def _get_response(self, head: common_pb2.ResponseHeader, kv: KeyValue | None) -> kv_pb2.GetResponse:
+        response = kv_pb2.GetResponse(header=head)
+        if kv is not None:
+            await self._pace_if_large(len(kv.value))
+            fill_kv(response.kv, kv)
+        return response
+
+    async def _pace_if_large(self, size_bytes: int) -> None:
+        if size_bytes >= LARGE_BYTES_MIN:
+            await self._large_pace.spend(size_bytes // PAIR_BYTES)
 
     async def range(self, request: kv_pb2.RangeRequest, timeout_s: float) -> kv_pb2.RangeResponse:
         """Return the pairs of a range, in the requested order."""
@@ -149,6 +170,7 @@ class KVHandlers:
             )
             head = read_header(self._service, reader, of_past=request.revision > 0)
         response = kv_pb2.RangeResponse(header=head, more=found.more, count=found.count)
+        await self._pace_if_large(sum([len(kv.value) for kv in found.kvs]))
         await self._pace.spend(len(found.kvs))
         fill_kvs(response.kvs, found.kvs)
         return response

@@ -11,6 +11,8 @@ Each put is checked before it joins a batch, and gets its own answer.
 
 from __future__ import annotations
 
+from collections import Counter
+
 from raftstate.pb.v1 import common_pb2, kv_pb2, pipeline_pb2
 from raftstate.server.machine.commands.checks import check_put
 from raftstate.server.machine.types import Answer, Batch, BatchResult
@@ -23,6 +25,11 @@ from raftstate.server.rpc.writing import Author, apply_as, author_of_call, check
 
 SHARED_PUT_BYTES_MAX = GROUP_BYTES_MAX // 4
 """A larger put gains nothing by sharing, and takes turns as its own client's."""
+COMMON_BYTES_MAX = 64 << 10
+PUT_BYTES_MIN = 1 << 10
+"""A connection's open puts share batches with other connections up to `COMMON_BYTES_MAX`, and each counts as
+at least `PUT_BYTES_MIN`. Further ones get batches of their own, so that nobody else waits behind a flood.
+"""
 
 
 class PlainWrites:
@@ -31,6 +38,8 @@ class PlainWrites:
     def __init__(self, service: LocalService) -> None:
         self._service = service
         self._puts = CallGroups(self._put_together, write=True)
+        self._open_bytes: Counter[str] = Counter()
+        """A connection's address -> the size of its open puts that share batches."""
 
     async def apply(
         self, command: pipeline_pb2.Command, context: kv_pb2.WriteContext, timeout_s: float
@@ -65,7 +74,7 @@ class PlainWrites:
         """Store a value under a key. Raises as `apply`."""
         size_bytes = len(request.key) + len(request.value)
         if size_bytes <= SHARED_PUT_BYTES_MAX and self._can_share(request):
-            return await self._puts.call(author_of_call(self._service), request, size_bytes, timeout_s)
+            return await self._share(request, size_bytes, timeout_s)
         command = pipeline_pb2.Command()
         _fill_put(command, request)
         head, answer = await self.apply(command, request.context, timeout_s)
@@ -83,15 +92,30 @@ class PlainWrites:
         is_numbered = context.HasField("session") or context.serial or context.floor
         return not is_numbered and context.cluster_id in (0, self._service.cluster_id)
 
+    async def _share(
+        self, request: kv_pb2.PutRequest, size_bytes: int, timeout_s: float
+    ) -> kv_pb2.PutResponse:
+        address, counted_bytes = asking.get().address, max(size_bytes, PUT_BYTES_MIN)
+        self._open_bytes[address] += counted_bytes
+        try:
+            flooder = address if self._open_bytes[address] > COMMON_BYTES_MAX else None
+            key = author_of_call(self._service), flooder
+            return await self._puts.call(key, request, size_bytes, timeout_s)
+        finally:
+            self._open_bytes[address] -= counted_bytes
+            if not self._open_bytes[address]:
+                del self._open_bytes[address]
+
     async def _put_together(
-        self, author: Author, requests: list[kv_pb2.PutRequest], timeout_s: float
+        self, key: tuple[Author, str | None], requests: list[kv_pb2.PutRequest], timeout_s: float
     ) -> list[kv_pb2.PutResponse | Exception]:
         service = self._service
         batch = pipeline_pb2.CommandBatch(cluster_id=service.cluster_id)
         for serial, request in enumerate(requests, 1):
             _fill_put(batch.commands.add(serial=serial), request)
-        # The puts come from many connections, so the batch takes turns as its user's.
-        item, client = Batch(batch.SerializeToString()), ("shared", author)
+        author, flooder = key
+        # A batch from many connections takes turns as its user's.
+        item, client = Batch(batch.SerializeToString()), flooder or ("shared", author)
         index, _, result = await apply_as(
             service, author, item, BatchResult, client=client, commands=len(requests), timeout_s=timeout_s
         )

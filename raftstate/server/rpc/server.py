@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 import grpc
-from grpc_health.v1 import health, health_pb2
+from grpc_health.v1 import health
 
 from raftstate._util.address import is_loopback, join_address
 from raftstate._util.port_check import listen_error, why_not
@@ -98,16 +98,14 @@ class RpcServer:
         """Serves the same streams over plain TCP, once started."""
         self._service = service
         self._services = service_names(methods)
-        public = PublicServices(self._services)
-        self._health = public.health
-        self._handlers = Handlers(methods, public.handlers, self.meter, gate)
+        self._public = PublicServices(self._services)
+        self._handlers = Handlers(methods, self._public.handlers, self.meter, gate)
         self._server = CoreServer(_OPTIONS, self._handlers.accept)
         self._doors: list[Acceptor] = []
         self._port = self._bind(host, port, _port_opener(self._server, security, self._doors, gate.origins))
         self._stopping = False
         self._led = False
         self._leader_lost_s: float | None = None
-        self._said: dict[str, bool] = {}
         self._changed = asyncio.Event()
         self._following: asyncio.Task[None] | None = None
 
@@ -136,7 +134,7 @@ class RpcServer:
 
     async def start(self) -> None:
         """Start answering, and report the node's health with the health service."""
-        await self._publish_health()
+        self._public.set_health(self._health_now())
         self._following = asyncio.create_task(self._follow_health())
         self._server.start()
 
@@ -147,7 +145,7 @@ class RpcServer:
     async def stop_serving(self) -> None:
         """Report with the health service that nothing is served any more."""
         self._stopping = True
-        await self._publish_health()
+        self._public.set_health(self._health_now())
 
     async def stop(self, grace_s: float) -> None:
         """Accept no more calls, wait up to `grace_s` seconds for the open ones, and cancel the rest."""
@@ -156,7 +154,7 @@ class RpcServer:
             await asyncio.wait([self._following])
         for acceptor in self._doors:
             acceptor.stop_accepting()
-        await self._health.enter_graceful_shutdown()
+        await self.stop_serving()
         await asyncio.gather(self._server.stop(grace_s), self.streams.stop(grace_s))
         await self._handlers.wait_ended()
         for acceptor in self._doors:
@@ -170,7 +168,7 @@ class RpcServer:
                 async with asyncio.timeout(self._grace_s()):
                     await self._changed.wait()
             self._changed.clear()
-            await self._publish_health()
+            self._public.set_health(self._health_now())
 
     def _grace_s(self) -> float | None:
         """Return how many more seconds a lost leader still counts; None: no leader was lost."""
@@ -205,13 +203,6 @@ class RpcServer:
             for name in self._services
         }
         return {health.OVERALL_HEALTH: all(able.values()), **able}
-
-    async def _publish_health(self) -> None:
-        statuses = health_pb2.HealthCheckResponse
-        for name, can in self._health_now().items():
-            if self._said.get(name) is not can:
-                self._said[name] = can
-                await self._health.set(name, statuses.SERVING if can else statuses.NOT_SERVING)
 
 
 def _port_opener(

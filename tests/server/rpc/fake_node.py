@@ -67,6 +67,7 @@ class FakeNode:
         self.staleness_bound_us: int | None = None
         self.applied_lag = 0
         self.items: list[Item] = []
+        self.clients: list[object] = []
         self.commands: list[int] = []
         self.timeouts_s: list[float] = []
         self.min_applied: list[int] = []
@@ -109,6 +110,7 @@ class FakeNode:
         self, item: Item, *, commands: int, timeout_s: float, client: object = None
     ) -> tuple[int, int, ItemResult]:
         self.items.append(item)
+        self.clients.append(client)
         self.commands.append(commands)
         self.timeouts_s.append(timeout_s)
         if self.on_write is not None:

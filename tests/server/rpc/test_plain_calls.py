@@ -21,8 +21,8 @@ from tests.server.rpc.guarded import token_of
 def putter(node):
     method, gate = methods_of(node)["KV/Put"], access.Gate(node)
 
-    def put(key, *, timeout_s=5.0, user=None, **fields):
-        caller = access.Caller(gate, access.Proof(token_of(user) if user else ""))
+    def put(key, *, timeout_s=5.0, user=None, address="", **fields):
+        caller = access.Caller(gate, access.Proof(token_of(user) if user else "", "", address))
         return asyncio.ensure_future(call(method, kv_pb2.PutRequest(key=key, **fields), timeout_s, caller))
 
     return put
@@ -134,6 +134,20 @@ async def test_puts_gather_while_many_are_under_way(monkeypatch):
     assert batches(node.items)[1:] == [[b"b", b"c"]]
 
 
+@pytest.mark.parametrize(("size_bytes", "ahead"), [(1, 64), (16_000, 4)])
+async def test_a_flood_of_puts_takes_turns_with_those_of_other_connections(size_bytes, ahead):
+    node = FakeNode()
+    put = putter(node)
+    for _ in range(2):  # puts that have ended don't count
+        node.items, node.clients = [], []
+        flood = [put(b"flood", value=bytes(size_bytes), address="a:1") for _ in range(100)]
+        await asyncio.gather(*flood, put(b"other", address="b:1"))
+        lines = {}
+        for client, item in zip(node.clients, node.items, strict=True):
+            lines.setdefault(client, []).extend(*batches([item]))
+        assert [line.count(b"flood") for line in lines.values() if b"other" in line] == [ahead]
+
+
 def getter(node):
     method, gate = methods_of(node)["KV/Get"], access.Gate(node)
 
@@ -169,3 +183,26 @@ async def test_a_get_joins_no_read_that_has_begun():
 async def test_a_get_has_only_its_own_rights(guarded):
     get = getter(guarded.node)
     assert await statuses(get(b"a/1", user="r a/"), get(b"a/1", user="w b/")) == ["OK", "PERMISSION_DENIED"]
+
+
+@pytest.mark.parametrize(
+    ("name", "asked"),
+    [
+        ("KV/Get", kv_pb2.GetRequest(key=b"large")),
+        ("KV/Get", kv_pb2.GetRequest(key=b"large", revision=2)),
+        ("KV/Range", kv_pb2.RangeRequest(key=b"large")),
+    ],
+    ids=["get", "get of the past", "range"],
+)
+async def test_large_values_are_answered_one_in_a_turn_and_small_ones_pass(name, asked):
+    node = FakeNode()
+    await putter(node)(b"large", value=bytes(2 << 20))
+    method, caller = methods_of(node)[name], access.Caller(access.Gate(node), access.Proof(""))
+    large = [asyncio.ensure_future(call(method, asked, 60, caller)) for _ in range(10)]
+    await call(method, type(asked)(key=b"small"), 60, caller)
+    answered = set()
+    while len(large) not in answered:
+        answered.add(sum(each.done() for each in large))
+        await asyncio.sleep(0)
+    assert answered >= set(range(3, 11))
+    assert {each.result().ByteSize() >> 20 for each in large} == {2}

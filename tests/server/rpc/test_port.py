@@ -11,10 +11,13 @@ import grpc
 import pytest
 from grpc._cython import cygrpc
 from grpc_health.v1 import health_pb2, health_pb2_grpc
+from h2.connection import H2Connection
+from h2.events import ResponseReceived
+from h2.settings import SettingCodes
 
 from raftstate.errors import ConfigError
 from raftstate.pb.v1 import common_pb2, kv_pb2, kv_pb2_grpc
-from raftstate.server.rpc.port import turns
+from raftstate.server.rpc.port import public, turns
 from raftstate.server.rpc.port.turns import STARTS_A_TURN, Turns
 from raftstate.server.rpc.server import RpcServer
 from tests.server.rpc.fake_node import FakeNode, Gate, take
@@ -61,6 +64,52 @@ async def test_many_health_checks_at_once_are_all_answered(served):
     check = health_pb2_grpc.HealthStub(served.channel).Check
     answers = await asyncio.gather(*(check(health_pb2.HealthCheckRequest()) for _ in range(100)))
     assert {answer.status for answer in answers} == {health_pb2.HealthCheckResponse.SERVING}
+
+
+async def test_one_long_turn_of_the_loop_fails_no_health_check():
+    services, arrived, statuses = public.PublicServices(()), asyncio.Event(), []
+    services.set_health({"": True})
+
+    async def read():
+        await arrived.wait()
+        return b""
+
+    call = SimpleNamespace(
+        read=read,
+        write=lambda _: asyncio.sleep(0),
+        finish=lambda status=grpc.StatusCode.OK, *_: statuses.append(status),
+    )
+    checks = asyncio.gather(*(services.handlers["/grpc.health.v1.Health/Check"](call) for _ in range(20)))
+    await asyncio.sleep(0)
+    time.sleep(2 * public.ARRIVING_S)  # noqa: ASYNC251 - stands for bulk work
+    await asyncio.sleep(0)
+    arrived.set()
+    await checks
+    assert statuses == 20 * [grpc.StatusCode.OK]
+
+
+async def test_a_watcher_of_health_that_takes_nothing_holds_up_neither_the_others_nor_a_stop(served):
+    connection, events = H2Connection(), []
+    connection.initiate_connection()
+    connection.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 0})
+    target = {
+        ":method": "POST",
+        ":scheme": "http",
+        ":authority": "n",
+        ":path": "/grpc.health.v1.Health/Watch",
+    }
+    connection.send_headers(1, [*target.items(), ("te", "trailers"), ("content-type", "application/grpc")])
+    connection.send_data(1, bytes(5), end_stream=True)
+    reader, writer = await asyncio.open_connection("127.0.0.1", served.server.port)
+    try:
+        while ResponseReceived not in map(type, events) and not reader.at_eof():
+            writer.write(connection.data_to_send())
+            events = connection.receive_data(await reader.read(65_536))
+        stopping = asyncio.create_task(served.server.stop_serving())
+        checked = await health_pb2_grpc.HealthStub(served.channel).Check(health_pb2.HealthCheckRequest())
+        assert (checked.status, stopping.done()) == (health_pb2.HealthCheckResponse.NOT_SERVING, True)
+    finally:
+        writer.close()
 
 
 @pytest.mark.parametrize("has_started", [True, False])

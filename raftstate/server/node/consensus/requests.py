@@ -51,16 +51,20 @@ if TYPE_CHECKING:
 log = get_logger("raftstate.node.consensus.requests")
 
 PROPOSED_BYTES_MAX = 16 << 20
-"""The maximum size of a leader's entries that are not applied yet. A larger request is proposed alone. This
-is as much as a leader sends ahead of its followers' answers. More would fill memory, disks and network, but
-finish no write sooner. A follower forwards as much at most, so that its clients take turns, too.
+"""The maximum size of a leader's entries that are not applied yet. This is as much as a leader sends ahead of
+its followers' answers. More would fill memory, disks and network, but finish no write sooner. A follower
+forwards as much at most, so that its clients take turns, too.
 """
 PROPOSED_BYTES_BESIDE_LEASES_MAX = 4 << 20
 """The same limit while leases exist. A renewal can't pass what is in the log, and a slow disk takes a second
 for 16 MiB.
 """
+TRICKLE_PART = 0.25
+"""While at most this part of the limit is on its way, a request of any size may follow. Small writes and
+renewals may overlap for ever, and a large request that waited for a gap would hold up all behind it.
+"""
 PROPOSED_COMMANDS_MAX = 2_048
-"""The same limit in commands. Applying so many takes some tens of milliseconds, and a read may have to wait
+"""The limit in commands. Applying so many takes some tens of milliseconds, and a read may have to wait
 for all that are committed. So in overload the writers wait, and readers and followers don't fall behind.
 """
 WAIT_NS_MAX = 60_000_000_000
@@ -149,9 +153,9 @@ class Requests:
             reply(refused(Code.NO_LEADER, self._driver.health.why_not_write()))
             return None
         size, now_ns = size_of(item), self._now_ns()
+        if only_renews(item):
+            client = URGENT
         if self.held:
-            if only_renews(item):
-                client = URGENT
             overload = self.held.why_full(client, size)
             if not overload and self._waits_for_turns():
                 overload = self.held.why_too_late(client, timeout_ns, now_ns)
@@ -248,7 +252,7 @@ class Requests:
         bytes_max = PROPOSED_BYTES_BESIDE_LEASES_MAX if self._driver.applied.leases else PROPOSED_BYTES_MAX
         taken: list[Request] = []
         while (request := self.held.first()) is not None:
-            has_many_bytes = size_bytes and size_bytes + request.size_bytes > bytes_max
+            has_many_bytes = size_bytes > max(bytes_max - request.size_bytes, bytes_max * TRICKLE_PART)
             has_many_commands = commands and commands + request.commands > self.proposed_commands_max
             # Renewals may exceed the limits, but only twofold, so that reads don't fall behind.
             may_exceed = request.client is URGENT and commands < 2 * self.proposed_commands_max

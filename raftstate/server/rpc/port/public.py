@@ -2,14 +2,17 @@
 
 gRPC keeps up to 20 MiB of a request while it arrives, whoever sends it. These requests are tiny, and arrive
 at once. So only a few may be arriving for long, and one more soon ends the oldest of them.
+
+grpcio's servicer of health checks is not used, because it holds a lock while it writes to a watcher. One that
+takes nothing would freeze the status for everybody, and keep the node from stopping.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Iterable, Mapping
 from functools import partial
-from typing import Any, NoReturn
+from typing import Any
 
 import grpc
 from google.protobuf.message import DecodeError, Message
@@ -21,9 +24,11 @@ from raftstate.server.rpc.port.serving import Handler
 
 ARRIVING_MAX = 8
 ARRIVING_S = 0.05
-"""The oldest request gets this much longer. Many calls may begin in one turn of the loop, and their requests
-are read in the next.
+ARRIVING_TURNS = 10
+"""The oldest request gets this much longer, and at least this many turns of the loop. Many calls may begin in
+one long turn, and their requests are read in later ones.
 """
+_Health = health_pb2.HealthCheckResponse
 
 
 class _AbortError(Exception):
@@ -34,62 +39,68 @@ class _AbortError(Exception):
         self.status = status
 
 
-class _Context:
-    """The part of grpc's `ServicerContext` that its servicer of health checks uses."""
-
-    def __init__(self, call: Call) -> None:
-        self._call = call
-
-    async def write(self, message: Message) -> None:
-        await self._call.write(message.SerializeToString())
-
-    async def abort(self, status: grpc.StatusCode, details: str = "") -> NoReturn:
-        raise _AbortError(status, details)
-
-
 class PublicServices:
     """The handlers of these services. `services`: the full names of the node's own, for reflection."""
 
     def __init__(self, services: Iterable[str]) -> None:
-        self.health = health.aio.HealthServicer()
+        self._statuses: dict[str, int] = {}
+        self._changed = asyncio.Event()
         self._reflection = reflection.aio.ReflectionServicer(
             (*services, health.SERVICE_NAME, reflection.SERVICE_NAME)
         )
         self._arriving: dict[asyncio.Timeout, None] = {}
-        check, watch = (
-            partial(self._ask_health, self.health.Check),
-            partial(self._ask_health, self.health.Watch),
-        )
+        self._ending: set[asyncio.Timeout] = set()
         self.handlers: dict[str, Handler] = {
-            f"/{health.SERVICE_NAME}/Check": partial(_serve, check),
-            f"/{health.SERVICE_NAME}/Watch": partial(_serve, watch),
+            f"/{health.SERVICE_NAME}/Check": partial(_serve, self._check),
+            f"/{health.SERVICE_NAME}/Watch": partial(_serve, self._watch),
             f"/{reflection.SERVICE_NAME}/ServerReflectionInfo": partial(_serve, self._reflect),
         }
         """By the paths of their methods."""
 
-    async def _ask_health(self, method: Any, call: Call) -> None:
-        context = _Context(call)
-        request = await self._read(call, health_pb2.HealthCheckRequest)
+    def set_health(self, works: Mapping[str, bool]) -> None:
+        """Report for each service whether it works."""
+        self._statuses = {
+            name: _Health.SERVING if can else _Health.NOT_SERVING for name, can in works.items()
+        }
+        self._changed.set()
+        self._changed.clear()
+
+    async def _check(self, call: Call) -> None:
+        service = await self._service_of(call)
+        if service not in self._statuses:
+            raise _AbortError(grpc.StatusCode.NOT_FOUND)
+        await call.write(_Health(status=self._statuses[service]).SerializeToString())
+
+    async def _watch(self, call: Call) -> None:
+        service, sent = await self._service_of(call), None
+        while True:
+            status = self._statuses.get(service, _Health.SERVICE_UNKNOWN)
+            if status == sent:
+                await self._changed.wait()
+            else:
+                sent = status
+                await call.write(_Health(status=status).SerializeToString())
+
+    async def _service_of(self, call: Call) -> str:
+        request: Any = await self._read(call, health_pb2.HealthCheckRequest)
         if request is None:
             raise _AbortError(grpc.StatusCode.INVALID_ARGUMENT, "the call has no request")
-        response = await method(request, context)
-        if response is not None:  # otherwise the method has written its responses
-            await context.write(response)
+        return str(request.service)
 
     async def _reflect(self, call: Call) -> None:
         async def requests() -> AsyncIterator[Message]:
             while (request := await self._read(call, reflection_pb2.ServerReflectionRequest)) is not None:
                 yield request
 
-        context = _Context(call)
-        async for response in self._reflection.ServerReflectionInfo(requests(), context):
-            await context.write(response)
+        async for response in self._reflection.ServerReflectionInfo(requests(), None):
+            await call.write(response.SerializeToString())
 
     async def _read(self, call: Call, kind: type[Message]) -> Message | None:
         if len(self._arriving) >= ARRIVING_MAX:
             oldest = next(iter(self._arriving))
             del self._arriving[oldest]
-            oldest.reschedule(asyncio.get_running_loop().time() + ARRIVING_S)
+            self._ending.add(oldest)
+            self._end_after(oldest, ARRIVING_TURNS)
         try:
             async with asyncio.timeout(None) as arriving:
                 self._arriving[arriving] = None
@@ -105,6 +116,16 @@ class PublicServices:
             ) from None
         finally:
             self._arriving.pop(arriving, None)
+            self._ending.discard(arriving)
+
+    def _end_after(self, arriving: asyncio.Timeout, turns: int) -> None:
+        if arriving not in self._ending:  # the request has arrived
+            return
+        if turns:
+            loop = asyncio.get_running_loop()
+            loop.call_later(ARRIVING_S / ARRIVING_TURNS, self._end_after, arriving, turns - 1)
+        else:
+            arriving.reschedule(0)
 
 
 async def _serve(handler: Handler, call: Call) -> None:

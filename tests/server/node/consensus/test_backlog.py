@@ -7,7 +7,7 @@ import pytest
 from chaos.sim.world.cluster import SimCluster
 from raftstate.pb.v1 import pipeline_pb2
 from raftstate.server.machine.types import Batch, Code
-from raftstate.server.node.consensus import backlog
+from raftstate.server.node.consensus import backlog, requests
 from raftstate.server.node.peers.messages import Executed
 
 
@@ -109,3 +109,32 @@ def test_while_a_lease_exists_large_writes_enter_the_log_one_at_a_time():
         cluster.time.step()
         most_bytes = max(most_bytes, leader.driver.raw.raft.uncommitted_bytes)
     assert most_bytes >> 20 == 3
+
+
+def upload(size_bytes):
+    batch = puts(1)
+    batch.commands[0].put.value = bytes(size_bytes)
+    return batch
+
+
+@pytest.mark.parametrize("role", ["leader", "follower"])
+@pytest.mark.parametrize("trickle", [renewal(), puts(1)], ids=["renewals", "puts"])
+def test_a_large_write_does_not_wait_for_a_gap_between_small_ones(role, trickle, monkeypatch):
+    monkeypatch.setattr(requests, "PROPOSED_BYTES_MAX", 1 << 20)
+    cluster, node = crowded(role)
+    node.driver.requests.proposed_commands_max = requests.PROPOSED_COMMANDS_MAX
+    submit(node, "small", trickle)
+    large = submit(node, "large", upload(1 << 20))
+    for _ in range(100):
+        cluster.run_for(0.001)
+        submit(node, "small", trickle)
+    assert [type(outcome) for outcome in large] == [Executed]
+
+
+@pytest.mark.parametrize("role", ["leader", "follower"])
+def test_a_renewal_goes_at_once_also_if_it_is_the_first_to_find_no_room(role):
+    _, node = crowded(role)
+    for client, batch in ("bulk", puts(10)), ("holder", renewal()):
+        submit(node, client, batch)
+        node.driver.requests.flush()
+    assert node.driver.requests.pending == 2
