@@ -39,7 +39,7 @@ _PROGRESS_ENTRIES = 50_000
 LOG_LOST = (
     "the node no longer knows its votes and what it has acknowledged. At its next start, it asks the other "
     "nodes to be replaced, and starts over without data; they must be a quorum without it. In a cluster of "
-    "one node, `raftstate recover DIR --accept-loss` continues with the state of the last checkpoint"
+    "one node, `raftstate recover DIR --accept-loss` saves what is whole"
 )
 RECORDS_APPLIED = (
     "nothing is lost, because the state already contains these entries. The node removes the records soon "
@@ -52,7 +52,7 @@ RECORDS_NEEDED = (
 )
 STATE_LOST = (
     "the log may be intact, and is kept. At its next start, the node fetches the state from the other nodes. "
-    "A cluster of one node needs a backup (`raftstate restore`)"
+    "In a cluster of one node, `raftstate recover DIR --accept-loss` saves what is whole"
 )
 QUARANTINED = (
     "the node takes its state for damaged, and answers no reads until another node has sent a copy; if none"

@@ -26,7 +26,7 @@ from raftstate.server.node.members.founding import begin, read_founding, write_f
 from raftstate.server.node.members.member_cache import noted_members
 from raftstate.server.node.startup import LogLostError, cut_damage, reset_to_finish
 from raftstate.server.storage import replacement
-from raftstate.server.storage.directory import FORMAT_VERSION, DataDirectory, Identity, raise_format
+from raftstate.server.storage.directory import FORMAT_VERSION, RECOVER, DataDirectory, Identity, raise_format
 from raftstate.server.storage.files import durable_write
 from raftstate.server.storage.log.log import LogStore
 from raftstate.server.storage.log.renewal import must_copy, renew_log
@@ -82,9 +82,10 @@ class Stores:
             must_renew = "log" in distrust or must_copy(directory.path)
             if must_renew:
                 self.reserve.release()  # the copy needs the room; the reserve is created again later
+            known = noted_members(directory.path, directory.identity.cluster_id)
             try:
                 self.state = StateStore.open(
-                    directory.path, map_bytes=settings.state_map_bytes, suspect=suspect
+                    directory.path, map_bytes=settings.state_map_bytes, suspect=suspect, is_sole=is_sole(settings, known)
                 )
                 opened.callback(self.state.close, clean=False)
                 with self.state.read() as tables:
@@ -93,7 +94,6 @@ class Stores:
                 raise
             except (DataLossError, FailedPreconditionError) as error:
                 # If the log is lost, too, there is nothing to keep.
-                known = noted_members(directory.path, directory.identity.cluster_id)
                 log_store = open_log(settings, directory, known, must_renew=must_renew)
                 boundary = log_store.first_index() - 1
                 log_store.close()
@@ -126,6 +126,11 @@ class Stores:
                 self.directory.close()
 
 
+def is_sole(settings: NodeSettings, members: Sequence[Member]) -> bool:
+    """Return whether a node has the only copy. `members`: as far as they are known."""
+    return {member.id for member in members or settings.cluster.members} <= {settings.node_id}
+
+
 def check_sole_copy(log_store: LogStore, machine: Machine, node_id: int) -> None:
     """Raise `DataLossError` if a log record is damaged that is neither in the state nor on any other node."""
     damaged = log_store.first_damaged_index
@@ -155,11 +160,10 @@ def state_is_lost(
     """Return the error for a state that can't be opened although the log can. `members`: the members as known
     from elsewhere.
     """
-    if {member.id for member in members or settings.cluster.members} - {settings.node_id}:
+    if not is_sole(settings, members):
         return StateLostError(error.message, log_boundary)
     return DataLossError(
-        f"{error.message}. No other node has a copy: restore a backup (`raftstate restore`), or run "
-        "`raftstate check DIR` for details",
+        f"{error.message}. No other node has a copy: {RECOVER}",
         detail=error.detail,
     )
 
@@ -185,13 +189,10 @@ def open_log(
             renew_log(path, map_bytes=settings.log_map_bytes)
         return LogStore.open(path, map_bytes=settings.log_map_bytes, verify_after=verify_after)
     except DataLossError as error:
-        known = {member.id for member in members or settings.cluster.members}
-        if known - {settings.node_id}:
+        if not is_sole(settings, members):
             raise LogLostError(error.message, members) from error
         raise DataLossError(
-            f"{error.message}. No other node has a copy: restore a backup (`raftstate restore`), or continue "
-            "with the state of the last checkpoint, without later writes (`raftstate recover DIR "
-            "--accept-loss`)",
+            f"{error.message}. No other node has a copy: {RECOVER}",
             detail=error.detail,
         ) from error
 

@@ -57,6 +57,10 @@ _IDENTITY, _LOCK, _CREATING, _EIO = "identity", "lock", "creating", "eio"
 SOCKET = "socket"
 RECOVERING = "recovering"
 GIVEN_UP = "given-up"
+RECOVER = (
+    "stop all that use the folder, and save what is whole (`raftstate recover DIR --accept-loss`), or "
+    "restore a backup (`raftstate restore`)"
+)
 IDENTITY_LOST = (
     "it is unknown which node this data belongs to: replace the node (`raftstate member replace`), and "
     "delete the data. In a cluster of one node, delete nothing: `raftstate recover DIR` says how to go on "

@@ -47,7 +47,7 @@ RETRY_NS_MIN, RETRY_NS_MAX = 5_000_000_000, 300_000_000_000
 """Delay after a failure. It doubles with each failure in a row."""
 _LEFTOVERS = ("state-", "log.", "aside", "blanking")
 """Prefixes of names in the data directory that may hold erased data, apart from the current generation: old
-generations, unfinished copies, and files put aside when this node was replaced."""
+generations, unfinished copies, and files put aside when this node was replaced or recovered."""
 _SNAPSHOT = "snapshot-"
 """Prefix of snapshots' names. Only those made before the state was clean may hold erased data."""
 
@@ -145,7 +145,8 @@ class Eraser(DriverPart):
         left = list(self._leftovers())
         if left:
             self._files.alarm(
-                f"erased data may still be in {', '.join(left)}, which is being read or written"
+                f"erased data may still be in {', '.join(left)}, which is being read or written, or was"
+                " kept by `raftstate recover` for you to delete"
             )
             return
         self._begin(lambda done: self._files.write_erased(target, done), lambda: self._erased(target))

@@ -32,6 +32,7 @@ from raftstate.server.node.repair.copied_state import NodeRepair
 from raftstate.server.node.repair.digests import DigestExchange, Divergence
 from raftstate.server.node.repair.state_copies import RepairFetch, RepairSource
 from raftstate.server.node.snapshots.download import NoCopyError
+from raftstate.server.storage.directory import RECOVER
 
 log = get_logger("raftstate.node.repair.integrity")
 
@@ -142,6 +143,9 @@ class Integrity(DriverPart):
         alone = self._is_alone()
         if alone:
             self._report_alone(error.message, may_read=not hidden)
+            if RECOVER not in error.message:  # the caller passes the error on to its client
+                error.message += f". No other node has a copy: {RECOVER}"
+                error.args = (error.message,)
         elif self._rebuilt:
             self._repair.mark(error.message)
             self._failed(f"the rebuilt state is damaged as well: {error.message}")
@@ -183,8 +187,7 @@ class Integrity(DriverPart):
         shown = "rows are verified when they are read" if may_read else "no reads are answered any more"
         self._driver.health.limit(
             _LIMIT,
-            f"this node's state is damaged ({what}), and no other node holds it; {shown}: restore a backup, "
-            "or save what can be read",
+            f"this node's state is damaged ({what}), and no other node holds it; {shown}: {RECOVER}",
             may_read=may_read,
         )
 

@@ -77,7 +77,7 @@ def check_pages(
         try:
             if trusted_key and hasattr(content, "madvise"):
                 content.madvise(mmap.MADV_RANDOM)  # few pages are read, and their neighbours are not needed
-            return _Walk(content, meta, named=named, trusted_key=trusted_key, step=step).run()
+            return Walk(content, meta, named=named, trusted_key=trusted_key, step=step).run()
         except (struct.error, DataLossError) as error:
             raise DataLossError(
                 f"the pages of {data_file} do not agree with its meta page {meta.page_number} "
@@ -85,8 +85,8 @@ def check_pages(
             ) from error
 
 
-class _Walk:
-    """One pass over the trees of a meta page."""
+class Walk:
+    """One pass over the trees of a meta page. Damage raises `DataLossError` or `struct.error`."""
 
     def __init__(
         self,
@@ -107,7 +107,8 @@ class _Walk:
         self._reached: set[int] = set()
         self._branch_pages = self._leaf_pages = self._overflow_pages = 0
 
-    def run(self) -> int:
+    def free_pages(self) -> set[int]:
+        """Check the free list, and return its pages."""
         free_pages: set[int] = set()
         newest = 0
         for key_at, data_at, size in self._tree("free", self._meta.free):
@@ -121,6 +122,10 @@ class _Walk:
                 raise DataLossError(f"the free list ends with transaction {newest}")
             if self._meta.transaction_id > 1 and not self._meta.free.entries:
                 raise DataLossError("the free list is empty, and only that of the first transaction can be")
+        return free_pages
+
+    def check_trees(self) -> None:
+        """Check all trees but the free list."""
         trees = []
         self._trusted_key = self._trusted_key_in_main
         kind = _NODE_TREE if self._named else 0
@@ -130,6 +135,11 @@ class _Walk:
         for name, tree in trees:
             for _ in self._tree(name, tree):
                 pass
+
+    def run(self) -> int:
+        """See `check_pages`."""
+        free_pages = self.free_pages()
+        self.check_trees()
         shared = self._reached & free_pages
         if shared:
             raise DataLossError(f"page {min(shared)} is in use and on the free list")

@@ -81,6 +81,15 @@ class PageTree:
         except (struct.error, IndexError) as error:
             raise DataLossError(f"the pages do not hold together: {error}") from error
 
+    def check_headers(self) -> None:
+        """Check the header of each page, and the number of rows. Raises `DataLossError`."""
+        try:
+            found = 0 if self._tree.root == _NO_PAGE else self._between(self._tree.root, 1, b"", None)
+        except (struct.error, IndexError, OverflowError) as error:
+            raise DataLossError(f"the pages do not hold together: {error}") from error
+        if found != self.count:
+            raise DataLossError(f"a table has {found} rows, and its record says {self.count}")
+
     def _between(self, page: int, depth: int, start: bytes, end: bytes | None) -> int:
         nodes = self._nodes(page, depth)
         first, last = self._bounds(page, depth, nodes, start, end)
@@ -190,7 +199,10 @@ def table_tree(content: mmap.mmap, page_bytes: int, table: Table, record: bytes 
     """
     if record is None or len(record) != _TREE.size:
         raise DataLossError(f"the record of table {table.name} is missing")
-    return PageTree(content, page_bytes, TreeRecord(*_TREE.unpack(record)))
+    tree = TreeRecord(*_TREE.unpack(record))
+    if tree.flags:  # LMDB would take the keys for another kind
+        raise DataLossError(f"the record of table {table.name} has flags {tree.flags:#x}")
+    return PageTree(content, page_bytes, tree)
 
 
 class PageTables:
@@ -218,6 +230,11 @@ class PageTables:
     def count(self, table: Table) -> int:
         """See `ReadTables.count`."""
         return self._trees[table].count
+
+    def check_headers(self) -> None:
+        """See `PageTree.check_headers`."""
+        for tree in self._trees.values():
+            tree.check_headers()
 
 
 @contextmanager

@@ -47,7 +47,7 @@ _MAGIC = b"RSCP"
 _FORMAT = 1
 _HEAD = struct.Struct("<4sIQ")
 _CHECKSUM = struct.Struct("<Q")
-_REPLACE = "replace this node, or restore a backup if it is the only one"
+_REPLACE = "replace this node, or recover it if it is the only one"
 
 
 @dataclass(frozen=True, slots=True)

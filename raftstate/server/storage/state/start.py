@@ -36,6 +36,9 @@ from raftstate.server.storage.files import (
     read_if_there,
     remove,
 )
+from raftstate.server.machine.rows.layout import unseal
+from raftstate.server.storage.pages import check
+from raftstate.server.storage.pages.tables import PageTables, mapped
 from raftstate.server.storage.pages.meta_page import LMDB_VERSION, MetaPage, read_meta_pages
 from raftstate.server.storage.state.checkpoint import CheckpointRecord, sync_data
 from raftstate.server.storage.state.generation import Generation, current_generation, generations
@@ -44,9 +47,12 @@ from raftstate.server.storage.state.transactions import Handles, Rows, lmdb_erro
 MAX_READERS = 512
 """Reader slots of the environment. Each takes 64 bytes."""
 
+WALKED_ROWS_MAX = 100_000
+"""A start looks at so many rows in some tenths of a second. Of more, it checks only the pages' headers."""
+
 _CLEAN_STOP = "clean-stop"
 _BAD_COPY = "the copy of the state made after a failed sync can't be trusted"
-_REPLACE = "replace this node, or restore a backup if it is the only one"
+_REPLACE = "replace this node, or recover it if it is the only one"
 
 
 def open_environment(generation: Generation, map_bytes: int, *, create: bool = False) -> lmdb.Environment:
@@ -285,6 +291,23 @@ def check_pages(generation: Generation) -> None:
             f"the pages of {generation.data_file} are damaged: {problems[0]} ({len(problems)} such "
             f"findings); {_REPLACE}"
         )
+
+
+def check_sole_state(generation: Generation, meta: MetaPage) -> None:
+    """Check a state that has no copy, before LMDB opens it: a bad page would kill the user's program.
+
+    Raises `DataLossError`, and `StorageError` if the file can't be read.
+    """
+    with mapped(generation.data_file) as content:
+        tables = PageTables(content, meta)
+        if sum(map(tables.count, Table)) > WALKED_ROWS_MAX:
+            tables.check_headers()
+            return
+        check.check_pages(generation.data_file, meta, named=True)
+        # A search misses a row whose key is damaged, and would answer that there is none.
+        for table in (Table.INDEX, Table.MILESTONES, Table.HOT):
+            for key, row in tables.scan(table):
+                unseal(table, key, row)
 
 
 def open_tables(environment: lmdb.Environment, transaction: lmdb.Transaction[bytes] | None = None) -> Handles:

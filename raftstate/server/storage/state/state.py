@@ -45,6 +45,7 @@ from raftstate.server.storage.state.open_generation import (
 from raftstate.server.storage.state.snapshot import PreparedGeneration, SnapshotBuilder
 from raftstate.server.storage.state.start import (
     check_pages,
+    check_sole_state,
     create_first_generation,
     mark_clean_stop,
     startable,
@@ -95,6 +96,7 @@ class StateStore:
         *,
         map_bytes: int = 0,
         suspect: bool = False,
+        is_sole: bool = False,
     ) -> StateStore:
         """Open the state at its last durable checkpoint. After a clean stop, that is its latest commit.
 
@@ -106,6 +108,7 @@ class StateStore:
             map_bytes: the state's maximum size, if that is larger than when it was created.
             suspect: check the structure of all pages before LMDB reads any, because the last run crashed and
                 a page may be the cause.
+            is_sole: no other node has a copy; see `check_sole_state`.
 
         Raises:
             FailedPreconditionError: there is no state in the directory.
@@ -115,6 +118,8 @@ class StateStore:
         generation, record = startable(data_directory)
         if suspect:
             check_pages(generation)
+        if is_sole:
+            check_sole_state(generation, record.meta)
         store = cls(OpenGeneration.open(generation, record, map_bytes))
         try:
             store.clear_dead_readers()

@@ -1,0 +1,176 @@
+"""Reads what is left of a damaged LMDB file. It believes no row without its checksum.
+
+A file also holds pages that earlier commits have freed, and their rows are whole but out of date. Two
+structures tell which pages a commit uses: its trees, and its free list. Either one is enough.
+"""
+
+from __future__ import annotations
+
+import errno
+import mmap
+import os
+import struct
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from raftstate.errors import DataLossError
+from raftstate.server.storage.files import disk_errors
+from raftstate.server.storage.pages.check import Walk
+from raftstate.server.storage.pages.meta_page import META_BYTES, MetaPage, TreeRecord
+
+Row = tuple[bytes, bytes]
+
+_HEADER = struct.Struct("=QHHHH")
+_NODE = struct.Struct("=HHHH")
+_NUMBER = struct.Struct("=Q")
+_TREE = struct.Struct("=IHHQQQQQ")
+_BRANCH, _LEAF, _OVERFLOW = 0x01, 0x02, 0x04
+_NODE_BIG_DATA = 0x01
+_CORRECTED_BYTES_MAX = 16 << 10
+"""The search for a flipped bit takes quadratic time: some tenths of a second for a row of this size."""
+_CORRECTIONS_MAX = 1_000
+"""With more damaged rows than this, flipped bits are not the cause."""
+
+
+class Remains:
+    """A copy of a file in memory. A missing file has no rows, and unreadable blocks are zeros.
+
+    Args:
+        file: the data file.
+        is_whole: returns whether a key and a value fit their checksum.
+        meta: the commit to read; None: the newest one that the file names.
+
+    Raises `StorageError` if the file can't be opened.
+    """
+
+    def __init__(
+        self, file: Path, is_whole: Callable[[bytes, bytes], bool], meta: MetaPage | None = None
+    ) -> None:
+        self._content = _read(file)
+        self._is_whole = is_whole
+        self._corrections = 0
+        self._meta = meta or self._newest_meta()
+        self._page_bytes = mmap.PAGESIZE if self._meta is None else self._meta.page_bytes
+        self._page_count = len(self._content) // self._page_bytes
+
+    def _newest_meta(self) -> MetaPage | None:
+        found = []
+        for at in (0, mmap.PAGESIZE):
+            with suppress(DataLossError):
+                found.append(MetaPage.parse(self._content[at : at + META_BYTES], source=""))
+        return max(found, key=lambda page: page.transaction_id, default=None)
+
+    def trees(self) -> dict[bytes, TreeRecord]:
+        """Return the records of the named trees that can be found."""
+        return {
+            name: TreeRecord(*_TREE.unpack(record))
+            for page in ([] if self._meta is None else self._leaves(self._meta.main))
+            for name, record in self._nodes(page)
+            if len(record) == _TREE.size
+        }
+
+    def current(self) -> Iterator[list[Row]]:
+        """Yield the whole rows of each leaf in the commit's named trees."""
+        for page in self._current_pages():
+            yield self._rows(page, corrects=True)
+
+    def everything(self) -> Iterator[list[Row]]:
+        """Yield the whole rows of each leaf, also of earlier and later commits."""
+        for page in range(2, self._page_count):
+            yield self._rows(page, corrects=False)
+
+    def _current_pages(self) -> set[int]:
+        meta = self._meta
+        if meta is None:
+            return set()
+        try:
+            Walk(self._content, meta, named=True).check_trees()
+        except (struct.error, DataLossError):
+            with suppress(struct.error, DataLossError):  # then the rest of the trees has to do
+                walk = Walk(self._content, meta, named=True)
+                others = walk.free_pages() | self._leaves(meta.free) | {meta.main.root}
+                return set(range(2, min(meta.last_page + 1, self._page_count))) - others
+        return {page for tree in self.trees().values() for page in self._leaves(tree)}
+
+    def _leaves(self, tree: TreeRecord) -> set[int]:
+        seen, leaves, pages = set(), set(), [tree.root]
+        while pages:
+            page = pages.pop()
+            if page in seen or page >= self._page_count:
+                continue
+            seen.add(page)
+            offset = page * self._page_bytes
+            if _HEADER.unpack_from(self._content, offset)[2] != _BRANCH:
+                leaves.add(page)
+                continue
+            for node in self._pointers(offset):
+                low, high, top, _ = _NODE.unpack_from(self._content, offset + node)
+                pages.append(low | high << 16 | top << 32)
+        return leaves
+
+    def _pointers(self, offset: int) -> list[int]:
+        lower = min(_HEADER.unpack_from(self._content, offset)[3], self._page_bytes)
+        count = max(0, lower - _HEADER.size) // 2
+        pointers = struct.unpack_from(f"={count}H", self._content, offset + _HEADER.size)
+        return [node for node in pointers if node <= self._page_bytes - _NODE.size]
+
+    def _nodes(self, page: int) -> Iterator[Row]:
+        """Yield what may be rows. The header points to each node, and each begins where another one ends."""
+        content, offset = self._content, page * self._page_bytes
+        number, _, kind, _, upper = _HEADER.unpack_from(content, offset)
+        # One field of the header may be damaged, but a page within a large value has none.
+        if kind in (_BRANCH, _OVERFLOW) or (number ^ page).bit_count() + (kind != _LEAF) > 1:
+            return
+        seen, nodes = set(), [upper, *self._pointers(offset)]
+        while nodes:
+            node = nodes.pop()
+            if node in seen or not _HEADER.size <= node <= self._page_bytes - _NODE.size - _NUMBER.size:
+                continue
+            seen.add(node)
+            low, high, flags, key_bytes = _NODE.unpack_from(content, offset + node)
+            size, key_at = low | high << 16, offset + node + _NODE.size
+            data_at = key_at + key_bytes
+            end = data_at - offset + (_NUMBER.size if flags & _NODE_BIG_DATA else size)
+            if key_bytes and end <= self._page_bytes:
+                nodes.append(end + (end & 1))
+                if flags & _NODE_BIG_DATA:
+                    data_at = _NUMBER.unpack_from(content, data_at)[0] * self._page_bytes + _HEADER.size
+                yield content[key_at : key_at + key_bytes], content[data_at : data_at + size]
+
+    def _rows(self, page: int, *, corrects: bool) -> list[Row]:
+        rows = []
+        for key, value in self._nodes(page):
+            if self._is_whole(key, value):
+                rows.append((key, value))
+            elif corrects and len(value) <= _CORRECTED_BYTES_MAX and self._corrections < _CORRECTIONS_MAX:
+                self._corrections += 1
+                rows += self._corrected(key, value)
+        return rows
+
+    def _corrected(self, key: bytes, value: bytes) -> list[Row]:
+        """Return the row if one flipped bit makes it fit its checksum. By chance, none does with 64 bits."""
+        both = bytearray(key + value)
+        for bit in range(8 * len(both)):
+            both[bit >> 3] ^= 1 << (bit & 7)
+            row = bytes(both[: len(key)]), bytes(both[len(key) :])
+            if self._is_whole(*row):
+                return [row]
+            both[bit >> 3] ^= 1 << (bit & 7)
+        return []
+
+
+def _read(file: Path) -> mmap.mmap:
+    """Copy a file into memory. A map of it would kill the process at a block that the disk can't read."""
+    with disk_errors("reading a damaged file", file), suppress(FileNotFoundError), open(file, "rb") as opened:
+        content = mmap.mmap(-1, os.fstat(opened.fileno()).st_size or 1)
+        for at in range(0, len(content), mmap.PAGESIZE):
+            try:
+                block = os.pread(opened.fileno(), mmap.PAGESIZE, at)
+            except OSError as error:
+                if error.errno != errno.EIO:
+                    raise
+            else:
+                content[at : at + len(block)] = block
+        return content
+    return mmap.mmap(-1, 1)
