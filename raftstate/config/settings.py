@@ -178,6 +178,12 @@ class NodeSettings(_Section):
     mounted. Create the directory by hand before the very first start, *below* the mount point, because the
     mount point itself exists even when nothing is mounted. With `serve --data DIR`, DIR must exist.
     """
+    auto_recover: bool = False
+    """A lone node with a node.toml checks all its data before it starts. If they are damaged, it runs
+    `raftstate recover --accept-loss`, and goes on without what is lost.
+    """
+    auto_recover_backup: str = ""
+    """The place of the backups from which `auto_recover` takes lost values; empty: none."""
     join: bool = False
     """Whether this node was added to an existing cluster (`raftstate member add`). It then starts empty and
     receives the cluster's data.

@@ -1,5 +1,5 @@
 """`raftstate recover`: turns a stopped node into a new single-node cluster, after a majority was lost for
-good.
+good, or its files were damaged.
 
 The new cluster has a new id. So no node of the old cluster can join it or vote in it, and clients don't
 mistake it for the old one, whose promises it can't keep. The node keeps its id and gets the next incarnation.
@@ -9,6 +9,7 @@ and none of them was ever refused for certain. A damaged record ends this, becau
 be applied.
 
     recovering   durable: holds the new identity. From here on only another `recover` opens the directory
+    (damaged)    what is whole goes into another state, which is the new cluster's: see `salvage`
     state        the log's tail is applied, the history is swept; then, in one transaction, the state becomes
                  the new cluster's, with revisions far above all that the old one gave out
     log          restarted after the last applied entry
@@ -22,7 +23,7 @@ A crash may follow any step, and the next call continues. Before the marker exis
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -31,8 +32,13 @@ import msgspec
 
 from raftstate._util.permissions import leave_to_owner
 from raftstate._util.tomlfile import dump_toml, read_toml
-from raftstate.admin.offline.check import LogContent, examine
+from raftstate.admin.backup.catalog import Catalog
+from raftstate.admin.offline.check import Examination, LogContent, examine, unused
 from raftstate.admin.offline.find import find
+from raftstate.admin.offline.salvage import report
+from raftstate.admin.offline.salvage.found import FoundState
+from raftstate.admin.offline.salvage.rebuild import Salvage, gather, install
+from raftstate.admin.offline.salvage.replay import apply_entry
 from raftstate.config.folder import LOG_FOLDER, new_cluster_id
 from raftstate.config.settings import MemberConfig, NodeSettings
 from raftstate.errors import ConfigError, DataLossError, WrongClusterError
@@ -40,10 +46,8 @@ from raftstate.server.machine.machine import Machine
 from raftstate.server.machine.new_cluster import REVISION_STEP, begin_new_cluster, end_history
 from raftstate.server.machine.rows.hot_rows import Meta, read_meta
 from raftstate.server.machine.types import Member
-from raftstate.server.node.members.member_cache import note_members
-from raftstate.server.raft.conf_change import decode_conf_change
-from raftstate.server.raft.membership import ConfChangeError, next_conf_state
-from raftstate.server.raft.types import NONE, ConfState, Entry, EntryType, HardState
+from raftstate.server.node.members.member_cache import note_members, noted_members
+from raftstate.server.raft.types import NONE, Entry, HardState
 from raftstate.server.storage.directory import (
     FORMAT_VERSION,
     GIVEN_UP,
@@ -82,38 +86,90 @@ class Recovery:
     """The identity of the data, if its file is damaged and the settings and the state still tell it."""
     member: MemberConfig | None = None
     """The new cluster's only member, once the recovery is done."""
+    salvage: tuple[Salvage, Member] | None = None
+    """What can be saved of damaged files, and the new cluster's member."""
 
 
-def look(folder: Path) -> Recovery:
+def look(folder: Path, backup: Catalog | None = None) -> Recovery:
     """Return what a recovery would lose. Changes nothing.
 
     Args:
         folder: the folder of a stopped node, or its data directory.
+        backup: has copies of damaged values.
 
     Raises:
         FailedPreconditionError: there is no node's data, or the node is running.
-        DataLossError: the state or the identity is damaged, so there is nothing to recover from.
-        WrongClusterError: the settings next to the data belong to another node.
+        DataLossError: there is nothing to recover from.
+        WrongClusterError: the settings next to the data, or the backup, belong to another node.
         ConfigError, StorageError: a file is unreadable.
     """
+    plan = _plan(folder, backup)
+    damage = () if plan.salvage is None else plan.salvage[0].losses.preview(plan.data)
+    return dataclasses.replace(plan, losses=(*damage, *plan.losses))
+
+
+def _plan(folder: Path, backup: Catalog | None) -> Recovery:
     data, settings = find(folder)
-    marker = data / RECOVERING
-    if marker.exists():
-        identity = decode_identity(marker)
-        _check_settings(settings, identity, None)
-        losses = ("this recovery was begun earlier, with the losses shown then; it is now completed",)
-        return Recovery(data, settings, identity, True, losses)
     found = examine(data)
     state = found.state
+    resumed = decode_identity(data / RECOVERING) if (data / RECOVERING).exists() else None
+    is_renewed = resumed is not None and state is not None and state.cluster_id == resumed.cluster_id
+    if _needs_salvage(found) and not is_renewed:
+        with unused(data):
+            return _look_at_damage(data, settings, found, resumed, backup)
+    if resumed is not None:
+        _check_settings(settings, resumed, None)
+        losses = ("this recovery was begun earlier, with the losses shown then; it is now completed",)
+        return Recovery(data, settings, resumed, True, losses)
     lost = None if found.identity is not None or state is None else _identity_by(settings, state)
     old = found.identity or lost
     if old is None or state is None or not state.members:  # without members: it waits for a snapshot
-        problems = [each.problem for each in found.report.findings if each.part in ("identity", "state")]
-        what = problems[0] if problems else "this node never held any data"
-        raise DataLossError(f"nothing can be recovered: {what}. Restore a backup (`raftstate restore`)")
+        raise _nothing_left(found)
     _check_settings(settings, old, old.cluster_id)
-    identity = msgspec.structs.replace(old, cluster_id=new_cluster_id(), incarnation=old.incarnation + 1)
-    return Recovery(data, settings, identity, False, tuple(_losses(old, found.log, state)), lost)
+    all_losses = (*_log_losses(found.log, state), *_losses(old, found.log, state.members))
+    return Recovery(data, settings, _successor(old), False, all_losses, lost)
+
+
+def _needs_salvage(found: Examination) -> bool:
+    """Return whether the state is damaged, or the log of a lone node."""
+    if found.state is None:
+        return any(each.part == "state" for each in found.report.findings)
+    return len(found.state.members) == 1 and (found.log is None or bool(found.log.damaged))
+
+
+def _look_at_damage(
+    data: Path,
+    settings: NodeSettings | None,
+    found: Examination,
+    resumed: Identity | None,
+    backup: Catalog | None,
+) -> Recovery:
+    state = FoundState(data)
+    lost = None if found.identity is not None or not state.metas else _identity_by(settings, state.metas[-1])
+    old = found.identity or lost
+    if old is None:
+        raise _nothing_left(found)
+    _check_settings(settings, old, old.cluster_id)
+    if backup is not None and backup.cluster_id() != old.cluster_id:
+        raise WrongClusterError(
+            f"the backup is of cluster {backup.cluster_id():016x}, and {data} of {old.cluster_id:016x}"
+        )
+    identity = resumed or _successor(old)
+    members = state.metas[-1].members if state.metas else noted_members(data, old.cluster_id)
+    member = _own_record(members, identity, settings)
+    saved = gather(data, state, found.log, old.cluster_id, members or [member], backup)
+    losses = tuple(_losses(old, found.log, members))
+    return Recovery(data, settings, identity, resumed is not None, losses, lost, salvage=(saved, member))
+
+
+def _successor(old: Identity) -> Identity:
+    return msgspec.structs.replace(old, cluster_id=new_cluster_id(), incarnation=old.incarnation + 1)
+
+
+def _nothing_left(found: Examination) -> DataLossError:
+    problems = [each.problem for each in found.report.findings if each.part in ("identity", "state")]
+    what = problems[0] if problems else "this node never held any data"
+    return DataLossError(f"nothing can be recovered: {what}. Restore a backup (`raftstate restore`)")
 
 
 def _identity_by(settings: NodeSettings | None, state: Meta) -> Identity | None:
@@ -144,8 +200,7 @@ def _check_settings(settings: NodeSettings | None, identity: Identity, cluster_i
         )
 
 
-def _losses(old: Identity, log: LogContent | None, state: Meta) -> Iterable[str]:
-    others = [member.name for member in state.members if member.id != old.node_id]
+def _log_losses(log: LogContent | None, state: Meta) -> Iterable[str]:
     if log is None:
         yield (
             f"the log can't be read: everything after entry {state.applied_index}, the state's last "
@@ -159,6 +214,12 @@ def _losses(old: Identity, log: LogContent | None, state: Meta) -> Iterable[str]
                 f"entry {ahead[0]} of the log is damaged: it, and the {last - ahead[0]} entries after it, "
                 "are lost"
             )
+
+
+def _losses(old: Identity, log: LogContent | None, members: Sequence[Member]) -> Iterable[str]:
+    others = [member.name for member in members if member.id != old.node_id]
+    if log is not None:
+        last = log.meta.last_index
         if others:
             yield (
                 f"entries after {last}, where this node's log ends, are lost if other nodes acknowledged"
@@ -185,17 +246,18 @@ def _losses(old: Identity, log: LogContent | None, state: Meta) -> Iterable[str]
     )
 
 
-def recover(folder: Path) -> Recovery:
+def recover(folder: Path, backup: Catalog | None = None) -> Recovery:
     """Turn a stopped node's data into a new single-node cluster. Continues an interrupted recovery.
 
     Args:
         folder: the node's folder, or its data directory.
+        backup: has copies of damaged values.
 
     Raises:
         FailedPreconditionError, DataLossError, WrongClusterError, ConfigError: as `look`.
         StorageError: the disk failed. The next call continues.
     """
-    recovery = look(folder)
+    recovery = _plan(folder, backup)
     data, identity = recovery.data, recovery.identity
     if recovery.lost_identity is not None:
         durable_write(data / "identity", encode_identity(recovery.lost_identity))
@@ -204,6 +266,9 @@ def recover(folder: Path) -> Recovery:
         if not recovery.is_resumed:
             durable_write(data / RECOVERING, encode_identity(identity))
         durable_remove(data / REPLACING)  # otherwise the next start would give up the recovered data
+        if recovery.salvage is not None:
+            saved, own = recovery.salvage
+            install(saved, data, identity.cluster_id, own, recovery.settings)
         state = _renew_state(data, identity, recovery.settings)
         _renew_log(data, recovery.settings, state.applied_index, state.applied_term)
         # The founding members of the old cluster have no place in the new one.
@@ -229,7 +294,12 @@ def recover(folder: Path) -> Recovery:
         peer_address=own.peer_address,
         client_address=own.client_address,
     )
-    return dataclasses.replace(recovery, member=member)
+    try:
+        damage = tuple(report.finish(data, identity.cluster_id, member))
+    finally:
+        with disk_errors("giving the files to their owner", data):
+            leave_to_owner(data)
+    return dataclasses.replace(recovery, member=member, losses=(*damage, *recovery.losses))
 
 
 def _renew_state(data: Path, identity: Identity, settings: NodeSettings | None) -> Meta:
@@ -240,7 +310,7 @@ def _renew_state(data: Path, identity: Identity, settings: NodeSettings | None) 
         with state.read() as tables:
             machine = Machine(tables, partial(raise_format, data))
         if machine.cluster_id != identity.cluster_id:
-            member = _own_record(machine, identity, settings)
+            member = _own_record(machine.members, identity, settings)
             _apply_tail(state, machine, _tail(data, settings, machine.applied_index))
             _sweep(state, machine)
             with state.write() as tables:
@@ -259,14 +329,9 @@ def _renew_state(data: Path, identity: Identity, settings: NodeSettings | None) 
 
 def _apply_tail(state: StateStore, machine: Machine, entries: Sequence[Entry]) -> None:
     """Apply entries, and end the history after them."""
-    conf_state = machine.conf_state()
     with state.write() as tables:
         for entry in entries:
-            conf_states: Mapping[int, ConfState] = {}
-            if entry.type is not EntryType.NORMAL:
-                conf_state = _after(conf_state, entry)
-                conf_states = {entry.index: conf_state}
-            machine.apply(tables, [entry], conf_states)
+            apply_entry(machine, tables, entry)
         end_history(tables)
     with state.read() as tables:
         machine.load(tables)
@@ -281,13 +346,6 @@ def _sweep(state: StateStore, machine: Machine) -> None:
             machine.sweep(tables, _SWEPT_AT_ONCE)
         if state.dirtied_bytes > _DIRTIED_BYTES_MAX:
             state.checkpoint(machine.applied_index)
-
-
-def _after(conf_state: ConfState, entry: Entry) -> ConfState:
-    try:
-        return next_conf_state(conf_state, decode_conf_change(entry))
-    except ConfChangeError:
-        return conf_state  # has no effect, as on a node
 
 
 def _tail(data: Path, settings: NodeSettings | None, applied_index: int) -> list[Entry]:
@@ -310,9 +368,9 @@ def _log_map_bytes(settings: NodeSettings | None) -> int:
     return LOG_MAP_BYTES if settings is None else settings.log_map_bytes
 
 
-def _own_record(machine: Machine, identity: Identity, settings: NodeSettings | None) -> Member:
+def _own_record(members: Sequence[Member], identity: Identity, settings: NodeSettings | None) -> Member:
     """Return the node as a voter of the new cluster, with its last recorded addresses."""
-    known = next((member for member in machine.members if member.id == identity.node_id), None)
+    known = next((member for member in members if member.id == identity.node_id), None)
     if known is not None:
         return msgspec.structs.replace(known, incarnation=identity.incarnation, learner=False, promote=False)
     if settings is None:

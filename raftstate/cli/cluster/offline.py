@@ -79,19 +79,25 @@ def _show(report: Report, *, json: bool, **more: bool) -> None:
 def recover(
     folder: FolderArgument,
     accept_loss: bool = False,
+    backup: Annotated[str | None, typer.Option(metavar="PLACE")] = None,
     json: JsonOption = False,
 ) -> None:
-    """Turn a stopped node's data into a new single-node cluster, after a majority was lost for good.
+    """Save what is whole in a damaged folder, or go on with one node after a majority was lost for good.
 
-    Shows what may be missing. Without --accept-loss, it changes nothing and the exit code is 1.
+    The stopped node becomes a new cluster of one. Shows what may be missing. Without --accept-loss, it
+    changes nothing and the exit code is 1.
 
     Args:
         accept_loss: Go ahead, after you have read what may be missing.
+        backup: Take damaged values from the newest backup there, if they have not changed since.
     """
+    from raftstate.admin.backup.catalog import Catalog
+    from raftstate.admin.backup.locations import open_place
     from raftstate.admin.offline.recover import look
     from raftstate.admin.offline.recover import recover as recover_node
 
-    found = recover_node(folder) if accept_loss else look(folder)
+    catalog = None if backup is None else Catalog(open_place(backup))
+    found = recover_node(folder, catalog) if accept_loss else look(folder, catalog)
     cluster_id, name = found.identity.cluster_id, found.identity.name
     if json:
         print_json(
@@ -124,7 +130,10 @@ def recover(
                 if (home / "node.toml").exists()
                 else f"RAFTSTATE_DATA_DIR={found.data.absolute()} raftstate serve --config FILE"
             )
-            typer.echo(f"Next: start its service, or `{start}`. Then add nodes (`raftstate member add`).")
+            if found.salvage is None:
+                typer.echo(f"Next: start its service, or `{start}`. Then add nodes (`raftstate member add`).")
+            else:
+                typer.echo(f"Next: start your programs, or `{start}`. Back it up into a new place.")
         else:
             typer.echo("Nothing was changed. If no other node can be brought back, add --accept-loss.")
     if not accept_loss:

@@ -102,9 +102,13 @@ def serve(
     # the loaded modules, which makes a start a tenth faster.
     gc.disable()
     from raftstate.server.app import serve as serve_node
+    from raftstate.server.app.auto_recover import recover_if_damaged
 
     gc.freeze()
     gc.enable()
+    if settings.auto_recover:
+        recover_if_damaged(settings)
+        settings = settings_for(config, data, arguments)
 
     def ready() -> None:
         _keep(settings, told)  # not earlier: don't save an address where the node can't serve

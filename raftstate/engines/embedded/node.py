@@ -25,6 +25,7 @@ from raftstate.config.settings import NodeSettings
 from raftstate.engines.embedded.helper_process import HelperProcess
 from raftstate.errors import ClosedError, FailedPreconditionError, RaftstateError, StorageError
 from raftstate.server.app import Node, Restarts, Stores, either
+from raftstate.server.app.auto_recover import recover_if_damaged
 from raftstate.server.app.sharing import lock_or_find_host, take_directory
 from raftstate.server.rpc.methods import Method as NodeMethod
 from raftstate.server.rpc.methods import StreamMethod, serve
@@ -285,6 +286,9 @@ class EmbeddedNode:
         if self._stop.is_set():
             return
         restarts = Restarts(self._read_settings())
+        if restarts.settings.auto_recover and self.folder not in _nodes.of_parent:
+            recover_if_damaged(restarts.settings)
+            restarts.settings = self._read_settings()
         try:
             while not self._stop.is_set() and not self.ending:
                 self._host_is_gone.clear()

@@ -85,7 +85,10 @@ class Stores:
             known = noted_members(directory.path, directory.identity.cluster_id)
             try:
                 self.state = StateStore.open(
-                    directory.path, map_bytes=settings.state_map_bytes, suspect=suspect, is_sole=is_sole(settings, known)
+                    directory.path,
+                    map_bytes=settings.state_map_bytes,
+                    suspect=suspect,
+                    is_sole=is_sole(settings, known),
                 )
                 opened.callback(self.state.close, clean=False)
                 with self.state.read() as tables:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import hashlib
+import os
 import shutil
 from pathlib import Path
 from unittest.mock import patch
 
 from raftstate import connect
 from raftstate.server.node.files import checkpoints
+from raftstate.server.storage.state.checkpoint import CheckpointRecord
 
 KEYS = 200
 
@@ -38,6 +40,24 @@ def copied(running: Path, folder: Path) -> Path:
     # Leave out *.new: a file has this name only until it is complete, and may disappear during the copy.
     shutil.copytree(running, folder, ignore=shutil.ignore_patterns("*.new", "socket"))
     return folder
+
+
+def state_file(folder: Path) -> Path:
+    """Return the data file of the state."""
+    return folder / "data" / (folder / "data" / "CURRENT").read_text().strip() / "data.mdb"
+
+
+def cut_power(folder: Path) -> None:
+    """Lose the pages that the state has added since its checkpoint."""
+    meta = CheckpointRecord.read(state_file(folder).with_name("checkpoint")).meta
+    os.truncate(state_file(folder), (meta.last_page + 1) * meta.page_bytes)
+
+
+def wipe(file: Path, text: bytes) -> None:
+    """Zero all copies of some bytes."""
+    content = file.read_bytes()
+    assert text in content
+    file.write_bytes(content.replace(text, bytes(len(text))))
 
 
 def image(folder: Path) -> dict[str, str]:

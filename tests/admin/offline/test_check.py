@@ -21,7 +21,7 @@ from raftstate.server.machine.rows.hot_rows import read_meta
 from raftstate.server.machine.rows.tables import Table
 from raftstate.server.storage.log.format import encode_record
 from raftstate.server.storage.log.log import LogStore
-from raftstate.server.storage.pages.check import _Walk
+from raftstate.server.storage.pages.check import Walk
 from raftstate.server.storage.pages.tables import PageTables, mapped
 from raftstate.server.storage.state.checkpoint import CheckpointRecord
 from raftstate.server.storage.state.generation import current_generation
@@ -152,7 +152,7 @@ def test_a_flipped_bit_in_the_state_is_found_or_changes_no_row(tmp_path: Path) -
     with mapped(data_file) as pages:
         tables = PageTables(pages, record.meta)
         rows = {table: list(tables.scan(table)) for table in Table}
-        walk = _Walk(pages, record.meta, named=True)
+        walk = Walk(pages, record.meta, named=True)
         walk.run()
         in_use = sorted(walk._reached)
     rng = random.Random(1)

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 from collections.abc import Callable
 from pathlib import Path
@@ -23,8 +24,7 @@ from raftstate.server.storage import replacement
 from raftstate.server.storage.directory import GIVEN_UP, DataDirectory
 from raftstate.server.storage.state.state import StateStore
 from raftstate.supervisor import LocalCluster
-from tests.admin.offline.folders import KEYS, image, killed, stopped
-from tests.server.storage.log_regions import flip, regions
+from tests.admin.offline.folders import KEYS, cut_power, image, killed, stopped, wipe
 from tests.support.commands import Run
 
 
@@ -77,14 +77,14 @@ def test_a_node_with_a_damaged_identity_keeps_its_data(tmp_path: Path) -> None:
 def test_entries_after_a_damaged_record_are_lost(tmp_path: Path) -> None:
     folder = killed(tmp_path / "damaged")
     log = folder / "data" / "log" / "data.mdb"
-    flip(log, regions(log)["record"][-3])
+    wipe(log, b"key%d" % (KEYS - 3))
+    cut_power(folder)
     with pytest.raises(RaftstateError, match="recover DIR --accept-loss"):
         keys_of(folder)
-    assert any("is damaged: it, and the 2 entries after it, are lost" in loss for loss in look(folder).losses)
+    assert re.match(r"the last writes, entries \d+ to \d+ of the log, are lost", look(folder).losses[0])
     recover(folder)
     kept = keys_of(folder)
-    assert f"key{KEYS - 20}" in kept
-    assert f"key{KEYS - 1}" not in kept
+    assert kept == {f"key{number}" for number in range(KEYS - 3)}
 
     folder = killed(tmp_path / "lost")
     shutil.rmtree(folder / "data" / "log")
@@ -92,7 +92,7 @@ def test_entries_after_a_damaged_record_are_lost(tmp_path: Path) -> None:
         keys_of(folder)
     assert "the log can't be read" in look(folder).losses[0]
     recover(folder)
-    assert keys_of(folder) <= {f"key{number}" for number in range(KEYS)}
+    assert keys_of(folder) == {f"key{number}" for number in range(KEYS)}
 
 
 @pytest.mark.slow

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from raftstate.server.storage.log.check import check_data_file
 from raftstate.server.storage.log.format import HARD_STATE_KEY, META_KEY
-from raftstate.server.storage.pages.check import _Walk
+from raftstate.server.storage.pages.check import Walk
 
 
 def regions(data_file: Path) -> dict[str, list[int]]:
@@ -22,7 +22,7 @@ def regions(data_file: Path) -> dict[str, list[int]]:
         data_file.open("rb") as file,
         mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content,
     ):
-        walk = _Walk(content, newest)
+        walk = Walk(content, newest)
         rows: list[tuple[bytes, int]] = []
         for key_at, data_at, size in walk._tree("main", newest.main):
             (key_bytes,) = struct.unpack_from("=H", content, key_at - 2)

@@ -22,6 +22,7 @@ from raftstate.server.storage.pages.meta_page import META_BYTES, MetaPage, TreeR
 Row = tuple[bytes, bytes]
 
 _HEADER = struct.Struct("=QHHHH")
+_OVERFLOW_HEADER = struct.Struct("=QHHI")
 _NODE = struct.Struct("=HHHH")
 _NUMBER = struct.Struct("=Q")
 _TREE = struct.Struct("=IHHQQQQQ")
@@ -73,12 +74,23 @@ class Remains:
     def current(self) -> Iterator[list[Row]]:
         """Yield the whole rows of each leaf in the commit's named trees."""
         for page in self._current_pages():
-            yield self._rows(page, corrects=True)
+            yield self._rows(page, lambda _: True)
 
-    def everything(self) -> Iterator[list[Row]]:
-        """Yield the whole rows of each leaf, also of earlier and later commits."""
+    def everything(self, corrects: Callable[[bytes], bool] = lambda _: False) -> Iterator[list[Row]]:
+        """Yield the whole rows of each leaf, also of earlier and later commits. `corrects`: returns
+        whether to search a damaged row with this key for a flipped bit.
+        """
         for page in range(2, self._page_count):
-            yield self._rows(page, corrects=False)
+            yield self._rows(page, corrects)
+
+    def large_values(self) -> Iterator[tuple[bytes, int]]:
+        """Yield each value that has pages of its own, up to the end of the last one, and its least size."""
+        for page in range(2, self._page_count):
+            offset = page * self._page_bytes
+            number, _, kind, count = _OVERFLOW_HEADER.unpack_from(self._content, offset)
+            if (number, kind) == (page, _OVERFLOW) and count:
+                value = self._content[offset + _HEADER.size : offset + count * self._page_bytes]
+                yield value, len(value) - self._page_bytes
 
     def _current_pages(self) -> set[int]:
         meta = self._meta
@@ -138,12 +150,14 @@ class Remains:
                     data_at = _NUMBER.unpack_from(content, data_at)[0] * self._page_bytes + _HEADER.size
                 yield content[key_at : key_at + key_bytes], content[data_at : data_at + size]
 
-    def _rows(self, page: int, *, corrects: bool) -> list[Row]:
+    def _rows(self, page: int, corrects: Callable[[bytes], bool]) -> list[Row]:
         rows = []
         for key, value in self._nodes(page):
             if self._is_whole(key, value):
                 rows.append((key, value))
-            elif corrects and len(value) <= _CORRECTED_BYTES_MAX and self._corrections < _CORRECTIONS_MAX:
+            elif (
+                corrects(key) and len(value) <= _CORRECTED_BYTES_MAX and self._corrections < _CORRECTIONS_MAX
+            ):
                 self._corrections += 1
                 rows += self._corrected(key, value)
         return rows

@@ -26,6 +26,7 @@ from lmdb.verify import verify as verify_pages
 
 from raftstate._util.permissions import FOLDER_MODE
 from raftstate.errors import DataLossError, FailedPreconditionError, StorageError
+from raftstate.server.machine.rows.layout import unseal
 from raftstate.server.machine.rows.tables import ReadTables, Table
 from raftstate.server.storage.files import (
     copy_file,
@@ -36,10 +37,9 @@ from raftstate.server.storage.files import (
     read_if_there,
     remove,
 )
-from raftstate.server.machine.rows.layout import unseal
 from raftstate.server.storage.pages import check
-from raftstate.server.storage.pages.tables import PageTables, mapped
 from raftstate.server.storage.pages.meta_page import LMDB_VERSION, MetaPage, read_meta_pages
+from raftstate.server.storage.pages.tables import PageTables, mapped
 from raftstate.server.storage.state.checkpoint import CheckpointRecord, sync_data
 from raftstate.server.storage.state.generation import Generation, current_generation, generations
 from raftstate.server.storage.state.transactions import Handles, Rows, lmdb_errors, table_name

@@ -1,0 +1,159 @@
+"""Decides which keys a damaged checkpoint had, and finds other copies of their lost values.
+
+The index and the changes each tell all current keys, so either one is enough. The bucket sums prove which one
+is right. An index row has its change's checksum, which recognises the value wherever it is found.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import product
+
+from xxhash import xxh3_64
+
+from raftstate.admin.backup.catalog import Catalog
+from raftstate.admin.backup.layout import BackupRecord
+from raftstate.admin.backup.reader import read_parts, select
+from raftstate.admin.offline.salvage.found import FoundState, commands_in
+from raftstate.server.machine.digest import BUCKET_MASK, BUCKETS, SUM_MASK
+from raftstate.server.machine.rows import layout
+from raftstate.server.machine.rows.hot_rows import SUMS_BODY, SUMS_KEY
+from raftstate.server.machine.rows.layout import CHECKSUM_BYTES, ChangeKind, IndexRow, change_key, checksum
+from raftstate.server.machine.rows.tables import Table
+from raftstate.server.raft.types import Entry
+
+Index = dict[bytes, IndexRow]
+"""The newest change of each key. Version 0 stands for a deletion."""
+
+_GUESSED_REVISIONS, _GUESSED_SUBS, _GUESSED_VALUES = 64, 32, 8
+"""A checksum also covers where the previous change stood. If that is lost, too, it is searched so far back,
+for the key's last values in the log."""
+
+
+def current_keys(state: FoundState) -> tuple[Index, set[bytes] | None]:
+    """Return the keys of the checkpoint, and those that may have been replaced or deleted since their last
+    known change. None in place of those: the keys are known to be complete.
+    """
+    index = {key: layout.read_index(key, row) for key, row in state.rows[Table.INDEX].items()}
+    changed = dict(heads(state.rows[Table.CHANGES]))
+    newest = changed | {key: max(row, changed.get(key, row)) for key, row in index.items()}
+    for row_key, row in state.rows[Table.MILESTONES].items():
+        revision, sub, kind, _ = layout.read_milestone(row_key, row)
+        key = layout.read_milestone_key(row_key)
+        if kind == ChangeKind.DELETE and key in newest:
+            newest[key] = max(newest[key], (revision, sub, 0, 0, 0, 0))
+    changed, newest = _without_deleted(changed), _without_deleted(newest)
+    stored = state.rows[Table.HOT].get(SUMS_KEY)
+    if stored is None and Table.CHANGES in state.whole:
+        return changed, None
+    sums = () if stored is None else SUMS_BODY.unpack(stored[CHECKSUM_BYTES:])
+    live: Index = {}
+    unproven = set(range(BUCKETS))
+    for keys in (index, changed, newest):
+        found = sums_of(keys)
+        proven = {bucket for bucket, total in enumerate(sums) if found[bucket] == total}
+        live |= {key: row for key, row in keys.items() if bucket_of(key) in proven}
+        unproven -= proven
+    rest = {key for key in newest if bucket_of(key) in unproven}
+    live |= {key: newest[key] for key in rest if index.get(key) == newest[key]}
+    return live, rest - live.keys() if unproven else None
+
+
+def heads(changes: Mapping[bytes, bytes]) -> Iterator[tuple[bytes, IndexRow]]:
+    """Yield the key and the index row of each change, in order."""
+    for row_key, row in sorted(changes.items()):
+        (own, kind, _, create, version, lease, _, _), key = layout.verified_head(row)
+        rest = (create, version, lease, own) if kind == ChangeKind.PUT else (0, 0, 0, 0)
+        yield key, (*layout.read_change_key(row_key), *rest)
+
+
+def with_changes(keys: Index, changes: Mapping[bytes, bytes], after: int, last: int) -> Index:
+    """Return the keys as the changes of the revisions (after, last] leave them."""
+    return _without_deleted(keys | {key: row for key, row in heads(changes) if after < row[0] <= last})
+
+
+def _without_deleted(keys: Index) -> Index:
+    return {key: row for key, row in keys.items() if row[3]}
+
+
+def bucket_of(key: bytes) -> int:
+    """Return the bucket to whose sum a key adds."""
+    return checksum(key) & BUCKET_MASK
+
+
+def sums_of(keys: Index) -> list[int]:
+    """Return the bucket sums of keys."""
+    sums = [0] * BUCKETS
+    for key, row in keys.items():
+        sums[bucket_of(key)] += row[-1]
+    return [total & SUM_MASK for total in sums]
+
+
+def pair_of(key: bytes, live: IndexRow, changes: Mapping[bytes, bytes]) -> BackupRecord | None:
+    """Return a key with its value; None: the value is lost."""
+    revision, sub, create, version, lease, own = live
+    row = changes.get(change_key(revision, sub))
+    if row is None or layout.CHECKSUM.unpack_from(row)[0] != own:
+        return None
+    return BackupRecord(key, row[layout.CHANGE_KEY_AT + len(key) :], create, revision, version, lease)
+
+
+def from_large_values(keys: Index, state: FoundState) -> dict[bytes, bytes]:
+    """Return those lost changes that have pages of their own. Only their leaf is lost, with their size."""
+    lost = {
+        row[-1]: change_key(*row[:2]) for row in keys.values() if change_key(*row[:2]) not in state.changes
+    }
+    found = {}
+    for pages, size_min in state.remains.large_values() if lost else ():
+        (own,) = layout.CHECKSUM.unpack_from(pages)
+        if own not in lost:
+            continue
+        start = max(size_min, CHECKSUM_BYTES)
+        digest = xxh3_64(pages[CHECKSUM_BYTES:start], checksum(lost[own]))
+        for size in range(start, len(pages) + 1):
+            if digest.intdigest() == own:
+                found[lost[own]] = pages[:size]
+                break
+            digest.update(pages[size : size + 1])
+    return found
+
+
+def from_log(keys: Index, changes: Mapping[bytes, bytes], entries: Iterable[Entry]) -> dict[bytes, bytes]:
+    """Return those lost changes of the keys whose values are still in the log."""
+    values = {key: [b""] for key, row in keys.items() if pair_of(key, row, changes) is None}
+    if not values:
+        return {}
+    for command in commands_in(entries):
+        for put in (command.put, *(each.put for each in (*command.txn.success, *command.txn.failure))):
+            if put.key in values:
+                values[put.key].append(put.value)
+    before = {key: row[:2] for key, row in heads(changes) if key in values and row[:2] < keys[key][:2]}
+    found = {}
+    for key, candidates in values.items():
+        revision, sub, create, version, lease, own = keys[key]
+        revisions = (create, *range(max(create, revision - _GUESSED_REVISIONS), revision))
+        guesses = product(product(revisions, range(_GUESSED_SUBS)), candidates[-_GUESSED_VALUES:])
+        likely = product([(0, 0), before.get(key, (create, 0))], reversed(candidates))
+        row_key = change_key(revision, sub)
+        for previous, value in (*likely, *guesses):
+            row, made = layout.change_row(
+                row_key, ChangeKind.PUT, key, value, (create, version, lease), previous
+            )
+            if made == own:
+                found[row_key] = row
+                break
+    return found
+
+
+def from_backup(lost: Index, catalog: Catalog) -> dict[bytes, BackupRecord]:
+    """Return those lost pairs that the newest backup has at the same revision. Raises as `read_parts`."""
+
+    def current(records: Iterable[BackupRecord]) -> dict[bytes, BackupRecord]:
+        return {
+            each.key: each for each in records if each.key in lost and each.mod_revision == lost[each.key][0]
+        }
+
+    with catalog.reading():
+        selection = select(catalog)
+        found = current(record for part in read_parts(catalog, selection) for record in part.records)
+    return found if selection.keys is None else found | current(selection.keys.records)

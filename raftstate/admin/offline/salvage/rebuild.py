@@ -1,0 +1,226 @@
+"""Gathers what can be saved of a damaged folder, and writes it into a new state."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import msgspec
+
+from raftstate._util.permissions import make_folder
+from raftstate.admin.backup.catalog import Catalog
+from raftstate.admin.backup.layout import BackupRecord
+from raftstate.admin.offline.check import LogContent
+from raftstate.admin.offline.salvage import keys, replay
+from raftstate.admin.offline.salvage.found import FoundState, commands_in, items_in, read_entries
+from raftstate.admin.offline.salvage.report import Losses, aside_folder
+from raftstate.config.folder import LOG_FOLDER
+from raftstate.config.settings import NodeSettings
+from raftstate.errors import DataLossError, FailedPreconditionError
+from raftstate.protocol.wrapped_keys import PREFIX
+from raftstate.server.machine.bulk_load import LEASE_TTL_MS_UNKNOWN, BulkLoad
+from raftstate.server.machine.machine import Machine
+from raftstate.server.machine.rows import hot_rows
+from raftstate.server.machine.rows.hot_rows import LEASES_END, LEASES_START, USERS_KEY, Meta, read_lease
+from raftstate.server.machine.rows.tables import Table, WriteTables
+from raftstate.server.machine.rows.user_records import Directory, User
+from raftstate.server.machine.types import MACHINE_VERSION, ChangeUsers, Member
+from raftstate.server.machine.users import ADMIN
+from raftstate.server.raft.types import Entry
+from raftstate.server.storage.directory import raise_format
+from raftstate.server.storage.files import disk_errors, fsync_directory, remove
+from raftstate.server.storage.replacement import FOUNDING
+from raftstate.server.storage.state.generation import generations, new_generation
+from raftstate.server.storage.state.state import StateStore
+
+_BUILDING = "state-recovered"
+_PAIRS_AT_ONCE = 10_000
+_NOBODY = User("recovered", [ADMIN])
+"""A user without a token, who keeps a cluster closed."""
+
+
+@dataclass(slots=True)
+class Salvage:
+    """What can be saved. `meta`: the newest one that was found. `hot`: the rows of leases and users."""
+
+    pairs: dict[bytes, BackupRecord]
+    revision: int
+    meta: Meta | None
+    losses: Losses
+    hot: dict[bytes, bytes] = field(default_factory=dict)
+
+
+def gather(
+    data: Path,
+    state: FoundState,
+    log: LogContent | None,
+    cluster_id: int,
+    members: Sequence[Member],
+    backup: Catalog | None,
+) -> Salvage:
+    """Return what can be saved, without changing anything. Raises `DataLossError` if that is nothing."""
+    if any(meta.machine_version > MACHINE_VERSION for meta in state.metas):
+        raise FailedPreconditionError(f"a newer raftstate has written {data}; recover it with that one")
+    entries = read_entries(data, log, is_sole=len(members) == 1)
+    store = (
+        replay.from_beginning(state, entries, cluster_id, members[0]) if (data / FOUNDING).exists() else None
+    )
+    if store is None:
+        if not any(state.rows.values()):
+            raise DataLossError(
+                "nothing can be recovered: the state is gone, and the log does not go back to its beginning."
+                " Restore a backup (`raftstate restore`)"
+            )
+        store = replay.from_checkpoint(state, entries)
+    hot_index = store.applied_index
+    replay.add_later_commits(store, state)
+    found = {key: keys.pair_of(key, row, store.changes) for key, row in store.live.items()}
+    pairs = {key: pair for key, pair in found.items() if pair is not None}
+    if backup is not None and len(pairs) < len(found):
+        pairs |= keys.from_backup({key: store.live[key] for key in found.keys() - pairs.keys()}, backup)
+    lost = sorted(found.keys() - pairs.keys() | (store.doubtful or set()))
+    losses = Losses(list(_lost_writes(store, log, max(entries, default=0))), lost, store.doubtful is None)
+    metas = [*state.metas, *([store.meta] if store.meta else [])]
+    saved = Salvage(
+        pairs, store.revision, max(metas, key=lambda meta: meta.applied_index, default=None), losses
+    )
+    _keep_deleted(saved, (entry for entry in entries.values() if entry.index > store.applied_index))
+    _gather_leases(saved, store, state)
+    known_index = hot_index if store.meta else saved.meta.applied_index if saved.meta else 0
+    _gather_users(
+        saved, store, (each for each in entries.values() if each.index > min(hot_index, known_index))
+    )
+    return saved
+
+
+def _lost_writes(store: replay.Replayed, log: LogContent | None, last_found: int) -> Iterable[str]:
+    last = last_found if log is None else log.meta.last_index
+    undone = "What they changed is as it was before, so repeat any delete, erase or forget among them"
+    if last > store.applied_index:
+        yield f"the last writes, entries {store.applied_index + 1} to {last} of the log, are lost. {undone}"
+    elif log is None:
+        yield f"the log can't be read: any writes after entry {store.applied_index} are lost. {undone}"
+    if store.doubtful is not None:
+        yield "both the index and the values are damaged, so keys may be lost that can't be named"
+
+
+def _keep_deleted(saved: Salvage, entries: Iterable[Entry]) -> None:
+    """Carry out the deletes, erases and forgets in entries that are whole, but can't be applied."""
+    for command in commands_in(entries):
+        start, end = command.erase.key or command.delete.key, command.delete.range_end
+        if end:
+            inside = (key for key in saved.pairs if start <= key and (end == b"\0" or key < end))
+            doomed = [key for key in inside if not key.startswith(PREFIX)]
+        else:
+            doomed = [start]
+        operations = command.txn.success
+        forgotten = [each.delete.key for each in operations if each.delete.key.startswith(PREFIX)]
+        if forgotten:  # its client repeats a forget until the compares hold
+            saved.revision += 1
+            for put in (each.put for each in operations if each.put.key):
+                saved.pairs[put.key] = BackupRecord(put.key, put.value, saved.revision, saved.revision, 1)
+        for key in (*doomed, *forgotten):
+            saved.pairs.pop(key, None)
+
+
+def _gather_leases(saved: Salvage, store: replay.Replayed, state: FoundState) -> None:
+    saved.hot |= {key: row for key, row in store.hot.items() if key.startswith(LEASES_START)}
+    for key in {hot_rows.lease_key(pair.lease) for pair in saved.pairs.values() if pair.lease}:
+        copies = [(read_lease(key, row), row) for row in state.hot.get(key, ())]
+        if key not in saved.hot and copies:
+            saved.hot[key] = max(copies)[1]
+    count = sum(
+        bool(each.lease) and hot_rows.lease_key(each.lease) not in saved.hot for each in saved.pairs.values()
+    )
+    if count:
+        saved.losses.sentences.append(
+            f"the leases of {count:,} keys are lost: these keys expire in {LEASE_TTL_MS_UNKNOWN // 1_000} s"
+        )
+
+
+def _gather_users(saved: Salvage, store: replay.Replayed, later: Iterable[Entry]) -> None:
+    """Neither open a closed cluster, nor bring back a removed user."""
+    is_outdated = any(isinstance(item, ChangeUsers) for item in items_in(later))
+    if USERS_KEY in store.hot and not is_outdated:
+        saved.hot[USERS_KEY] = store.hot[USERS_KEY]
+    elif is_outdated or saved.meta is None or saved.meta.has_users:
+        saved.hot[USERS_KEY] = hot_rows.users_row(Directory([_NOBODY]))
+        saved.losses.sentences.append(
+            "users and roles, if there were any, are lost. Only the owner of the node's files gets in: add"
+            f" them again, and remove the user {_NOBODY.name}"
+        )
+
+
+def install(
+    saved: Salvage, data: Path, cluster_id: int, member: Member, settings: NodeSettings | None
+) -> None:
+    """Make the saved data the state of a new cluster. Until the last step, the damaged files stay in use."""
+    building, aside = data / _BUILDING, aside_folder(data, cluster_id)
+    map_bytes = (
+        NodeSettings.model_fields["state_map_bytes"].default if settings is None else settings.state_map_bytes
+    )
+    with disk_errors("saving what is whole", data):
+        for folder in (building, aside):
+            remove(folder)
+            make_folder(folder)
+        for folder in (data / LOG_FOLDER, *(each.path for each in generations(data))):
+            if folder.exists():
+                shutil.copytree(folder, aside / folder.name, copy_function=_link_or_copy)
+                fsync_directory(aside / folder.name)
+        saved.losses.note(aside)
+        state = StateStore.create(building, map_bytes)
+        try:
+            _fill(state, saved, cluster_id, member)
+        finally:
+            state.close(clean=False)
+        raise_format(data, MACHINE_VERSION)
+        generation = new_generation(data)
+        os.replace(state.path, generation.path)
+        remove(building)
+        generation.make_current()
+
+
+def _link_or_copy(source: str, target: str) -> None:
+    try:
+        os.link(source, target)
+    except OSError:  # some file systems have no links
+        shutil.copy(source, target)
+
+
+def _fill(state: StateStore, saved: Salvage, cluster_id: int, member: Member) -> None:
+    with state.write() as tables:
+        Machine.bootstrap(tables, cluster_id, [member])
+        load = BulkLoad(tables)
+    pairs = sorted(saved.pairs.values(), key=lambda pair: pair.mod_revision)
+    for at in range(0, len(pairs), _PAIRS_AT_ONCE):
+        with state.write() as tables:
+            load.add(tables, pairs[at : at + _PAIRS_AT_ONCE], {})
+        state.checkpoint(0)
+    with state.write() as tables:
+        load.finish(tables, saved.revision, [member])
+        applied_index = _put_hot_rows(tables, saved).applied_index
+    state.checkpoint(applied_index)
+
+
+def _put_hot_rows(tables: WriteTables, saved: Salvage) -> Meta:
+    """Write the users, and the leases with the time that they had left."""
+    meta = hot_rows.read_meta(tables)
+    old = saved.meta or meta
+    loaded = dict(tables.scan(Table.HOT, LEASES_START, LEASES_END))
+    rows = loaded | saved.hot
+    for key in rows.keys() - {USERS_KEY}:
+        renewed_ms, ttl_ms, _, owner = read_lease(key, rows[key])
+        count = read_lease(key, loaded[key])[2] if key in loaded else 0
+        renewed_ms = min(renewed_ms, old.lease_clock_ms) if key in saved.hot else old.lease_clock_ms
+        rows[key] = hot_rows.lease_row(key, renewed_ms, ttl_ms, count, owner)
+    meta = msgspec.structs.replace(
+        meta,
+        lease_clock_ms=old.lease_clock_ms,
+        last_member_id=max(meta.last_member_id, old.last_member_id),
+        has_users=USERS_KEY in rows,
+    )
+    hot_rows.write_rows(tables, rows | {hot_rows.META_KEY: hot_rows.meta_row(meta)})
+    return meta

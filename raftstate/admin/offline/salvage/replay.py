@@ -1,0 +1,155 @@
+"""Brings the keys of a damaged checkpoint up to date.
+
+A log that goes back to the cluster's beginning rebuilds everything. Otherwise its entries after the
+checkpoint are applied, up to the first one that is lost or needs a lost row. What later entries did may still
+be in the state's file, and counts as far as bucket sums from that file prove it complete.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import groupby
+
+from raftstate.admin.offline.salvage import keys
+from raftstate.admin.offline.salvage.found import FoundState
+from raftstate.errors import DataLossError
+from raftstate.server.machine.digest import SUM_MASK
+from raftstate.server.machine.machine import Machine
+from raftstate.server.machine.rows.hot_rows import SUMS_KEY, Meta, read_meta, sums_row
+from raftstate.server.machine.rows.layout import index_row
+from raftstate.server.machine.rows.tables import Table, WriteTables
+from raftstate.server.machine.types import Member
+from raftstate.server.raft.conf_change import decode_conf_change
+from raftstate.server.raft.membership import ConfChangeError, next_conf_state
+from raftstate.server.raft.types import Entry, EntryType
+
+
+@dataclass(slots=True)
+class Replayed:
+    """The store after a log entry."""
+
+    applied_index: int
+    revision: int
+    live: keys.Index
+    doubtful: set[bytes] | None
+    """See `current_keys`."""
+    changes: dict[bytes, bytes]
+    meta: Meta | None
+    hot: dict[bytes, bytes]
+    """Like `meta`, these rows may be of an earlier entry."""
+
+
+def from_beginning(
+    state: FoundState, entries: Mapping[int, Entry], cluster_id: int, member: Member
+) -> Replayed | None:
+    """Replay the log of a node that has founded its cluster; None: it does not lead to this state."""
+    tables = _Tables({table: {} for table in Table})
+    Machine.bootstrap(tables, cluster_id, [member])
+    # Every start cuts the first entry off. It is the first leader's empty one.
+    meta = _apply(tables, {1: Entry(index=1, term=1, type=EntryType.NORMAL, data=b""), **entries})
+    changes = tables.rows[Table.CHANGES]
+    if meta.applied_index < max(2, state.applied_index):
+        return None
+    if not state.rows[Table.CHANGES].items() <= changes.items():
+        return None
+    live = keys.with_changes({}, changes, 0, meta.revision)
+    hot = tables.rows[Table.HOT]
+    return Replayed(meta.applied_index, meta.revision, live, None, state.changes | changes, meta, hot)
+
+
+def from_checkpoint(state: FoundState, entries: Mapping[int, Entry]) -> Replayed:
+    """Apply the log's entries to what is left of the checkpoint."""
+    live, doubtful = keys.current_keys(state)
+    changes = state.changes | keys.from_large_values(live, state)
+    changes |= keys.from_log(live, changes, entries.values())
+    meta, hot = state.meta, dict(state.rows[Table.HOT])
+    if meta is None:
+        rows = (*live.values(), *(row for _, row in keys.heads(state.rows[Table.CHANGES])))
+        revision = max((row[0] for row in rows), default=1)
+        return Replayed(state.applied_index, revision, live, doubtful, changes, None, hot)
+    # Without a key, a session or a lease, the entries would have other results than they had.
+    if doubtful is None and Table.HOT in state.whole:
+        index = {key: index_row(key, row) for key, row in live.items()}
+        tables = _Tables(state.rows | {Table.CHANGES: changes, Table.INDEX: index, Table.HOT: hot})
+        before, meta = meta.revision, _apply(tables, entries)
+        live = keys.with_changes(live, changes, before, meta.revision)
+    return Replayed(meta.applied_index, meta.revision, live, doubtful, changes, meta, hot)
+
+
+def add_later_commits(store: Replayed, state: FoundState) -> None:
+    """Add the changes that the node had applied before it was killed, and that reached the file."""
+    live, sums, proven = dict(store.live), keys.sums_of(store.live), store.revision
+    later = (each for each in keys.heads(store.changes) if each[1][0] > store.revision)
+    for expected, (revision, changes) in enumerate(groupby(later, lambda each: each[1][0]), proven + 1):
+        if revision != expected:
+            break
+        for key, row in changes:
+            bucket = keys.bucket_of(key)
+            sums[bucket] = (sums[bucket] + row[-1] - (live[key][-1] if key in live else 0)) & SUM_MASK
+            live[key] = row
+        if sums_row(sums) in state.hot.get(SUMS_KEY, ()):
+            proven = revision
+    store.live = keys.with_changes(store.live, store.changes, store.revision, proven)
+    store.revision = proven
+    reached = [meta.applied_index for meta in state.metas if meta.revision <= proven]
+    store.applied_index = max([store.applied_index, *reached])
+
+
+def apply_entry(machine: Machine, tables: WriteTables, entry: Entry) -> None:
+    """Apply an entry without the Raft core, which would compute the membership."""
+    conf_state = machine.conf_state()
+    if entry.type is not EntryType.NORMAL:
+        with suppress(ConfChangeError):  # it has no effect, as on a node
+            conf_state = next_conf_state(conf_state, decode_conf_change(entry))
+    machine.apply(tables, [entry], {entry.index: conf_state})
+
+
+def _apply(tables: _Tables, entries: Mapping[int, Entry]) -> Meta:
+    with suppress(DataLossError):  # the applied index tells the caller how far it got
+        machine = Machine(tables)
+        while (entry := entries.get(machine.applied_index + 1)) and entry.term >= machine.applied_term:
+            apply_entry(machine, tables, entry)
+    return read_meta(tables)
+
+
+class _Tables:
+    """`WriteTables` in dicts, without transactions."""
+
+    def __init__(self, rows: dict[Table, dict[bytes, bytes]]) -> None:
+        self.rows = rows
+        self._keys = {table: sorted(rows[table]) for table in Table}
+
+    def get(self, table: Table, key: bytes) -> bytes | None:
+        return self.rows[table].get(key)
+
+    def scan(
+        self, table: Table, start: bytes = b"", end: bytes | None = None
+    ) -> Iterator[tuple[bytes, bytes]]:
+        ordered = self._keys[table]
+        for key in ordered[bisect_left(ordered, start) : None if end is None else bisect_left(ordered, end)]:
+            yield key, self.rows[table][key]
+
+    def count(self, table: Table) -> int:
+        return len(self.rows[table])
+
+    def put(self, table: Table, key: bytes, value: bytes) -> None:
+        if key not in self.rows[table]:
+            self._keys[table].insert(bisect_left(self._keys[table], key), key)
+        self.rows[table][key] = value
+
+    def put_many(self, table: Table, rows: Sequence[tuple[bytes, bytes]], *, append: bool = False) -> None:
+        for key, value in rows:
+            self.put(table, key, value)
+
+    def delete(self, table: Table, key: bytes) -> bool:
+        if self.rows[table].pop(key, None) is None:
+            return False
+        del self._keys[table][bisect_left(self._keys[table], key)]
+        return True
+
+    def delete_many(self, table: Table, keys: Sequence[bytes]) -> None:
+        for key in keys:
+            self.delete(table, key)

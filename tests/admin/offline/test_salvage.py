@@ -1,0 +1,320 @@
+"""Damage in a folder costs only what it hit, and `recover` names that."""
+
+from __future__ import annotations
+
+import json
+import mmap
+import os
+import random
+import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager
+from itertools import count
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+
+from raftstate import Client, connect
+from raftstate.admin.offline.check import check, examine
+from raftstate.admin.offline.recover import look, recover
+from raftstate.errors import DataLossError, RaftstateError
+from raftstate.server.machine.rows import layout
+from raftstate.server.machine.rows.tables import Table
+from raftstate.server.node.files import checkpoints, erase
+from raftstate.server.storage.pages.tables import PageTables, mapped
+from raftstate.server.storage.state import start
+from raftstate.server.storage.state.checkpoint import CheckpointRecord
+from tests.admin.offline.folders import copied, cut_power, image, state_file, stopped, wipe
+from tests.compat import models
+from tests.compat.with_models import keys_of
+from tests.support.commands import Run
+
+pytestmark = [pytest.mark.gate, pytest.mark.in_clear]
+BLOCK = mmap.PAGESIZE
+NO_LOSS = "no key and no value: the damage is repaired in full"
+
+
+def opened(folder: Path) -> Client:
+    return connect(f"embedded:{folder}", timeout=60)
+
+
+@contextmanager
+def without_log(folder: Path) -> Iterator[Client]:
+    """What is written here is only in the state, like the older writes of a store in long use."""
+    with opened(folder) as store:
+        yield store
+    recover(folder)
+
+
+@contextmanager
+def until_killed(folder: Path) -> Iterator[Client]:
+    """What is written here is in no checkpoint."""
+    running = copied(folder, folder.with_name("running"))
+    with (
+        patch.object(checkpoints, "CHECKPOINT_NS", 10**12),
+        patch.object(erase, "POLL_S", 1_000),
+        opened(running) as store,
+    ):
+        yield store
+        copied(running, folder)
+
+
+def values_of(folder: Path) -> dict[bytes, bytes]:
+    with opened(folder) as store:
+        return {pair.key: pair.value for pair in store.scan()}
+
+
+def rows_of(folder: Path, table: Table) -> dict[bytes, bytes]:
+    file = state_file(folder)
+    with mapped(file) as content:
+        return dict(PageTables(content, CheckpointRecord.read(file.with_name("checkpoint")).meta).scan(table))
+
+
+def zero_blocks(file: Path, text: bytes) -> None:
+    content = bytearray(file.read_bytes())
+    assert text in content
+    while (at := content.find(text)) >= 0:
+        content[at - at % BLOCK : at - at % BLOCK + BLOCK] = bytes(BLOCK)
+    file.write_bytes(content)
+
+
+@pytest.fixture
+def folder(tmp_path: Path) -> Path:
+    return tmp_path / "node"
+
+
+@pytest.mark.parametrize("walked_rows", [0, start.WALKED_ROWS_MAX])
+def test_a_zeroed_block_raises_an_error_that_names_the_command(folder: Path, walked_rows: int) -> None:
+    before = values_of(stopped(folder))
+    zero_blocks(state_file(folder), b"value 100")
+    with (
+        patch.object(start, "WALKED_ROWS_MAX", walked_rows),
+        pytest.raises(DataLossError, match="recover DIR --accept-loss"),
+    ):
+        opened(folder)
+    assert recover(folder).losses[0] == NO_LOSS
+    assert values_of(folder) == before
+
+
+def test_a_deleted_state_is_rebuilt_only_from_a_complete_log(folder: Path) -> None:
+    before = values_of(stopped(folder, 5))
+    shutil.rmtree(state_file(folder).parent)
+    recover(folder)
+    assert values_of(folder) == before
+    shutil.rmtree(state_file(stopped(folder, 2)).parent)
+    with pytest.raises(DataLossError, match="does not go back to its beginning"):
+        recover(folder)
+
+
+def test_lost_things_are_named_and_the_others_go_on(folder: Path, run: Run) -> None:
+    with without_log(folder) as store:
+        for id in "789":
+            store.queue("mail").add(f"letter-{id}", id=id, group="ann")
+            store.conversation("chat").append({"role": "user", "content": f"letter-{id}"})
+        store.put("motto", b"letter-7")
+    wipe(state_file(folder), b"letter-7")
+    with opened(folder) as store, pytest.raises(DataLossError, match="recover DIR --accept-loss"):
+        store.get("motto")
+    before, damaged = image(folder), state_file(folder).read_bytes()
+    assert "job 7 of queue mail is damaged" in look(folder).losses
+    assert image(folder) == before
+    assert json.loads(run("recover", str(folder), "--accept-loss", "--json").out)["losses"][:3] == [
+        "conversation chat has lost a part: message 1 is missing",
+        "job 7 of queue mail is lost",
+        "key 'motto' is lost",
+    ]
+    assert [file.read_bytes() for file in folder.glob("data/aside-*/state-*/data.mdb")] == [damaged]
+    with opened(folder) as store:
+        done: list[str] = []
+        store.queue("mail").work(lambda job: done.append(job.data), until_empty=True)
+        assert done == ["letter-8", "letter-9"]
+
+
+def test_a_backup_gives_only_current_values(folder: Path, tmp_path: Path, run: Run) -> None:
+    with opened(folder) as store:
+        for key in ("same", "replaced", "deleted", "erased"):
+            store.put(key, b"hit here" if key == "same" else b"old")
+    assert run("backup", str(tmp_path / "backup"), "--url", f"embedded:{folder}").code == 0
+    with opened(folder) as store:
+        store.erase("erased")
+        store.put("replaced", b"hit here")
+        store.delete("deleted")
+    shutil.rmtree(folder / "data" / "log")
+    wipe(state_file(folder), b"hit here")
+    done = run("recover", str(folder), "--accept-loss", "--backup", str(tmp_path / "backup"))
+    assert b"key 'replaced' is lost" in done.out
+    assert {key: value for key, value in values_of(folder).items() if key.isalpha()} == {b"same": b"hit here"}
+
+
+def test_a_key_stays_deleted_when_all_traces_of_its_deletion_are_lost(folder: Path) -> None:
+    with opened(stopped(folder, 3)) as store:
+        store.delete("key1")
+    shutil.rmtree(folder / "data" / "log")
+    rows = [
+        max(rows_of(folder, table).items())[1] for table in (Table.CHANGES, Table.MILESTONES, Table.INDEX)
+    ]
+    for row in rows:
+        wipe(state_file(folder), row)
+    recover(folder)
+    assert values_of(folder) == {b"key0": b"value 0", b"key2": b"value 2"}
+
+
+def test_values_come_from_the_log_their_own_pages_and_their_checksums(folder: Path) -> None:
+    with without_log(folder) as store:
+        store.put("flipped", b"one bit")
+        revision = store.put("large", b"x" * 10 * BLOCK).revision
+    with opened(folder) as store:
+        store.put("recent", b"hit here first")
+        store.put("recent", b"hit here again")
+    before, file = values_of(folder), state_file(folder)
+    node = b"\x01\x00\x0c\x00" + layout.change_key(revision, 0)
+    wipe(file, node)
+    wipe(file, b"hit here")
+    file.write_bytes(file.read_bytes().replace(b"one bit", b"one cit"))
+    assert recover(folder).losses[0] == NO_LOSS
+    assert values_of(folder) == before
+
+
+def test_a_forget_behind_a_lost_entry_holds(folder: Path) -> None:
+    with keys_of("encrypted"):
+        with without_log(folder) as store:
+            for name in ("ann", "bob", "eve"):
+                store.put(name, b"secret", owner=name)
+        with until_killed(folder) as store:
+            store.put("lost entry", b"")
+            store.forget("ann")
+            store.delete("eve")
+        cut_power(folder)
+        wipe(folder / "data" / "log" / "data.mdb", b"lost entry")
+        assert recover(folder).losses[0].startswith("the last writes")
+        assert values_of(folder) == {b"bob": b"secret"}
+
+
+def test_lists_that_need_the_keys_are_repaired_by_a_second_run(folder: Path) -> None:
+    with keys_of("encrypted"), without_log(folder) as store:
+        for id in ("first", "second"):
+            store.queue("mail").add("letter", id=id)
+    [row] = [row for row in rows_of(folder, Table.CHANGES).values() if b"record" in row and b"first" in row]
+    wipe(state_file(folder), row)
+    with pytest.raises(RaftstateError, match="the lists are not repaired"):
+        recover(folder)
+    with keys_of("encrypted"):
+        assert recover(folder).losses[0] == "job first of queue mail is lost"
+        with opened(folder) as store:
+            assert [job.id for job in store.queue("mail").jobs()] == ["second"]
+
+
+def test_a_store_that_has_lost_its_users_stays_closed(folder: Path) -> None:
+    with without_log(folder) as store:
+        store.add_user("annabel", roles=["admin"])
+    wipe(state_file(folder), b"annabel")
+    assert recover(folder).losses[0].startswith("users and roles")
+    assert examine(folder / "data").state.has_users
+    with opened(folder) as store:
+        assert [user.name for user in store.users()] == ["recovered"]
+
+
+def test_a_lone_node_recovers_by_itself_if_its_settings_say_so(folder: Path) -> None:
+    recover(stopped(folder, 2))
+    wipe(state_file(folder), b"value 1")
+    (folder / "node.toml").write_text("auto_recover = true\n" + (folder / "node.toml").read_text())
+    assert values_of(folder) == values_of(folder) == {b"key0": b"value 0"}
+    assert [file.read_text() for file in folder.glob("data/aside-*/lost.txt")] == ["key 'key1' is lost\n"]
+
+
+def test_an_interrupted_recovery_can_be_repeated(folder: Path, tmp_path: Path) -> None:
+    before = values_of(stopped(folder, 2))
+    wipe(state_file(folder), b"value 1")
+    real, left = os.replace, 0
+
+    def replace(*paths: Path) -> None:
+        nonlocal left
+        left -= 1
+        if left < 0:
+            raise SystemExit
+        real(*paths)
+
+    for steps in count():
+        copy, left = copied(folder, tmp_path / "copy"), steps
+        try:
+            with patch.object(os, "replace", replace):
+                recover(copy)
+            break
+        except SystemExit:
+            assert recover(copy).losses[0] == NO_LOSS
+            assert values_of(copy) == before
+    assert steps > 5
+
+
+@pytest.fixture(scope="module")
+def origins(tmp_path_factory: pytest.TempPathFactory) -> list[tuple[Path, dict[bytes, bytes]]]:
+    """Folders with all models, and their values: with the whole log, without it, and after a kill."""
+    young = tmp_path_factory.mktemp("origins") / "young"
+    with opened(young) as store, patch.object(models, "LARGE", models.LARGE[:20_000]):
+        models.fill(store)
+    old = copied(young, young.with_name("old"))
+    recover(old)
+    with opened(old) as store:
+        store.defragment()
+    killed = copied(old, young.with_name("killed"))
+    with until_killed(killed) as store:
+        store.put("motto", b"Newer")
+        store.delete("cookies/bob")
+        store.queue("waiting").add("one more")
+    return [(each, values_of(copied(each, young.with_name("read")))) for each in (young, old, killed)]
+
+
+def damage(folder: Path, rng: random.Random) -> None:
+    """Flip a bit or zero a block. Headers and small files get more than their share."""
+    state = state_file(folder)
+    small = [state.with_name("checkpoint"), folder / "data" / "CURRENT", folder / "data" / "identity"]
+    file = rng.choice([state] * 8 + [folder / "data" / "log" / "data.mdb", rng.choice(small)])
+    content = bytearray(file.read_bytes())
+    at = rng.randrange(0, len(content), BLOCK)
+    size = len(content[at : at + BLOCK])
+    if rng.random() < 0.5:
+        content[at : at + size] = bytes(size)
+    else:
+        content[at + rng.randrange(rng.choice([size, min(size, 32)]))] ^= 1 << rng.randrange(8)
+    file.write_bytes(content)
+
+
+def use(folder: Path, values: dict[bytes, bytes]) -> None:
+    """Read and write as a program would. It gets the right values, or an error that says what to do."""
+    try:
+        with opened(folder) as store:
+            assert {pair.key: pair.value for pair in store.scan()} == values
+            store.put("more", b"of it")
+    except DataLossError as error:
+        assert "raftstate recover DIR" in error.message  # noqa: PT017 - the damage may have hit nothing
+
+
+@pytest.mark.parametrize(
+    "seed", [*range(9), *(pytest.param(n, marks=pytest.mark.prove) for n in range(9, 200))]
+)
+def test_random_damage_costs_only_what_it_hit(
+    origins: list[tuple[Path, dict[bytes, bytes]]], folder: Path, seed: int
+) -> None:
+    origin, values = origins[seed % len(origins)]
+    damage(copied(origin, folder), random.Random(seed))
+    use(copied(folder, folder.with_name("used")), values)
+    left, changes = state_file(origin).relative_to(origin), rows_of(origin, Table.CHANGES)
+    content = (folder / left).read_bytes()
+    hit = {layout.verified_head(row)[1] for row in changes.values() if row not in content}
+    done = recover(folder)
+    assert check(folder).findings == []
+    lost = set() if done.salvage is None else set(done.salvage[0].losses.keys)
+    assert lost <= hit
+    if not lost:
+        assert values_of(folder) == values
+        return
+    saved = {key: pair.value for key, pair in done.salvage[0].pairs.items()}
+    assert saved == {key: value for key, value in values.items() if key not in lost}
+    with opened(folder) as store:
+        for name in store.queues():
+            for job in store.queue(name).jobs():
+                assert store.queue(name).get(job.id) is not None
+        for file in store.files():
+            with store.file(file.name, "rb") as reading:
+                assert len(reading.read()) == file.size
