@@ -58,6 +58,7 @@ def _damage(settings: NodeSettings) -> str | None:
         with closing(DataDirectory.open(settings.data_path, for_recovery=True)) as directory:
             if (directory.path / RECOVERING).exists():
                 return "a recovery was interrupted"
+            directory.share()  # so that a program which has had its turn waits, as for a host
             stores = Stores(settings, directory, suspect=True, with_reserve=False)
             with closing(stores), stores.state.read() as tables:
                 check_state(tables)

@@ -10,6 +10,8 @@ from unittest.mock import patch
 
 from raftstate import connect
 from raftstate.server.node.files import checkpoints
+from raftstate.server.storage.pages.check import Walk
+from raftstate.server.storage.pages.tables import mapped
 from raftstate.server.storage.state.checkpoint import CheckpointRecord
 
 KEYS = 200
@@ -48,9 +50,14 @@ def state_file(folder: Path) -> Path:
 
 
 def cut_power(folder: Path) -> None:
-    """Lose the pages that the state has added since its checkpoint."""
+    """Lose the pages that the state has written since its checkpoint."""
     meta = CheckpointRecord.read(state_file(folder).with_name("checkpoint")).meta
-    os.truncate(state_file(folder), (meta.last_page + 1) * meta.page_bytes)
+    with mapped(state_file(folder)) as content:
+        free = Walk(content, meta, named=True).free_pages()
+    with state_file(folder).open("r+b") as file:
+        file.truncate((meta.last_page + 1) * meta.page_bytes)
+        for page in free:
+            os.pwrite(file.fileno(), bytes(meta.page_bytes), page * meta.page_bytes)
 
 
 def wipe(file: Path, text: bytes) -> None:

@@ -73,6 +73,7 @@ def test_a_node_with_a_damaged_identity_keeps_its_data(tmp_path: Path) -> None:
     assert check(folder).findings == []
 
 
+@pytest.mark.gate
 @pytest.mark.case(50)
 def test_entries_after_a_damaged_record_are_lost(tmp_path: Path) -> None:
     folder = killed(tmp_path / "damaged")

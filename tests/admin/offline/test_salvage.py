@@ -212,7 +212,7 @@ def test_a_store_that_has_lost_its_users_stays_closed(folder: Path) -> None:
     assert recover(folder).losses[0].startswith("users and roles")
     assert examine(folder / "data").state.has_users
     with opened(folder) as store:
-        assert [user.name for user in store.users()] == ["recovered"]
+        assert [user.name for user in store.users().users] == ["recovered"]
 
 
 def test_a_lone_node_recovers_by_itself_if_its_settings_say_so(folder: Path) -> None:
@@ -256,7 +256,7 @@ def origins(tmp_path_factory: pytest.TempPathFactory) -> list[tuple[Path, dict[b
     old = copied(young, young.with_name("old"))
     recover(old)
     with opened(old) as store:
-        store.defragment()
+        store.defragment(1)
     killed = copied(old, young.with_name("killed"))
     with until_killed(killed) as store:
         store.put("motto", b"Newer")

@@ -116,7 +116,10 @@ class Walk:
             (count,) = _NUMBER.unpack_from(self._content, data_at)
             if (count + 1) * _NUMBER.size > size:
                 raise DataLossError(f"a free list of {size} bytes says that it has {count} pages")
+            expected = len(free_pages) + count
             free_pages.update(struct.unpack_from(f"={count}Q", self._content, data_at + _NUMBER.size))
+            if len(free_pages) != expected:
+                raise DataLossError("a page is on the free list twice")
         if not self._named:
             if self._meta.free.entries and newest != self._meta.transaction_id:
                 raise DataLossError(f"the free list ends with transaction {newest}")
@@ -244,11 +247,14 @@ class Walk:
                 return key_at, data_at, size
             number, _, kind = _HEADER.unpack_from(self._content, data_at - _HEADER.size)[:3]
             (held,) = _OVERFLOW_PAGES.unpack_from(self._content, data_at - _OVERFLOW_PAGES.size)
-            if (number, kind, held) != (page, _OVERFLOW, count):
+            if (number, kind) != (page, _OVERFLOW) or held < count:
                 raise DataLossError(
                     f"overflow page {page} has (number, flags, pages) {(number, kind, held)}, "
                     f"and should have {(page, _OVERFLOW, count)}"
                 )
+            if held > count:  # a value keeps its pages if it shrinks in the transaction that wrote it
+                self._reach(page + count, held - count)
+                self._overflow_pages += held - count
         elif flags != kind:
             raise DataLossError(f"the node at offset {offset} has flags {flags:#x} and {size} bytes of data")
         return key_at, data_at, size
