@@ -23,7 +23,7 @@ from raftstate.client.runtime import fork
 from raftstate.config.folder import settings_alone
 from raftstate.config.settings import NodeSettings
 from raftstate.engines.embedded.helper_process import HelperProcess
-from raftstate.errors import ClosedError, FailedPreconditionError, RaftstateError, StorageError
+from raftstate.errors import ClosedError, DataLossError, FailedPreconditionError, RaftstateError, StorageError
 from raftstate.server.app import Node, Restarts, Stores, either
 from raftstate.server.app.auto_recover import recover_if_damaged
 from raftstate.server.app.sharing import lock_or_find_host, take_directory
@@ -317,7 +317,7 @@ class EmbeddedNode:
                 while not await self._host_until_restart(restarts):
                     pass
         except RaftstateError as error:
-            if self.ending or not self.started.is_known:
+            if self.ending or not self.started.is_known or isinstance(error, DataLossError):
                 raise
             # The cause may pass, and another process may do better. Meanwhile, calls report it.
             self._problem = error.message

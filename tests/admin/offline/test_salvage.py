@@ -18,7 +18,7 @@ import pytest
 from raftstate import Client, connect
 from raftstate.admin.offline.check import check, examine
 from raftstate.admin.offline.recover import look, recover
-from raftstate.errors import DataLossError, RaftstateError
+from raftstate.errors import ClosedError, DataLossError, RaftstateError
 from raftstate.server.machine.rows import layout
 from raftstate.server.machine.rows.tables import Table
 from raftstate.server.node.files import checkpoints, erase
@@ -31,6 +31,7 @@ from tests.compat.with_models import keys_of
 from tests.support.commands import Run
 
 pytestmark = [pytest.mark.gate, pytest.mark.in_clear]
+SAMPLE = (0, 3, 9, 12, 15, 18)
 BLOCK = mmap.PAGESIZE
 NO_LOSS = "no key and no value: the damage is repaired in full"
 
@@ -95,6 +96,21 @@ def test_a_zeroed_block_raises_an_error_that_names_the_command(folder: Path, wal
         opened(folder)
     assert recover(folder).losses[0] == NO_LOSS
     assert values_of(folder) == before
+
+
+def test_damage_of_the_log_that_is_found_after_the_start_ends_the_calls(folder: Path) -> None:
+    with opened(folder) as store:
+        store.put("large", b"x" * 3 * BLOCK)
+        store.put("small", b"x")
+    zero_blocks(folder / "data" / "log" / "data.mdb", b"large")
+
+    def read_on() -> None:
+        with opened(folder) as store:
+            while store.get("small"):
+                pass
+
+    with pytest.raises((DataLossError, ClosedError), match="recover DIR --accept-loss"):
+        read_on()
 
 
 def test_a_deleted_state_is_rebuilt_only_from_a_complete_log(folder: Path) -> None:
@@ -266,12 +282,14 @@ def origins(tmp_path_factory: pytest.TempPathFactory) -> list[tuple[Path, dict[b
 
 
 def damage(folder: Path, rng: random.Random) -> None:
-    """Flip a bit or zero a block. Headers and small files get more than their share."""
+    """Flip a bit or zero a block. Leaves, branches, headers and small files get more than their share."""
     state = state_file(folder)
     small = [state.with_name("checkpoint"), folder / "data" / "CURRENT", folder / "data" / "identity"]
     file = rng.choice([state] * 8 + [folder / "data" / "log" / "data.mdb", rng.choice(small)])
     content = bytearray(file.read_bytes())
-    at = rng.randrange(0, len(content), BLOCK)
+    blocks = range(0, len(content), BLOCK)
+    of_trees = [at for at in blocks if content[at + 10 : at + 12] in (b"\1\0", b"\2\0")]
+    at = rng.choice(of_trees if of_trees and rng.random() < 0.7 else blocks)
     size = len(content[at : at + BLOCK])
     if rng.random() < 0.5:
         content[at : at + size] = bytes(size)
@@ -286,12 +304,12 @@ def use(folder: Path, values: dict[bytes, bytes]) -> None:
         with opened(folder) as store:
             assert {pair.key: pair.value for pair in store.scan()} == values
             store.put("more", b"of it")
-    except DataLossError as error:
+    except (DataLossError, ClosedError) as error:
         assert "raftstate recover DIR" in error.message  # noqa: PT017 - the damage may have hit nothing
 
 
 @pytest.mark.parametrize(
-    "seed", [*range(9), *(pytest.param(n, marks=pytest.mark.prove) for n in range(9, 200))]
+    "seed", [pytest.param(n, marks=() if n in SAMPLE else pytest.mark.prove) for n in range(200)]
 )
 def test_random_damage_costs_only_what_it_hit(
     origins: list[tuple[Path, dict[bytes, bytes]]], folder: Path, seed: int
@@ -313,8 +331,11 @@ def test_random_damage_costs_only_what_it_hit(
     assert saved == {key: value for key, value in values.items() if key not in lost}
     with opened(folder) as store:
         for name in store.queues():
-            for job in store.queue(name).jobs():
-                assert store.queue(name).get(job.id) is not None
+            jobs = store.queue(name)
+            listed = [
+                job.id for status in {job.status for job in jobs.jobs()} for job in jobs.jobs(status=status)
+            ]
+            assert sorted(listed) == sorted(job.id for job in jobs.jobs())
         for file in store.files():
             with store.file(file.name, "rb") as reading:
                 assert len(reading.read()) == file.size
