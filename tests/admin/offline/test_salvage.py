@@ -31,7 +31,7 @@ from tests.compat.with_models import keys_of
 from tests.support.commands import Run
 
 pytestmark = [pytest.mark.gate, pytest.mark.in_clear]
-SAMPLE = (0, 3, 9, 12, 15, 18)
+SAMPLE = (0, 3, 6, 12, 15, 18)
 BLOCK = mmap.PAGESIZE
 NO_LOSS = "no key and no value: the damage is repaired in full"
 

@@ -247,12 +247,14 @@ class Walk:
                 return key_at, data_at, size
             number, _, kind = _HEADER.unpack_from(self._content, data_at - _HEADER.size)[:3]
             (held,) = _OVERFLOW_PAGES.unpack_from(self._content, data_at - _OVERFLOW_PAGES.size)
-            if (number, kind) != (page, _OVERFLOW) or held < count:
+            # A value keeps its pages if it shrinks in the transaction that wrote it. No log record does.
+            fits = held >= count if self._named else held == count
+            if (number, kind) != (page, _OVERFLOW) or not fits:
                 raise DataLossError(
                     f"overflow page {page} has (number, flags, pages) {(number, kind, held)}, "
                     f"and should have {(page, _OVERFLOW, count)}"
                 )
-            if held > count:  # a value keeps its pages if it shrinks in the transaction that wrote it
+            if held > count:
                 self._reach(page + count, held - count)
                 self._overflow_pages += held - count
         elif flags != kind:
