@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import hashlib
+import os
 import shutil
 from pathlib import Path
 from unittest.mock import patch
 
 from raftstate import connect
 from raftstate.server.node.files import checkpoints
+from raftstate.server.storage.pages.check import Walk
+from raftstate.server.storage.pages.tables import mapped
+from raftstate.server.storage.state.checkpoint import CheckpointRecord
 
 KEYS = 200
 
@@ -38,6 +42,29 @@ def copied(running: Path, folder: Path) -> Path:
     # Leave out *.new: a file has this name only until it is complete, and may disappear during the copy.
     shutil.copytree(running, folder, ignore=shutil.ignore_patterns("*.new", "socket"))
     return folder
+
+
+def state_file(folder: Path) -> Path:
+    """Return the data file of the state."""
+    return folder / "data" / (folder / "data" / "CURRENT").read_text().strip() / "data.mdb"
+
+
+def cut_power(folder: Path) -> None:
+    """Lose the pages that the state has written since its checkpoint."""
+    meta = CheckpointRecord.read(state_file(folder).with_name("checkpoint")).meta
+    with mapped(state_file(folder)) as content:
+        free = Walk(content, meta, named=True).free_pages()
+    with state_file(folder).open("r+b") as file:
+        file.truncate((meta.last_page + 1) * meta.page_bytes)
+        for page in free:
+            os.pwrite(file.fileno(), bytes(meta.page_bytes), page * meta.page_bytes)
+
+
+def wipe(file: Path, text: bytes) -> None:
+    """Zero all copies of some bytes."""
+    content = file.read_bytes()
+    assert text in content
+    file.write_bytes(content.replace(text, bytes(len(text))))
 
 
 def image(folder: Path) -> dict[str, str]:

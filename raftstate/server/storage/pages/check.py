@@ -77,7 +77,7 @@ def check_pages(
         try:
             if trusted_key and hasattr(content, "madvise"):
                 content.madvise(mmap.MADV_RANDOM)  # few pages are read, and their neighbours are not needed
-            return _Walk(content, meta, named=named, trusted_key=trusted_key, step=step).run()
+            return Walk(content, meta, named=named, trusted_key=trusted_key, step=step).run()
         except (struct.error, DataLossError) as error:
             raise DataLossError(
                 f"the pages of {data_file} do not agree with its meta page {meta.page_number} "
@@ -85,8 +85,8 @@ def check_pages(
             ) from error
 
 
-class _Walk:
-    """One pass over the trees of a meta page."""
+class Walk:
+    """One pass over the trees of a meta page. Damage raises `DataLossError` or `struct.error`."""
 
     def __init__(
         self,
@@ -107,7 +107,8 @@ class _Walk:
         self._reached: set[int] = set()
         self._branch_pages = self._leaf_pages = self._overflow_pages = 0
 
-    def run(self) -> int:
+    def free_pages(self) -> set[int]:
+        """Check the free list, and return its pages."""
         free_pages: set[int] = set()
         newest = 0
         for key_at, data_at, size in self._tree("free", self._meta.free):
@@ -115,12 +116,19 @@ class _Walk:
             (count,) = _NUMBER.unpack_from(self._content, data_at)
             if (count + 1) * _NUMBER.size > size:
                 raise DataLossError(f"a free list of {size} bytes says that it has {count} pages")
+            expected = len(free_pages) + count
             free_pages.update(struct.unpack_from(f"={count}Q", self._content, data_at + _NUMBER.size))
+            if len(free_pages) != expected:
+                raise DataLossError("a page is on the free list twice")
         if not self._named:
             if self._meta.free.entries and newest != self._meta.transaction_id:
                 raise DataLossError(f"the free list ends with transaction {newest}")
             if self._meta.transaction_id > 1 and not self._meta.free.entries:
                 raise DataLossError("the free list is empty, and only that of the first transaction can be")
+        return free_pages
+
+    def check_trees(self) -> None:
+        """Check all trees but the free list."""
         trees = []
         self._trusted_key = self._trusted_key_in_main
         kind = _NODE_TREE if self._named else 0
@@ -130,6 +138,11 @@ class _Walk:
         for name, tree in trees:
             for _ in self._tree(name, tree):
                 pass
+
+    def run(self) -> int:
+        """See `check_pages`."""
+        free_pages = self.free_pages()
+        self.check_trees()
         shared = self._reached & free_pages
         if shared:
             raise DataLossError(f"page {min(shared)} is in use and on the free list")
@@ -234,11 +247,16 @@ class _Walk:
                 return key_at, data_at, size
             number, _, kind = _HEADER.unpack_from(self._content, data_at - _HEADER.size)[:3]
             (held,) = _OVERFLOW_PAGES.unpack_from(self._content, data_at - _OVERFLOW_PAGES.size)
-            if (number, kind, held) != (page, _OVERFLOW, count):
+            # A value keeps its pages if it shrinks in the transaction that wrote it. No log record does.
+            fits = held >= count if self._named else held == count
+            if (number, kind) != (page, _OVERFLOW) or not fits:
                 raise DataLossError(
                     f"overflow page {page} has (number, flags, pages) {(number, kind, held)}, "
                     f"and should have {(page, _OVERFLOW, count)}"
                 )
+            if held > count:
+                self._reach(page + count, held - count)
+                self._overflow_pages += held - count
         elif flags != kind:
             raise DataLossError(f"the node at offset {offset} has flags {flags:#x} and {size} bytes of data")
         return key_at, data_at, size
