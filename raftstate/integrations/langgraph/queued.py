@@ -43,16 +43,24 @@ class Queued:
         self.channels: set[str] = self._unchanged | self._joins
 
     async def restore(
-        self, values: dict[str, Tree], parent: Content, fill: Callable[[list[Tree]], Awaitable[list[Tree]]]
+        self, content: Content, parent: Content, fill: Callable[[list[Tree]], Awaitable[list[Tree]]]
     ) -> dict[str, Tree]:
         """Return the checkpoint's packed values as they were when it was queued. `fill`: reads chunks."""
+        values: dict[str, Tree] = content.values
         if not isinstance(parent.values, dict):  # an older release has encrypted them as a whole
             return values
         kept = {each: parent.values[each] for each in self._unchanged & values.keys() & parent.values.keys()}
+        if _type_of(content.checkpoint) != _type_of(parent.checkpoint):
+            # The program has a new cipher, and the parent's values may be in clear.
+            for channel, tree in zip([*kept], await fill([*kept.values()]), strict=True):
+                kept[channel] = self._context.run(self._repack, tree)
         if self._joins:
             [sends] = await fill([parent.values.get(_SENDS, [])])
             kept |= self._context.run(self._restore_joins, values, parent, sends)
         return values | kept
+
+    def _repack(self, tree: Tree) -> Tree:
+        return pack_leaf(unpack_tree(tree, self._serde), self._serde)
 
     def _restore_joins(self, values: dict[str, Tree], parent: Content, sends: Tree) -> dict[str, Tree]:
         """Return the joins without the nodes that have arrived in later steps."""
@@ -88,6 +96,11 @@ class Queued:
         # LangGraph ignores a `Send` that its serializer has not restored.
         sent = {each.node for each in unpack_tree(sends, self._serde) if hasattr(each, "node")}
         return sent | {node for node, now in self._seen.items() if now != seen.get(node)}
+
+
+def _type_of(leaf: bytes) -> bytes:
+    """Return how a value is serialized, such as "msgpack+aes"."""
+    return leaf.partition(b"\x00")[0]
 
 
 def _arrived(join: Any) -> set[str]:

@@ -346,7 +346,7 @@ class Threads(Reader):
         cutter = Splitter(known, secret=secret)
         values = draft.content.values
         if before is not None and draft.queued is not None:
-            values = await draft.queued.restore(values, before, partial(self.filled, place))
+            values = await draft.queued.restore(draft.content, before, partial(self.filled, place))
         values = await in_thread(size_of(draft.content.values), cutter.cut, values)
         content = msgspec.structs.replace(draft.content, values=values)
         pointers = {} if before is None else before.transcripts

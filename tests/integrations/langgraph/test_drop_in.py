@@ -50,6 +50,15 @@ def test_a_checkpoint_that_is_stored_late_has_nothing_of_later_steps(
     assert steps == [(), ("last",), ("b",), ("a",), (START,)] * 2
 
 
+def test_a_thread_that_goes_on_with_a_cipher_takes_no_value_along_in_clear(store: raftstate.Client) -> None:
+    graph_of(RaftSaver(store), lambda state: {}).invoke({"said": ["secret"]}, thread())
+    saver = RaftSaver(store, serde=EncryptedSerializer(Masked()))
+    graph_of(saver, lambda state: {}).invoke({}, thread())
+    saver.prune(["t"])
+    assert graph_of(saver).get_state(thread()).values == {"said": ["secret"]}
+    assert not [row.key for row in store.scan() if b"secret" in row.value]
+
+
 def test_a_node_that_the_input_sends_to_arrives_at_its_join(store: raftstate.Client) -> None:
     graph = with_a_join(lambda state: {}).compile(RaftSaver(store), interrupt_before=["last"])
     for _ in range(2):
