@@ -224,6 +224,21 @@ async def test_a_slow_request_outlives_a_flash_message_but_no_logout_and_leaves_
         assert (old.stored, new.stored) == (False, True)
 
 
+async def test_a_late_request_does_not_overwrite_the_values_of_the_next_visitor(store: Any) -> None:
+    async def next_visitor(session: AsyncWebSession) -> None:
+        session.update(user="bob", role="guest")
+
+    old = id_in((await ask(store, flash))[0])
+    async with store.session(old) as late:
+        new = id_in((await ask(store, show, old))[0])
+        await ask(store, next_visitor, new)
+        for role in ("editor", "admin"):
+            late.update(role=role, page=role)
+            assert await late.save()
+    async with store.session(new) as session:
+        assert dict(session) == {"user": "bob", "role": "guest", "page": "admin"}
+
+
 async def test_a_late_login_does_not_take_over_an_emptied_session(store: Any) -> None:
     old = id_in((await ask(store, flash))[0])
     async with store.session(old) as late:

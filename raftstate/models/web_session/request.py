@@ -58,8 +58,10 @@ class SessionRequest:
         self._has_new_secret = False
         self._is_emptied = False
         """Whether that is the only reason for the new secret."""
-        self._removed: set[str] | None = None
-        """The keys that another request has removed by emptying the session; None: none has."""
+        self._barred: set[str] | None = None
+        """The keys that others have removed by emptying the session, or set since; None: nobody has emptied
+        it.
+        """
         self.is_reissued = False
         """Whether the visitor gets the cookie again, which the next save notes."""
         self._abandoned = ""
@@ -77,7 +79,7 @@ class SessionRequest:
         """Use a session that was read. Raises FailedPreconditionError if a later program has saved it."""
         contents._fill(self._migrated(found))
         self.record, self._seen = found
-        self._removed = None
+        self._barred = None
         self.handle, self.owner, self._has_new_secret = found.record.id, found.record.owner, False
 
     def begin(self, contents: Contents) -> None:
@@ -89,7 +91,7 @@ class SessionRequest:
     def _take_new_id(self) -> None:
         self.handle, self.secret = random_token(HANDLE_LENGTH), random_token(SECRET_LENGTH)
         self.record, self._seen, self._has_new_secret = None, {}, False
-        self._removed = None
+        self._barred = None
 
     def _opens(self, record: SessionRecord) -> bool:
         return not self.secret or compare_digest(record.secret_hash, hashed(self.secret))
@@ -107,6 +109,7 @@ class SessionRequest:
 
         `is_emptied`: the last key was removed, which may be a logout or just a flash message. Then requests
         that are under way can still save, but neither bring the removed keys back nor learn the new id.
+        Nor do they overwrite a value, which may be the next visitor's.
         """
         self._is_emptied = is_emptied
         self.secret, self._has_new_secret = random_token(SECRET_LENGTH), True
@@ -153,15 +156,14 @@ class SessionRequest:
     async def _write(self, writes: dict[str, Write], known: Collection[str]) -> bool:
         key = self.rows.key_of(self.handle)
         keys = {name: key + pack((name,)) for name in writes}
-        merged = [name for name, write in writes.items() if write.start is not None]
         changes_owner = self.record is None or self.owner != self.record.owner
         while True:
             old = self.record
-            if self._removed is not None:
+            if self._barred is not None:
                 if self._has_new_secret or changes_owner:
                     return False
                 self.is_reissued = False  # the old cookie would replace the new one
-                writes = {name: write for name, write in writes.items() if name not in self._removed}
+            writes, compared = self._allowed(writes, known)
             if writes and old is not None:
                 self._check_schema(old, len(self.migrations or ()))
             new = self._next_record(old, changes_owner)
@@ -177,14 +179,14 @@ class SessionRequest:
                 change = Change((where(key).mod_revision == old.revision,))
             else:
                 change = self.rows.change(old, new)
-            change += Change(tuple(unmoved(keys[name], self._seen.get(name)) for name in merged))
+            change += Change(tuple(unmoved(keys[name], self._seen.get(name)) for name in compared))
             for name, write in writes.items():
                 row = self._seen.get(name)
                 raw = write.onto(row.value if row else None) if old else write.raw
                 change += Change((), (Delete(keys[name]) if raw is None else Put(keys[name], raw),))
             try:
                 change = await self._with_owner(change, old, new, writes)
-                reads = Get(key), *(Get(keys[name]) for name in merged)
+                reads = Get(key), *(Get(keys[name]) for name in compared)
                 done = await send(self.rows.store, change, self.rows.timeout, reads)
             except NeededKeyMissingError:
                 return False  # its owner was forgotten
@@ -200,8 +202,20 @@ class SessionRequest:
                 )
             if old is None or not self._catch_up(old, fresh, known):
                 return False
-            self._seen = {name: row for name, row in self._seen.items() if name not in merged}
-            self._seen |= {name: row for name, row in zip(merged, rows, strict=True) if row is not None}
+            self._seen = {name: row for name, row in self._seen.items() if name not in compared}
+            self._seen |= {name: row for name, row in zip(compared, rows, strict=True) if row is not None}
+
+    def _allowed(
+        self, writes: dict[str, Write], known: Collection[str]
+    ) -> tuple[dict[str, Write], list[str]]:
+        """Return the writes that may be made, and the keys whose rows must still be as they were seen."""
+        merged = {name for name, write in writes.items() if write.start is not None}
+        if self._barred is None:
+            return writes, sorted(merged)
+        added = writes.keys() - merged - set(known)
+        self._barred |= added & self._seen.keys()
+        allowed = {name: write for name, write in writes.items() if name not in self._barred}
+        return allowed, sorted((merged | added) - self._barred)
 
     def _catch_up(self, old: SessionRecord, fresh: SessionRecord | None, known: Collection[str]) -> bool:
         """Go on with a newer record, unless it shows a logout or a login. `known`: the keys seen so far."""
@@ -210,7 +224,7 @@ class SessionRequest:
         if fresh.secret_hash != old.secret_hash:
             if fresh.emptied_hash != (old.emptied_hash or old.secret_hash):
                 return False
-            self._removed = {*known, *(self._removed or ())}
+            self._barred = {*known, *(self._barred or ())}
         self.record = fresh
         return True
 
