@@ -152,11 +152,12 @@ class MemoriesLine(Thing, frozen=True, kw_only=True, tag="memories"):
         """See `Thing.export`."""
         async for owner in named(wanted._replace(name=wanted.name or wanted.owner), names(store, KIND)):
             rows = MemoryRows(store, owner, None)
-            if wanted.owner not in (None, owner) or await rows.head() is None:
+            head = await rows.head() if wanted.owner in (None, owner) else None
+            if head is None:
                 continue
             yield cls(owner=owner)
             ids = (rows.id_in(row) async for row in scan(store, *rows.span("record"), keys_only=True))
-            async for _, line in asked(ids, partial(_memory, rows)):
+            async for _, line in asked(ids, partial(_memory, rows, await rows.separate_ids(head))):
                 if line is not None:
                     yield line
             async for row in scan(store, *rows.span("learned")):
@@ -203,7 +204,7 @@ class MemoriesLine(Thing, frozen=True, kw_only=True, tag="memories"):
         return is_written
 
 
-async def _memory(rows: MemoryRows, id: str) -> MemoryLine | None:
+async def _memory(rows: MemoryRows, separate: set[str], id: str) -> MemoryLine | None:
     record, vector = await asyncio.gather(rows.stored(id), rows.read(rows.key("vector", id)))
     if record is None or record.has_expired:
         return None
@@ -219,7 +220,7 @@ async def _memory(rows: MemoryRows, id: str) -> MemoryLine | None:
         id=id,
         memory_kind=record.kind,
         metadata=optional(record.metadata),
-        merge=not record.is_separate,
+        merge=not record.is_separate and id not in separate,
         times=record.times,
         created_at=moment_of(record.created_us),
         at=moment_of(record.version_us),

@@ -292,6 +292,7 @@ class Mover:
         new.use_hashed_place()
         if await self._store.get(new.head_key) is not None:
             if not head.count:  # erased, as advised below; the notes of `learn_from` have kept the head
+                await self._copy_notes(old, new)
                 return Change((unmoved(head_key, found),), (Delete(head_key),))
             raise ConflictError(
                 f"{head.owner!r:.80} has memories both in clear and encrypted; erase the memory once, which"
@@ -299,12 +300,13 @@ class Mover:
             )
         guards = self._alone, unmoved(head_key, found)
         await delete_in_batches(self._store, *new.span())  # what an earlier attempt has left
+        separate = await old.separate_ids(head)
         copies: list[Change] = []
         async for each in scan(self._store, *old.span()):
             names = old.elements(each.key)
             puts = [] if names[0] in ("about", "same") else [Put(new.key(*names), each.value)]
             if names[0] == "record":
-                record = old.decode(each.value, 0)
+                record = replace(old.decode(each.value, 0), is_separate=old.id_in(each) in separate)
                 puts.append(Put(new.same_key(record, head), record.id.encode()))
             copies.append(Change((), tuple(puts)).owned_by(head.owner))
             if len(copies) == _COPIED_AT_ONCE:
@@ -313,6 +315,13 @@ class Mover:
                 copies = []
         switch = Put(new.head_key, msgspec.msgpack.encode(head), owner=head.owner), Delete(head_key)
         return sum(copies, Change(guards, switch))
+
+    async def _copy_notes(self, old: MemoryRows, new: MemoryRows) -> None:
+        """Copy the notes of `learn_from` that the hashed place lacks, so that erased memories stay away."""
+        async for row in scan(self._store, *old.span("learned")):
+            key = new.key(*old.elements(row.key))
+            guards = self._alone, where(new.head_key).exists(), where(key).missing()
+            await commit_all(self._store, [Change((), (Put(key, row.value, owner=new.owner),))], *guards)
 
 
 def _is_name(element: Element) -> bool:

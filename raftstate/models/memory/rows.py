@@ -28,6 +28,7 @@ from heapq import nlargest
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from raftstate.models.base.arguments import owner_component, plain_owner, text_component
 from raftstate.models.base.change import Change
@@ -208,6 +209,22 @@ class MemoryRows(Records[MemoryRecord]):
         return self.key(
             "same", text_component(fact.decode(), self.owner, head.birth if self.is_hashed else b"")
         )
+
+    async def separate_ids(self, head: MemoryHead) -> set[str]:
+        """Return the memories whose metadata are part of the fact, even if an older release has dropped
+        `is_separate`. Without that, a copy would state one fact twice.
+        """
+        stored = scan(self.store, *self.span("record"), timeout=self.timeout)
+        found = {self.id_in(row).encode(): self.decode(row.value, 0) async for row in stored}
+        same = scan(self.store, *self.span("same"), timeout=self.timeout)
+        listed = {row.key: row.value async for row in same if row.value in found}
+        return {
+            record.id
+            for id, record in found.items()
+            if record.is_separate
+            or listed.get(self.same_key(replace(record, is_separate=True), head)) == id
+            or listed.setdefault(self.same_key(record, head), id) != id
+        }
 
     def list_of(self, kind: str | None, period: Period) -> tuple[bytes, bytes]:
         """Return the interval that lists the memories of a kind and a period, the newest first."""

@@ -194,8 +194,9 @@ class Memories(Model):
         rows, puts = MemoryRows(self.store, head.owner, None), []
         if rows.head_key != self.root(path):
             rows.use_hashed_place()
+        separate = await rows.separate_ids(head)
         for row in await self._record_rows(path):
-            record = rows.decode(row.value, 0)
+            record = replace(rows.decode(row.value, 0), is_separate=rows.id_in(row) in separate)
             puts += [each for each in rows.change(None, record).operations if each.key != row.key]
             puts.append(Put(rows.same_key(record, head), record.id.encode()))
         return puts
