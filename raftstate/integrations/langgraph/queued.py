@@ -50,8 +50,9 @@ class Queued:
         if not isinstance(parent.values, dict):  # an older release has encrypted them as a whole
             return values
         kept = {each: parent.values[each] for each in self._unchanged & values.keys() & parent.values.keys()}
-        if _type_of(content.checkpoint) != _type_of(parent.checkpoint):
-            # The program has a new cipher, and the parent's values may be in clear.
+        kind = _type_of(content.checkpoint)
+        if b"+" in kind or kind != _type_of(parent.checkpoint):
+            # The parent's values may be in clear, or under a key that the program is about to retire.
             for channel, tree in zip([*kept], await fill([*kept.values()]), strict=True):
                 kept[channel] = self._context.run(self._repack, tree)
         if self._joins:

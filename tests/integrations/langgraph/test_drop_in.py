@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from enum import StrEnum
 from threading import Event
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -57,6 +58,19 @@ def test_a_thread_that_goes_on_with_a_cipher_takes_no_value_along_in_clear(store
     saver.prune(["t"])
     assert graph_of(saver).get_state(thread()).values == {"said": ["secret"]}
     assert not [row.key for row in store.scan() if b"secret" in row.value]
+
+
+def test_a_thread_that_has_gone_on_with_a_new_key_needs_no_old_one(store: raftstate.Client) -> None:
+    def saver(*keys: bytes) -> RaftSaver:
+        cipher = SimpleNamespace(
+            encrypt=lambda data: ("keyed", keys[0] + data),
+            decrypt=lambda _, data: dict.fromkeys(keys, data[1:])[data[:1]],
+        )
+        return RaftSaver(store, serde=EncryptedSerializer(cipher))
+
+    graph_of(saver(b"1"), lambda state: {}).invoke({"said": ["secret"]}, thread())
+    graph_of(saver(b"2", b"1"), lambda state: {}).invoke({}, thread())
+    assert graph_of(saver(b"2")).get_state(thread()).values == {"said": ["secret"]}
 
 
 def test_a_node_that_the_input_sends_to_arrives_at_its_join(store: raftstate.Client) -> None:
