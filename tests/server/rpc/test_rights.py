@@ -57,9 +57,14 @@ async def test_a_client_continues_with_the_present_token_of_its_file(
             async with client.watch(KEY) as later:
                 made, _ = await asyncio.gather(client.put(KEY, b"2"), client.get(KEY))
                 assert [(await anext(each)).revision for each in (watch, later)] == [made.revision] * 2
-            await guarded.change(RotateToken("user2", hash_of("newer")))
-            calls = client.put(KEY, b"3"), client.get(KEY), anext(watch)
-            failures = await asyncio.gather(*calls, return_exceptions=True)
+            with monkeypatch.context() as patch:
+                # If the node ended the stream just then, the put's outcome would rightly be unknown.
+                patch.setattr(Caller, "cut", lambda *_: None)
+                await guarded.change(RotateToken("user2", hash_of("newer")))
+                calls = client.put(KEY, b"3"), client.get(KEY)
+                failures = await asyncio.gather(*calls, return_exceptions=True)
+            await guarded.change(RotateToken("user2", hash_of("newest")))
+            failures += await asyncio.gather(anext(watch), return_exceptions=True)
             assert list(map(type, failures)) == [UnauthenticatedError] * 3
 
 
