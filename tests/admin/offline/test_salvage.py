@@ -271,8 +271,7 @@ def origins(tmp_path_factory: pytest.TempPathFactory) -> list[tuple[Path, dict[b
         models.fill(store)
     old = copied(young, young.with_name("old"))
     recover(old)
-    with opened(old) as store:
-        store.defragment(1)
+    cut_power(old)  # otherwise free pages have a copy of nearly every row
     killed = copied(old, young.with_name("killed"))
     with until_killed(killed) as store:
         store.put("motto", b"Newer")

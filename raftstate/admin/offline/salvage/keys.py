@@ -7,7 +7,7 @@ is right. An index row has its change's checksum, which recognises the value whe
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from itertools import product
+from itertools import chain, islice, product
 
 from xxhash import xxh3_64
 
@@ -25,6 +25,8 @@ from raftstate.server.raft.types import Entry
 Index = dict[bytes, IndexRow]
 """The newest change of each key. Version 0 stands for a deletion."""
 
+_SEARCHED_ROWS_MAX = 200
+"""Each search for a copy of a row reads the whole file."""
 _GUESSED_REVISIONS, _GUESSED_SUBS, _GUESSED_VALUES = 64, 32, 8
 """A checksum also covers where the previous change stood. If that is lost, too, it is searched so far back,
 for the key's last values in the log."""
@@ -98,13 +100,17 @@ def pair_of(key: bytes, live: IndexRow, changes: Mapping[bytes, bytes]) -> Backu
     return BackupRecord(key, row[layout.CHANGE_KEY_AT + len(key) :], create, revision, version, lease)
 
 
-def from_large_values(keys: Index, state: FoundState) -> dict[bytes, bytes]:
-    """Return those lost changes that have pages of their own. Only their leaf is lost, with their size."""
+def from_loose_bytes(keys: Index, state: FoundState) -> dict[bytes, bytes]:
+    """Return those lost changes to which no leaf leads: large ones, and copies in the unused room of pages.
+    A row begins with its checksum, which also tells where it ends.
+    """
     lost = {
         row[-1]: change_key(*row[:2]) for row in keys.values() if change_key(*row[:2]) not in state.changes
     }
     found = {}
-    for pages, size_min in state.remains.large_values() if lost else ():
+    starts = map(layout.CHECKSUM.pack, islice(lost, _SEARCHED_ROWS_MAX))
+    copies = ((each, 0) for start in starts for each in state.remains.beginning_with(start))
+    for pages, size_min in chain(state.remains.large_values(), copies) if lost else ():
         (own,) = layout.CHECKSUM.unpack_from(pages)
         if own not in lost:
             continue

@@ -63,7 +63,7 @@ def from_beginning(
 def from_checkpoint(state: FoundState, entries: Mapping[int, Entry]) -> Replayed:
     """Apply the log's entries to what is left of the checkpoint."""
     live, doubtful = keys.current_keys(state)
-    changes = state.changes | keys.from_large_values(live, state)
+    changes = state.changes | keys.from_loose_bytes(live, state)
     changes |= keys.from_log(live, changes, entries.values())
     meta, hot = state.meta, dict(state.rows[Table.HOT])
     if meta is None:

@@ -92,6 +92,12 @@ class Remains:
                 value = self._content[offset + _HEADER.size : offset + count * self._page_bytes]
                 yield value, len(value) - self._page_bytes
 
+    def beginning_with(self, start: bytes) -> Iterator[bytes]:
+        """Yield as many bytes as a page has, from each place where these stand."""
+        at = -1
+        while (at := self._content.find(start, at + 1)) >= 0:
+            yield self._content[at : at + self._page_bytes]
+
     def _current_pages(self) -> set[int]:
         meta = self._meta
         if meta is None:
