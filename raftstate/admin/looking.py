@@ -23,7 +23,11 @@ def missing_store(url: str | None) -> str:
     folder, _ = folder_of(parsed.endpoints[0])
     require_access(folder, write=False)  # a folder looks missing to a user who may not enter its parent
     is_missing = not os.path.exists(folder) or (folder.is_dir() and not entries(folder))
-    return str(folder) if is_missing else ""
+    if not is_missing:
+        return ""
+    from raftstate.config.embedded import has_data_elsewhere
+
+    return "" if has_data_elsewhere(folder) else str(folder)
 
 
 def require_store(url: str | None) -> None:

@@ -4,12 +4,14 @@ machine, as in raftstate's image. Its variables count only as far as they fit th
 
 from __future__ import annotations
 
-from contextlib import suppress
+import os
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from raftstate.config.folder import settings_alone
-from raftstate.config.settings import NodeSettings
-from raftstate.config.sources import environment
+from raftstate.config.settings import ENV_PREFIX, NodeSettings
+from raftstate.config.sources import environment, load_settings
 from raftstate.errors import ConfigError
 
 _PORTS = frozenset(
@@ -20,11 +22,47 @@ _MEMBER = _PORTS | {"name", "cluster", "data_dir", "bootstrap", "require_data", 
 
 def embedded_settings(folder: Path, listen: str | None) -> NodeSettings:
     """Return the settings of a folder's node. Raises as `settings_alone`."""
-    arguments = {"listen_client": listen}
+    return _fitting(lambda skipped: settings_alone(folder, {"listen_client": listen}, skipped=skipped))
+
+
+def has_data_elsewhere(folder: Path) -> bool:
+    """Return whether the environment describes the whole node of an empty folder, and its data exist."""
+    given = environment()
+    cluster = given.get("cluster")
+    is_lone = isinstance(cluster, dict) and "cluster_id" in cluster and len(cluster.get("members", ())) == 1
+    return is_lone and os.path.exists(folder / given.get("data_dir", "data") / "identity")
+
+
+def offline_settings(file: Path, arguments: Mapping[str, object]) -> NodeSettings:
+    """Return the settings for a tool that works on a node's files. Raises as `load_settings`.
+
+    If the file describes a lone node with data, the tool finds the same data as a program does.
+    """
+    with suppress(ConfigError):  # the file may need the variables; a mistake is raised below
+        own = load_settings(file, arguments, skipped=_MEMBER)
+        has_data = any(os.path.exists(own.data_path / name) for name in ("identity", "lock"))
+        if len(own.cluster.members) == 1 and has_data:
+            return _fitting(lambda skipped: load_settings(file, arguments, skipped=skipped))
+    return load_settings(file, arguments)
+
+
+@contextmanager
+def without_member_variables() -> Iterator[None]:
+    """Hide the variables that say which node this is. That affects all threads, so it is only for tools."""
+    names = {ENV_PREFIX + name.upper() for name in _MEMBER}
+    hidden = {name: os.environ.pop(name) for name in [*os.environ] if name.upper().split("__")[0] in names}
+    try:
+        yield
+    finally:
+        os.environ.update(hidden)
+
+
+def _fitting(load: Callable[[Collection[str]], NodeSettings]) -> NodeSettings:
+    """Load settings, and skip the variables that don't fit a lone node."""
     cluster = environment().get("cluster")
     if isinstance(cluster, dict) and len(cluster.get("members", ())) > 1:
-        return settings_alone(folder, arguments, skipped=_MEMBER)
+        return load(_MEMBER)
     for skipped in ((), _PORTS):
         with suppress(ConfigError):  # any other mistake is raised below
-            return settings_alone(folder, arguments, skipped=skipped)
-    return settings_alone(folder, arguments, skipped=_PORTS | {"name"})
+            return load(skipped)
+    return load(_PORTS | {"name"})

@@ -66,3 +66,14 @@ def test_no_error_repeats_a_password(run, url):
     for command in (("status", url), ("queue", "list", url), ("check", url), (url,)):
         done = run(*command)
         assert (done.code != 0, "sesame" in done.err) == (True, False), done
+
+
+@pytest.mark.gate
+def test_a_look_with_the_data_directory_in_the_environment(tmp_path, run, monkeypatch) -> None:
+    url, data = f"embedded:{tmp_path / 'folder'}", tmp_path / "data"
+    member = {"id": 1, "name": "n1", "peer_address": "127.0.0.1:1", "client_address": "127.0.0.1:2"}
+    monkeypatch.setenv("RAFTSTATE_DATA_DIR", str(data))
+    assert (run("queue", "list", "--url", url).code, data.exists()) == (0, False)
+    monkeypatch.setenv("RAFTSTATE_CLUSTER", json.dumps({"cluster_id": 7, "members": [member]}))
+    assert run("put", "greeting", "hello", "--url", url).code == 0
+    assert b"hello" in run("export", "-", "--url", url).out

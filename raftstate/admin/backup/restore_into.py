@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import logging
 import sqlite3
 from collections.abc import Iterable, Sequence
 from contextlib import closing
+from itertools import chain
 from typing import NamedTuple
 
 from raftstate.admin.backup.catalog import Catalog
@@ -12,22 +14,28 @@ from raftstate.admin.backup.key_file_writer import has_had_keys
 from raftstate.admin.backup.layout import BackupRecord
 from raftstate.admin.backup.pending import to_record
 from raftstate.admin.backup.reader import Selection, read_parts
+from raftstate.admin.backup.restore_sealed import NEEDS_KEYS, SealedRestorer
 from raftstate.admin.backup.restore_things import ThingRestorer
 from raftstate.admin.backup.row_writer import RestoredKeys, RowWriter
 from raftstate.admin.backup.saved_rows import SavedRows, SavedStore
 from raftstate.client import AsyncClient, Client
 from raftstate.encryption.key_rows import FORGOTTEN, KEYS, ROOT
-from raftstate.errors import FailedPreconditionError, PermissionDeniedError, ResourceExhaustedError
+from raftstate.errors import (
+    ConfigError,
+    FailedPreconditionError,
+    PermissionDeniedError,
+    ResourceExhaustedError,
+)
 from raftstate.models.base.store import Row, Store, load_keys
 from raftstate.models.base.tuples import pack
 from raftstate.models.things.things import PLACES, Things
 from raftstate.protocol import wrapped_keys
 from raftstate.protocol.backup_note import PREFIX
 
+log = logging.getLogger("raftstate.backup")
+
 _PLACES = tuple(pack((place,)) for place in PLACES)
 _LOGS = pack(("log",))
-_OF_WORKFLOWS = (pack(("workflow",)), pack(("workflow events",)), _LOGS)
-"""The keys of logs don't tell which of them hold events."""
 
 
 class Choice(NamedTuple):
@@ -152,19 +160,30 @@ async def _write_all(
             if not await _can_be_read(writer, saved):
                 return
             if choice == EVERYTHING and not saved.things():
-                await _write_rows(writer, saved)
-            elif with_keys is not None and with_keys.encryption and await _has_key_row(client, ROOT):
-                await load_keys(with_keys, None)
+                await writer.write_each(chain(saved.standing_alone(), saved.uncounted()))
+            elif with_keys is not None and await _has_master_keys(with_keys, client):
                 await _write_things(writer, saved, with_keys, prefix, choice)
             elif writer.is_encrypted or saved.key_ids():
-                await _refuse_if_changed(client, saved, prefix, choice)
-                await _write_rows(writer, saved)
+                if choice != EVERYTHING:
+                    raise FailedPreconditionError(f"nothing was restored: choosing things {NEEDS_KEYS}")
+                await SealedRestorer(saved, writer).restore(prefix)
             else:
                 await _write_things(writer, saved, client, prefix, choice)
     except sqlite3.OperationalError as error:
         raise ResourceExhaustedError(
             f"the restore can't use its temporary file: {error}. Set TMPDIR to a folder with more room"
         ) from error
+
+
+async def _has_master_keys(with_keys: Store, client: AsyncClient) -> bool:
+    if not with_keys.encryption or not await _has_key_row(client, ROOT):
+        return False
+    try:
+        await load_keys(with_keys, None)
+    except ConfigError as error:  # they may be meant for another store
+        log.warning("restoring without master keys: %s", error.message)
+        return False
+    return True
 
 
 async def _can_be_read(writer: RowWriter, saved: SavedRows) -> bool:
@@ -216,37 +235,6 @@ async def _has_things(client: AsyncClient) -> bool:
         if (await client.range(prefix=place, limit=1, keys_only=True, skip_count=True)).kvs:
             return True
     return False
-
-
-async def _refuse_if_changed(client: AsyncClient, saved: SavedRows, prefix: bytes, choice: Choice) -> None:
-    """Without master keys, rows can only be copied one by one. That is safe while no thing has changed."""
-    error = FailedPreconditionError(
-        "nothing was restored: the things are encrypted, and it takes the master keys to restore only some of"
-        " them. Set RAFTSTATE_KEYS or RAFTSTATE_KEYS_FILE"
-    )
-    if choice != EVERYTHING or prefix:
-        raise error
-    things = Things(client)
-    for place in _PLACES:
-        async for row in client.scan(prefix=place):
-            earlier = saved.get(row.key)
-            if things.thing_of(row.key) and (earlier is None or earlier.value != row.value):
-                raise error
-
-
-async def _write_rows(writer: RowWriter, saved: SavedRows) -> None:
-    """Write all wanted rows one by one, those of workflows last and in the order of their history."""
-    await writer.write_each(saved.standing_alone())
-    await writer.write_each(row for row in saved.uncounted() if not row.key.startswith(_OF_WORKFLOWS))
-    models = Things(writer.client).models
-    turns = [
-        (models["workflow"].turn(row), row.key)
-        for row in saved.uncounted()
-        if row.key.startswith(_OF_WORKFLOWS)
-    ]
-    await writer.write_each(saved.rows_of(key for _, key in sorted(turns)))
-    for kind in {thing.kind for thing in saved.things()}:
-        await models[kind].repair_shared(())
 
 
 async def _give_keys(

@@ -72,21 +72,22 @@ class RowWriter:
     async def write_each(self, rows: Iterable[Row]) -> None:
         """Write rows one by one, in their order."""
         for batch in batches(rows, KEYS_AT_ONCE, BYTES_AT_ONCE):
-            await asyncio.gather(*map(self._write, batch))
+            await asyncio.gather(*(self.write_together([row], row.key) for row in batch))
 
-    async def _write(self, row: Row) -> None:
-        put = self.put_of(row)
+    async def write_together(self, rows: list[Row], key: bytes) -> None:
+        """Write rows in one commit. Without `overwrite`, do so only if the key is missing."""
+        compares = () if self.overwrite else (where(key).missing(),)
         try:
-            if self.overwrite:
-                await self.client.put(put.key, put.value, needs=put.needs or None)
-            elif not (await self.client.txn().when(where(row.key).missing()).then(put).commit()).succeeded:
-                self.done.present += 1
-                return
+            answer = await self.client.txn().when(*compares).then(*map(self.put_of, rows)).commit()
         except NeededKeyMissingError:
-            self.done.without_key += 1
+            self.done.without_key += len(rows)
             return
-        self.done.written += 1
-        self.count_if_clear(row)
+        if not answer.succeeded:
+            self.done.present += len(rows)
+            return
+        self.done.written += len(rows)
+        for row in rows:
+            self.count_if_clear(row)
 
 
 def batches(rows: Iterable[Row], count_max: int, bytes_max: int) -> Iterator[list[Row]]:

@@ -91,6 +91,10 @@ class SavedRows:
         """Return the keys of a thing's own rows, and of those that list it."""
         return [key for [key] in self._db.execute("SELECT key FROM rows WHERE thing = ?", (_label(thing),))]
 
+    def shared_keys(self) -> list[bytes]:
+        """Return the keys of the models' rows that don't name their thing."""
+        return [key for [key] in self._db.execute("SELECT key FROM rows WHERE thing = x''")]
+
     def count(self, keys: Iterable[bytes]) -> int:
         """Note that rows are dealt with. Return how many were not before: forks share rows."""
         return self._db.executemany("INSERT OR IGNORE INTO counted VALUES (?)", zip(keys)).rowcount

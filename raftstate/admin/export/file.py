@@ -27,8 +27,8 @@ _HELD_BYTES = 1 << 20
 """Further parts of a thing wait in a temporary file."""
 _PIECE_LENGTH = 1 << 20
 _MESSAGE_LENGTH_MAX = 1_000
-_JSON_GROWTH = 8
-"""JSON takes up to so many bytes for each that is stored: a zero byte takes six, and `false, ` seven."""
+_JSON_GROWTH = 11
+"""JSON takes up to so many bytes for each that is stored: a dict with the key b"" takes 31 for 3."""
 _LARGE_TYPES = re.compile(rb'"type"\s*:\s*"(checkpoint|step|memory|session|thread [a-z]+)"')
 """These lines are stored compressed, or in many rows. So they can hold more than a value."""
 _BLANK = " \t\r\n\ufeff\x1a\xa0"

@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 from raftstate._util.permissions import require_access
+from raftstate.config.embedded import offline_settings
 from raftstate.config.settings import NodeSettings
-from raftstate.config.sources import load_settings
 from raftstate.errors import FailedPreconditionError
 from raftstate.server.node.members.member_cache import noted_members
 from raftstate.server.storage.directory import decode_identity
@@ -34,13 +34,13 @@ def find(folder: Path) -> tuple[Path, NodeSettings | None]:
             f"there is no directory {folder}; give a node's folder, or its data folder"
         )
     if (folder / "node.toml").exists():
-        settings = load_settings(folder / "node.toml", NO_LISTENER)
+        settings = offline_settings(folder / "node.toml", NO_LISTENER)
         return settings.data_path, settings
     if (folder / "data").is_dir() and not (folder / "identity").exists():
         return folder / "data", None
     above = folder.parent / "node.toml"
     if above.exists():
-        settings = load_settings(above, NO_LISTENER)
+        settings = offline_settings(above, NO_LISTENER)
         if settings.data_path.resolve() == folder.resolve():
             return folder, settings
     return folder, None

@@ -71,8 +71,14 @@ class ClusterOptions:
         if waits:
             self.wait_for_store()
         elif place := missing_store(self.url):
+            from raftstate.config.embedded import without_member_variables  # slow to import
+
             typer.echo(f"{place} has no store yet, so this shows an empty one", err=True)
-            with TemporaryDirectory() as empty, connect(f"embedded:{empty}", timeout=self.timeout) as client:
+            with (
+                without_member_variables(),
+                TemporaryDirectory() as empty,
+                connect(f"embedded:{empty}", timeout=self.timeout) as client,
+            ):
                 allow_making(client._async, False)
                 yield client
             return

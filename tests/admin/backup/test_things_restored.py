@@ -347,5 +347,54 @@ def test_an_encrypted_store_moves_or_the_command_fails(
         monkeypatch.delenv(KEYS_VARIABLE)
         assert (move(keyless).code, move(keyless).code, seen(keyless)) == (0, 0, seen(site))
         keyless.store.conversation("c").append("moves on")
-        refused = move(keyless)
-        assert (refused.code != 0, KEYS_VARIABLE in str(refused.err)) == (True, True)
+        before = seen(keyless)
+        assert (move(keyless).code, seen(keyless)) == (0, before)
+
+
+@gate
+@pytest.mark.parametrize("site", ["encrypted"], indirect=True)
+def test_deleted_things_come_back_without_master_keys(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    store, queue = site.store, site.store.queue("q")
+    for name in "ab":
+        store.conversation(name, owner=OWNERS[name]).append(name)
+        queue.add(name, id=name)
+        with store.file(name, "w") as file:
+            file.write(name)
+    site.back_up()
+    store.conversation("b").append("moves on")
+    queue.add("c", id="c")
+    before = seen(site)
+    store.conversation("a").delete()
+    queue.job("a").delete()
+    store.delete_file("a")
+    monkeypatch.delenv(KEYS_VARIABLE)
+    assert site.restore("--prefix", "\x07conversation")["things_written"] == 1
+    monkeypatch.setenv(KEYS_VARIABLE, new_master_key("of-another-store"))
+    assert site.restore("--prefix", "")["things_written"] == 2
+    monkeypatch.setenv(KEYS_VARIABLE, new_master_key("k"))
+    assert KEYS_VARIABLE in site.restore("--prefix", "", "--overwrite", code=1)["failed"][0]
+    assert seen(site) == before
+    assert sorted(site.run_jobs()) == ["a", "b", "c"]
+
+
+@gate
+@pytest.mark.parametrize("site", ["encrypted"], indirect=True)
+@pytest.mark.parametrize("seed", range(6))
+def test_a_restore_without_master_keys_does_no_harm(
+    site: Site, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    draw = random.Random(seed)
+    work(site, draw, 30)
+    site.back_up()
+    then = seen(site)
+    work(site, draw, 25)
+    now = seen(site)
+    with monkeypatch.context() as patched:
+        patched.delenv(KEYS_VARIABLE)
+        done = site.run("restore", site.backup, "--into", site.url, "--prefix", "", "--json", "--timeout", 60)
+    after, failed, rows = seen(site), json.loads(done.out)["failed"], site.rows()
+    assert after == {name: each for name, each in then.items() if name in after} | now
+    assert (len(then.keys() - after.keys()), done.code) == (len(failed), bool(failed))
+    assert (site.repair(), site.rows().keys()) == ([], rows.keys())
+    site.run_jobs()
+    assert {job.status for job in site.store.queue("q").jobs()} <= {"done"}

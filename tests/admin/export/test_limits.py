@@ -70,6 +70,13 @@ def test_a_state_may_be_larger_than_a_value(source: Place) -> None:
     assert len(source.store.workflow("w").restore().state) == 11 << 20
 
 
+def test_the_value_that_grows_most_as_json_is_read(source: Place, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftstate.admin.export.file.VALUE_BYTES_MAX", 5_000)
+    monkeypatch.setattr("raftstate.admin.export.file._PIECE_LENGTH", 1_000)
+    source.store.queue("q").add([{b"": {b"": False}}] * 700)  # seven bytes each
+    source.take(source.export(), "--replace")
+
+
 def test_a_repeated_key_is_found_among_very_many(source: Place) -> None:
     keys = "".join(f'"{number}": 0, ' for number in range(300_000))  # quadratic time would take an hour
     assert "an object has '299999' twice" in source.attempt(f'{{{keys}"299999": 1}}'.encode()).err

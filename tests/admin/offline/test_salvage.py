@@ -16,6 +16,7 @@ from unittest.mock import patch
 import pytest
 
 from raftstate import Client, connect
+from raftstate._util.tomlfile import read_toml
 from raftstate.admin.offline.check import check, examine
 from raftstate.admin.offline.recover import look, recover
 from raftstate.errors import ClosedError, DataLossError, RaftstateError
@@ -237,6 +238,31 @@ def test_a_lone_node_recovers_by_itself_if_its_settings_say_so(folder: Path) -> 
     (folder / "node.toml").write_text("auto_recover = true\n" + (folder / "node.toml").read_text())
     assert values_of(folder) == values_of(folder) == {b"key0": b"value 0"}
     assert [file.read_text() for file in folder.glob("data/aside-*/lost.txt")] == ["key 'key1' is lost\n"]
+
+
+@pytest.mark.parametrize("given", ["name", "data", "cluster id", "another cluster"])
+def test_a_recovery_keeps_to_its_folder_in_any_environment(folder: Path, tmp_path: Path, given: str) -> None:
+    with without_log(folder) as store:
+        for id in "ab":
+            store.queue("q").add(f"payload {id}", id=id)
+    wipe(state_file(folder), b"payload a")
+    server = stopped(tmp_path / "server", 1)
+    cluster, before = read_toml(server / "node.toml")["cluster"], image(server)
+    cluster["members"].append(
+        {"id": 2, "name": "other", "peer_address": "127.0.0.1:1", "client_address": "127.0.0.1:2"}
+    )
+    variables = {
+        "name": {"NAME": "server7"},
+        "data": {"DATA_DIR": "data"},
+        "cluster id": {"CLUSTER__CLUSTER_ID": str(read_toml(folder / "node.toml")["cluster"]["cluster_id"])},
+        "another cluster": {"CLUSTER": json.dumps(cluster), "DATA_DIR": str(server / "data")},
+    }[given]
+    with patch.dict(os.environ, {f"RAFTSTATE_{name}": value for name, value in variables.items()}):
+        losses = recover(folder).losses
+    assert image(server) == before
+    assert losses[0] == "job a of queue q is lost"
+    with opened(folder) as store:
+        assert [job.id for job in store.queue("q").jobs()] == ["b"]
 
 
 def test_an_interrupted_recovery_can_be_repeated(folder: Path, tmp_path: Path) -> None:

@@ -15,6 +15,7 @@ import msgspec
 
 from raftstate._connect import connect_async
 from raftstate._util.tomlfile import dump_toml
+from raftstate.config.embedded import without_member_variables
 from raftstate.config.settings import MemberConfig
 from raftstate.errors import InvalidArgumentError, RaftstateError
 from raftstate.models.base.tuples import unpack
@@ -87,7 +88,7 @@ def _repair_folder(data: Path, cluster_id: int, member: MemberConfig, losses: Lo
     # The node's own settings may be elsewhere, and still name the old cluster.
     cluster = {"cluster_id": cluster_id, "members": [member.model_dump()]}
     settings = {"name": member.name, "data_dir": str(data), "insecure": True, "cluster": cluster}
-    with TemporaryDirectory() as folder:
+    with TemporaryDirectory() as folder, without_member_variables():
         Path(folder, "node.toml").write_text(dump_toml(settings), "utf-8")
         return asyncio.run(repair(folder))
 
