@@ -1,10 +1,11 @@
-"""Parses and formats host:port and node names, as in settings, URLs and links. Pure functions without name
-lookups.
+"""Parses and formats host:port and node names, as in settings, URLs and links, and hides their passwords.
+Pure functions without name lookups.
 """
 
 from __future__ import annotations
 
 import ipaddress
+import re
 from typing import Any
 
 from raftstate.errors import ConfigError
@@ -13,6 +14,16 @@ ADDRESS_FORM = "host:port with a port from 1 to 65535 (IPv6 as [address]:port)"
 NAME_PATTERN = r"^[A-Za-z0-9][A-Za-z0-9._-]{0,62}$"
 NAME_FORM = "1 to 63 letters, digits, dots, dashes and underscores, beginning with a letter or digit"
 _NOT_IN_A_HOST = frozenset("/@?#, ")
+_SECRET_NAMES = r"(?:token|pass(?:word|wd)?|pwd|secret)"
+NAMED_SECRET = re.compile(rf"{_SECRET_NAMES}(?:\s*=|%3D|['\"]\s*:)", re.IGNORECASE)
+"""The start of a password in a query, in libpq's or ODBC's keywords, or in JSON."""
+_IN_A_URL = re.compile(r"(://?[^\s:/@]*:)\S+@")
+_AFTER_A_NAME = re.compile(r"((?:password|pwd)\s*=\s*)(?:'[^']*'|[^\s&;]+)", re.IGNORECASE)
+
+
+def without_passwords(text: str) -> str:
+    """Return a message with *** for each password in it."""
+    return _AFTER_A_NAME.sub(r"\1***", _IN_A_URL.sub(r"\1***@", text))
 
 
 def split_address(address: str) -> tuple[str, int]:

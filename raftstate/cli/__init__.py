@@ -9,7 +9,7 @@ import os
 import sys
 import warnings
 
-from raftstate._util.passwords import without_passwords
+from raftstate._util.address import without_passwords
 from raftstate.errors import (
     ConfigError,
     IndefiniteError,

@@ -14,7 +14,7 @@ import typer
 from typer.core import TyperGroup
 
 import raftstate
-from raftstate._util.passwords import without_passwords
+from raftstate._util.address import without_passwords
 from raftstate.cli._shared.dashes import Command
 
 

@@ -15,9 +15,6 @@ from raftstate.config.owner_token import read_owner_token
 from raftstate.errors import PermissionDeniedError
 from raftstate.models.maintenance.cache_rows import CacheEntry, CacheRows
 from raftstate.supervisor import free_ports
-from raftstate.ui.logins import Visitor
-from raftstate.ui.views.jobs import CancelJob
-from raftstate.ui.views.notes import notes
 from tests.models.older import Clock
 from tests.system.docs.pages import ROOT
 
@@ -95,6 +92,11 @@ async def together(store: raftstate.Client, _: raftstate.AsyncClient) -> None:
 
 
 async def step_in(store: raftstate.Client, its: raftstate.AsyncClient) -> None:
+    pytest.importorskip("starlette", reason="the pages need the extra ui")
+    from raftstate.ui.logins import Visitor
+    from raftstate.ui.views.jobs import CancelJob
+    from raftstate.ui.views.notes import notes
+
     visitor, job = Visitor(its, None), store.queue("mail").add()
     await visitor.poller.ask()
     await CancelJob(queue="mail", id=job.id, why="too late").run(visitor)

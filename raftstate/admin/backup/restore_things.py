@@ -124,6 +124,8 @@ class ThingRestorer:
         keys = [*await then.held_keys(path), *self._saved.keys_naming(thing)]
         count, root, overwrite = self._saved.count(keys), then.root(path), self._writer.overwrite
         kept: set[bytes] = set()
+        if not (self._is_fresh or overwrite):
+            await now.make_room(path, then)
         if not (self._is_fresh or overwrite) and await now.exists(path):
             kept = set() if root else await self._written_before(thing, self._plan(thing, keys))
             if not kept:

@@ -6,7 +6,7 @@ import re
 from dataclasses import dataclass, field
 from urllib.parse import unquote
 
-from raftstate._util.passwords import NAMED_SECRET
+from raftstate._util.address import NAMED_SECRET
 from raftstate.client.connection.engine import POSTGRES
 from raftstate.errors import ConfigError
 

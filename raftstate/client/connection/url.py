@@ -12,8 +12,7 @@ from pathlib import Path
 from typing import NamedTuple
 from urllib.parse import unquote
 
-from raftstate._util.address import split_address
-from raftstate._util.passwords import NAMED_SECRET
+from raftstate._util.address import NAMED_SECRET, split_address
 from raftstate.client.connection import postgres_url
 from raftstate.client.connection.engine import EMBEDDED, ETCD
 from raftstate.client.connection.postgres_url import PostgresUrl

@@ -178,6 +178,15 @@ class Memories(Model):
         head = head_of(await self.root_row(path))
         return None if head is None else head.owner
 
+    async def make_room(self, path: Names, then: Model) -> None:
+        """`memory.delete()` keeps the head for the notes of `learn_from`."""
+        row = await self.root_row(path)
+        head, saved = head_of(row), head_of(await then.root_row(path))
+        if row is not None and head is not None and saved is not None and head.count == 0 < saved.count:
+            await then.check(path)
+            is_unchanged = where(row.key).mod_revision == row.mod_revision
+            await self.store.txn().when(is_unchanged).then(Delete(row.key)).commit()
+
     async def _record_rows(self, path: Names) -> list[Row]:
         return [row async for row in scan(self.store, *span_of((self.KIND, *path, "record")))]
 

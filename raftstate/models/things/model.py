@@ -105,6 +105,9 @@ class Model:
             return bool(await self.keys_under(self.prefixes(path), 1))
         return await self.root_row(path) is not None
 
+    async def make_room(self, path: Names, then: Model) -> None:
+        """Remove a root that only a deletion has left, if `then` has the thing to restore."""
+
     async def owner(self, path: Names) -> str | None:
         """Return the thing's owner, if it has one."""
         async for row in scan(self.store, *span_of(self.prefixes(path)[0]), limit=1):

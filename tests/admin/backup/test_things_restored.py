@@ -398,3 +398,15 @@ def test_a_restore_without_master_keys_does_no_harm(
     assert (site.repair(), site.rows().keys()) == ([], rows.keys())
     site.run_jobs()
     assert {job.status for job in site.store.queue("q").jobs()} <= {"done"}
+
+
+@gate
+def test_deleted_memories_come_back_also_if_they_were_learned(site: Site) -> None:
+    memory, chat = site.store.memory("ann"), site.store.conversation("c")
+    chat.append("I like tea")
+    memory.learn_from(chat, lambda _: ["likes tea"])
+    site.back_up()
+    memory.delete()
+    assert memory.search("tea") == []
+    site.restore("--only", "memory:ann")
+    assert [each.text for each in memory.search("tea")] == ["likes tea"]
