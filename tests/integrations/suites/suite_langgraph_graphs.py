@@ -24,6 +24,10 @@ REPLACED = {
     "async_store": ("in_memory",),
     "cache": ("sqlite",),
 }
+MAY_FAIL = {
+    "tests/test_pregel_async.py::test_imp_exception[": "it fails with LangGraph's SQLite saver, too",
+    "::test_imp_nested[": "it expects a task to end within 10 ms",
+}
 
 
 def pytest_ignore_collect(collection_path: Path) -> bool | None:
@@ -42,6 +46,10 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         return {given[name] in ours for name, ours in REPLACED.items() if name in given} == {True}
 
     items[:] = filter(is_ours, items)
+    for item in items:
+        for name, reason in MAY_FAIL.items():
+            if name in item.nodeid:
+                item.add_marker(pytest.mark.xfail(reason=reason, raises=AssertionError, strict=False))
 
 
 @pytest.fixture(scope="session")
