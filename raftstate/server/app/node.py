@@ -77,7 +77,8 @@ class Node(DriverPart):
         on_halt: called when the node can't continue; `failure` then has the reason.
         listen_clients, listen_peers: whether to open these ports. A node embedded in a program needs neither.
         hand_over: decides whether to leave the folder to another process that asks for it.
-        default_metrics: whether to open a metrics port even if the settings don't mention one.
+        default_metrics: whether to open a metrics port even if the settings don't mention one. False, as
+            for an embedded node: a port that is in use doesn't stop it, either.
     """
 
     def __init__(
@@ -387,7 +388,7 @@ class Node(DriverPart):
                 settings, listener, parts, self._clock.monotonic_ns, self._security.metrics
             )
         except ListenError as error:
-            if self._listen_peers:
+            if self._default_metrics:
                 raise
             log.warning("no metrics", reason=str(error))  # a server with the same environment has the port
             return

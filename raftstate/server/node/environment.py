@@ -170,6 +170,9 @@ class SnapshotDisk(Protocol):
 class Applier(Protocol):
     """Applies committed entries, in order."""
 
+    full: str | None
+    """The disk's error, while it has no room for the state. None: there is room."""
+
     def apply(
         self,
         entries: Sequence[Entry],

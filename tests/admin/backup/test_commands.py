@@ -42,6 +42,13 @@ def done(result: Result, code: int = 0) -> str:
     return told
 
 
+def new_store(folder: Path) -> str:
+    """Make an empty store, and return its URL."""
+    url = f"embedded:{folder / 'store'}"
+    connect(url).close()
+    return url
+
+
 def metric(store: Client, name: str) -> float:
     """Return a metric of a node."""
     with urlopen(f"http://{store.status()[0].metrics_address}/metrics") as answer:
@@ -120,7 +127,7 @@ def test_a_failed_backup_is_noted_until_one_into_the_same_place_succeeds(
     tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch, place: str
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    url = f"embedded:{tmp_path / 'store'}"
+    url = new_store(tmp_path)
     Path("file").touch()
     told = done(run("backup", place, "--url", url), 2 if "://" in place else 1)
     done(run("backup", "other", "--url", url))
@@ -150,7 +157,7 @@ def test_only_recent_failures_of_the_same_cluster_count() -> None:
 def test_old_backups_are_removed_before_the_next_one_is_stored(
     tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    url, files = f"embedded:{tmp_path / 'store'}", open_place(str(tmp_path / "backup"))
+    url, files = new_store(tmp_path), open_place(str(tmp_path / "backup"))
     for _ in range(2):
         done(run("backup", files.name, "--full", "--url", url))
     old, write = Catalog(files).chains()[0].folder, files.write
@@ -179,16 +186,14 @@ def test_a_backup_that_follows_changes_continues_after_a_part_was_damaged(
             os.kill(os.getpid(), signal.SIGTERM)
 
     monkeypatch.setattr(files, "write", write_damaged)
-    _take(
-        files, ClusterOptions(f"embedded:{tmp_path / 'store'}", 30), 0.2, follow=True, keep=None, full=False
-    )
+    _take(files, ClusterOptions(new_store(tmp_path), 30), 0.2, follow=True, keep=None, full=False)
     assert len(Catalog(files).chains()) == 2
 
 
 def test_a_backup_that_follows_changes_removes_an_unfinished_copy_if_there_is_no_room(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    url, files = f"embedded:{tmp_path / 'store'}", open_place(str(tmp_path / "backup"))
+    url, files = new_store(tmp_path), open_place(str(tmp_path / "backup"))
     _take(files, ClusterOptions(url, 30), None, follow=False, keep=None, full=False)
     (chain,) = Catalog(files).chains()
     begun = msgspec.structs.replace(chain, base_revision=chain.last + 1, base=())
@@ -211,7 +216,7 @@ def test_a_backup_that_follows_changes_removes_an_unfinished_copy_if_there_is_no
 
 def test_a_restore_says_what_belongs_into_the_settings_files(tmp_path: Path, run: Run) -> None:
     place, folder = tmp_path / "backup", tmp_path / "restored"
-    done(run("backup", place, "--url", f"embedded:{tmp_path / 'store'}"))
+    done(run("backup", place, "--url", new_store(tmp_path)))
     nodes = [f"--node=n{id}=10.0.0.{id}:7001" for id in (1, 2, 3)]
     told = done(run("restore", place, folder, *nodes))
     settings = ClusterConfig(**tomllib.loads(told[told.index("[cluster]\ncluster_id") :])["cluster"])
@@ -226,7 +231,7 @@ def test_a_restored_node_leaves_its_port_to_a_cluster_whose_first_node_is_down(
     tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     place = tmp_path / "backup"
-    done(run("backup", place, "--url", f"embedded:{tmp_path / 'store'}"))
+    done(run("backup", place, "--url", new_store(tmp_path)))
     monkeypatch.setattr("raftstate.cli.cluster.restore.is_free", lambda host, port: port != 7002)
     told = json.loads(done(run("restore", place, tmp_path / "restored", "--json")))
     assert told["endpoint"] != f"{HOST}:7001"
@@ -237,21 +242,21 @@ def test_a_restore_names_raftstate_dev_only_where_it_can_start_the_nodes(
     letter: str, is_named: bool, tmp_path: Path, run: Run
 ) -> None:
     place, folder = tmp_path / "backup", tmp_path / "restored"
-    done(run("backup", place, "--url", f"embedded:{tmp_path / 'store'}"))
+    done(run("backup", place, "--url", new_store(tmp_path)))
     nodes = [f"--node={letter}{id}={HOST}:{7000 + id}" for id in (1, 2, 3)]
     assert (f"dev --data {folder}" in done(run("restore", place, folder, *nodes))) is is_named
 
 
 def test_a_restore_by_time_prints_the_time_of_the_revision(tmp_path: Path, run: Run) -> None:
     place = tmp_path / "backup"
-    done(run("backup", place, "--url", f"embedded:{tmp_path / 'store'}"))
+    done(run("backup", place, "--url", new_store(tmp_path)))
     told = done(run("restore", place, tmp_path / "restored", "--port", 0, "--time", "2999-01-01T00:00Z"))
     assert re.search(r"before 2999-01-01 00:00:00 UTC is \d+, of 20\d\d-", told)
 
 
 def test_a_restore_from_a_damaged_backup_advises_to_verify_it(tmp_path: Path, run: Run) -> None:
     place = tmp_path / "backup"
-    done(run("backup", place, "--url", f"embedded:{tmp_path / 'store'}"))
+    done(run("backup", place, "--url", new_store(tmp_path)))
     (base,) = place.glob("*/base-*")
     base.write_bytes(b"")
     told = done(run("restore", place, tmp_path / "restored"), 1)
@@ -261,7 +266,7 @@ def test_a_restore_from_a_damaged_backup_advises_to_verify_it(tmp_path: Path, ru
 
 def test_verify_says_where_a_new_backup_can_go(tmp_path: Path, run: Run) -> None:
     place = tmp_path / "backup"
-    done(run("backup", place, "--url", f"embedded:{tmp_path / 'store'}"))
+    done(run("backup", place, "--url", new_store(tmp_path)))
     (base,) = place.glob("*/base-*")
     base.write_bytes(b"")
     assert f"backup {place} --full" in done(run("backup", "verify", place), 1)
@@ -276,7 +281,7 @@ def test_a_terminated_reader_removes_its_mark(
     tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch, command: list[str]
 ) -> None:
     place = tmp_path / "backup"
-    done(run("backup", place, "--url", f"embedded:{tmp_path / 'store'}"))
+    done(run("backup", place, "--url", new_store(tmp_path)))
     read, before = Catalog.read, signal.signal(signal.SIGTERM, lambda number, frame: None)
 
     def end_while_reading(catalog: Catalog, chain: Chain, note: PartNote) -> Part:
@@ -336,7 +341,7 @@ def test_wrong_arguments_are_refused(
 
 
 def test_a_restore_says_that_logouts_are_undone(tmp_path: Path, run: Run) -> None:
-    done(run("backup", tmp_path / "backup", "--url", f"embedded:{tmp_path / 'store'}"))
+    done(run("backup", tmp_path / "backup", "--url", new_store(tmp_path)))
     told = done(run("restore", tmp_path / "backup", tmp_path / "restored"))
     assert "logouts since the backup are undone" in told
     assert "session end --all" in told

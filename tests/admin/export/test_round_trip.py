@@ -200,9 +200,9 @@ def test_a_running_job_comes_back_as_waiting_and_loses_no_retry(source: Place, t
         ),
         (AgentRecord, AgentLine, "id table schema"),
         (Noted, TransitionLine, "spent_ms"),
-        (SessionRecord, SessionLine, "id"),
+        (SessionRecord, SessionLine, "id emptied_hash"),  # the hash serves only requests under way
         (FileRecord, FileLine, "id content size count tail_count tail_bytes"),
-        (MemoryRecord, MemoryLine, "version version_us"),
+        (MemoryRecord, MemoryLine, "version version_us is_separate"),
         (QueueLimits, QueueLine, ""),
         (RunRecord, RunLine, "workflow"),
     ],

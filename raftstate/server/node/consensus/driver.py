@@ -248,7 +248,8 @@ class Driver:
             done(self._not_running())
             return
         index = self.raw.read_index_if_alone()
-        if index is not None and len(self.applied.members) == len(self.raw.raft.tracker.progress) == 1:
+        is_alone = len(self.applied.members) == len(self.raw.raft.tracker.progress) == 1
+        if index is not None and is_alone and self.world.applier.full is not None:
             # Nobody has seen later entries, so reads need not wait while a full disk keeps them unapplied.
             index = min(index, self.seen_elsewhere_index)
         if index is not None and index <= self.applied_index:
