@@ -7,6 +7,7 @@ import threading
 import tracemalloc
 from collections.abc import Sequence
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -203,8 +204,17 @@ class Counted:
     async def get(self, key: bytes) -> None:
         return None
 
-    async def put(self, key: bytes, value: bytes, *, needs: None) -> None:
-        self.keys += 1
+    def txn(self) -> Counted:
+        return self
+
+    when = txn
+
+    def then(self, *puts: object) -> Counted:
+        self.keys += len(puts)
+        return self
+
+    async def commit(self) -> SimpleNamespace:
+        return SimpleNamespace(succeeded=True)
 
 
 @pytest.mark.gate
