@@ -322,7 +322,8 @@ class Keys:
         return None
 
     async def _new_key(self, master: str, id: bytes, owner: str) -> Put:
-        stored = StoredKey(owner, (token_bytes(KEY_BYTES),), time.time_ns() // 1_000_000)
+        name = str.__str__(owner)  # the plain text, also of a subclass or an enum
+        stored = StoredKey(name, (token_bytes(KEY_BYTES),), time.time_ns() // 1_000_000)
         return Put(KEYS + id, await key_rows.wrap(self.keyring, master, KEYS + id, stored))
 
     async def _by_id(self, cache: KeyCache, id: bytes, timeout: float | None) -> OwnerKey | None:
