@@ -569,7 +569,7 @@ class LocalCluster:
 def free_ports(count: int) -> list[int]:
     """Return ports that are free at the moment."""
     found: list[int] = []
-    for port in random.SystemRandom().sample(_FREE_PORTS, len(_FREE_PORTS)):
+    for port in random.Random().sample(_FREE_PORTS, len(_FREE_PORTS)):
         if len(found) == count:
             break
         if is_free(HOST, port):

@@ -49,6 +49,7 @@ from raftstate.server.node.service import ReadConsistency
 from raftstate.server.rpc.conversion import answer_message
 from raftstate.server.rpc.methods import StreamMethod, UnaryMethod, call, methods_of
 from raftstate.server.rpc.refusals import TRAILER, RefusedError, refusal_of_fault
+from raftstate.supervisor import free_ports
 from tests.server.machine.rig import CLUSTER, Rig
 from tests.server.rpc.fake_node import FakeReader
 
@@ -201,7 +202,7 @@ class FakeNode:
     def __init__(self, cluster: FakeCluster, number: int) -> None:
         self.cluster = cluster
         self.number = number
-        self.address = "127.0.0.1:0"
+        self.address = ""
         self.streams = 0
         self.erased_index = 0
         self.defragmented = 0
@@ -220,8 +221,9 @@ class FakeNode:
         pipeline_pb2_grpc.add_PipelineServicer_to_server(_Pipeline(self), server)
         session_pb2_grpc.add_SessionServicer_to_server(_Session(self), server)
         cluster_pb2_grpc.add_ClusterServicer_to_server(_Cluster(self), server)
-        port = server.add_insecure_port(self.address)
-        self.address = f"127.0.0.1:{port}"
+        # Not port 0: while this node is stopped, a node of another test process could get its port.
+        self.address = self.address or f"127.0.0.1:{free_ports(1)[0]}"
+        server.add_insecure_port(self.address)
         await server.start()
 
     async def stop(self) -> None:

@@ -6,10 +6,12 @@ import threading
 import time
 from collections.abc import Sequence
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
 from raftstate import connect
+from raftstate.server.node.files import checkpoints, erase
 from raftstate.server.raft.types import Entry, HardState
 from raftstate.server.storage.log.log import LogStore
 from raftstate.server.storage.log.transactions import LogWrite
@@ -26,7 +28,11 @@ def test_damage_of_the_record_that_was_applied_last_is_harmless(tmp_path: Path, 
     with connect(f"embedded:{tmp_path / 'running'}") as client:
         for key in keys:
             client.put(key, b"before")
-        time.sleep(1.5)  # a checkpoint is taken once a second
+    with (  # no checkpoint has the later writes
+        patch.object(checkpoints, "CHECKPOINT_NS", 10**12),
+        patch.object(erase, "POLL_S", 1_000),
+        connect(f"embedded:{tmp_path / 'running'}") as client,
+    ):
         for key in keys:
             client.put(key, b"after")
         copied(tmp_path / "running", folder)  # as a kill leaves it

@@ -522,8 +522,10 @@ async def test_an_adopted_state_replaces_the_old_one_and_later_entries_are_appli
 
 
 async def test_waiting_entries_that_an_adopted_state_already_holds_are_not_applied_again(
-    rig: Rig, tmp_path: Path
+    rig: Rig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # The switch would wait for a checkpoint that is under way.
+    monkeypatch.setattr("raftstate.server.node.files.checkpoints.CHECKPOINT_NS", 10**12)
     await rig.apply(rig.entry(rig.puts(["a"], b"v")))
     prepared = await prepared_of(rig, tmp_path / "other", 5)
     await make_current(rig, prepared)

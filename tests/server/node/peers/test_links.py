@@ -19,6 +19,7 @@ from raftstate.server.node.peers.frames import Channel, FrameReader, Hello, Reas
 from raftstate.server.node.peers.links import LinkEvents, LocalPeer, PeerLinks
 from raftstate.server.node.peers.messages import LeaseStamp, PeerBody, TransferLeader
 from raftstate.server.raft.types import Entry, Message, MessageType
+from raftstate.supervisor import free_ports
 
 CLUSTER = 77
 
@@ -73,9 +74,9 @@ class Links:
 @pytest.fixture
 async def pair() -> AsyncIterator[tuple[Links, Links, int]]:
     two = Links(2, {})
-    port = await two.links.start("127.0.0.1", 0)
+    port = await two.links.start("127.0.0.1", *free_ports(1))
     one = Links(1, {2: f"127.0.0.1:{port}"})
-    await one.links.start("127.0.0.1", 0)
+    await one.links.start("127.0.0.1", *free_ports(1))
     yield one, two, port
     await one.links.close()
     await two.links.close()
@@ -184,9 +185,9 @@ def test_a_send_in_the_turn_in_which_the_connection_breaks_returns_false() -> No
 
     async def run() -> list[bool]:
         two = Links(2, {})
-        port = await two.links.start("127.0.0.1", 0)
+        port = await two.links.start("127.0.0.1", *free_ports(1))
         one = Links(1, {2: f"127.0.0.1:{port}"})
-        await one.links.start("127.0.0.1", 0)
+        await one.links.start("127.0.0.1", *free_ports(1))
         await connected(one, 2)
         loop = asyncio.get_running_loop()
         sent: list[bool] = []
@@ -253,7 +254,7 @@ async def test_added_peers_are_dialled_and_removed_peers_are_disconnected(
     one, two, port = pair
     await connected(one, 2)
     three = Links(3, {})
-    third = await three.links.start("127.0.0.1", 0)
+    third = await three.links.start("127.0.0.1", *free_ports(1))
     try:
         one.links.set_peers({2: (f"127.0.0.1:{port}",), 3: (f"127.0.0.1:{third}",)})
         await connected(one, 3)
@@ -271,7 +272,7 @@ async def test_a_peer_with_a_new_address_is_dialled_there(pair: tuple[Links, Lin
     one, two, _ = pair
     await connected(one, 2)
     moved = Links(2, {})
-    port = await moved.links.start("127.0.0.1", 0)
+    port = await moved.links.start("127.0.0.1", *free_ports(1))
     try:
         await dialled(one, 2, port)
         assert one.links.send(2, TransferLeader(2))
@@ -287,7 +288,7 @@ async def test_one_warning_is_logged_for_a_peer_that_is_unreachable_for_long(
     monkeypatch.setattr(links, "MISSES_UNTIL_LOGGED", 3)
     caplog.set_level("DEBUG", "raftstate.node.peers.links")
     one = Links(1, {2: "127.0.0.1:1"})
-    await one.links.start("127.0.0.1", 0)
+    await one.links.start("127.0.0.1", *free_ports(1))
     try:
         async with asyncio.timeout(10):
             while len(caplog.records) < 10:  # noqa: ASYNC110 - there is no event for it
@@ -307,7 +308,7 @@ async def test_a_refusal_is_logged_as_a_warning_once_on_both_sides_until_the_pee
     caplog.set_level("DEBUG", "raftstate.node.peers.links")
     two.incarnations[3] = 2  # node 3 was replaced
     three = Links(3, {2: f"127.0.0.1:{port}"})
-    await three.links.start("127.0.0.1", 0)
+    await three.links.start("127.0.0.1", *free_ports(1))
     try:
         await three.until(lambda: len(three.refusals) >= 10)
         two.incarnations.clear()
@@ -325,9 +326,9 @@ async def test_a_refusal_is_logged_as_a_warning_once_on_both_sides_until_the_pee
 
 async def test_a_peer_with_several_addresses_is_found_at_the_one_that_works() -> None:
     two = Links(2, {})
-    port = await two.links.start("127.0.0.1", 0)
+    port = await two.links.start("127.0.0.1", *free_ports(1))
     one = Links(1, {})
-    await one.links.start("127.0.0.1", 0)
+    await one.links.start("127.0.0.1", *free_ports(1))
     try:
         one.links.set_peers({2: ("127.0.0.1:1", f"127.0.0.1:{port}")})
         await connected(one, 2)
@@ -400,7 +401,7 @@ def test_a_connection_that_arrives_while_the_links_close_is_closed(turns: int) -
 
     async def scenario() -> None:
         two = Links(2, {})
-        port = await two.links.start("127.0.0.1", 0)
+        port = await two.links.start("127.0.0.1", *free_ports(1))
         with socket.create_connection(("127.0.0.1", port), timeout=10) as dialler:
             dialler.sendall(encode(Hello(CLUSTER, 1, 1, 2, Channel.CONTROL)))
             for _ in range(turns):
