@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterable, Iterator
 from contextlib import asynccontextmanager, contextmanager
+from functools import partial
 from pathlib import Path
 
 from bench.queues import Data, Function, Server, add_in_tasks
 from raftstate import AsyncClient, connect_async
 from raftstate.models import AsyncJob
-from raftstate.models.queue.rows import JobRows
+from raftstate.models.queue.rows import JobRows, are_empty
 from raftstate.supervisor import LocalCluster
 
 NAME = "bench"
@@ -20,7 +21,7 @@ class RaftstateQueue:
 
     def __init__(self, store: AsyncClient) -> None:
         self._queue = store.queue(NAME)
-        self.is_empty = JobRows(store, NAME).is_empty
+        self.is_empty = partial(are_empty, [JobRows(store, NAME)])
 
     async def add(self, jobs: Iterable[Data], callers: int) -> None:
         """See `Queue.add`."""

@@ -21,9 +21,14 @@ from tests.tools.bench.test_bench import bench
 SYSTEMS = ["raftstate", "raftstate-embedded", "procrastinate", "procrastinate-standby", "dramatiq"]
 
 
-@pytest.mark.slow
 @pytest.mark.processes
-@pytest.mark.parametrize("name", SYSTEMS)
+@pytest.mark.parametrize(
+    "name",  # our own adapters use inner modules, so any change may break them
+    [
+        pytest.param(name, marks=pytest.mark.gate if "raftstate" in name else pytest.mark.slow)
+        for name in SYSTEMS
+    ],
+)
 async def test_a_queue_is_empty_only_after_a_worker_has_done_its_job(name: str) -> None:
     skip_if(system(name).missing())
     # Not in `tmp_path`: if root runs the tests, PostgreSQL's user can't enter that.
