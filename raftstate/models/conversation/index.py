@@ -288,10 +288,8 @@ def owner_named_in(row: Row) -> str | None:
 
 async def last_entry(log: Log, head: LogHead, timeout: float | None) -> LogEntry | None:
     """Return the last message; None: all were a forgotten owner's. Raises ConflictError after an erase."""
-    for span in reversed([*head.spans()]):
-        for entry in await log.read(head, span.last, span.last, timeout):
-            return entry
-    return None
+    entries = await log.read_past_gaps(head, 0, head.length + 1, 1, timeout)
+    return entries[0] if entries else None
 
 
 def component(name: str, what: str, field: str = "name") -> Element:

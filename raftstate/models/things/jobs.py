@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection
 from functools import partial
 from typing import Self, cast
@@ -58,10 +59,10 @@ class Jobs(RecordModel):
         return None
 
     def path_named(self, name: str) -> Names:
-        queue, _, id = name.partition(":")
-        if not queue or not id:
+        queue, *id = re.split(r"(?<!\\):", name, maxsplit=1)
+        if not queue or not any(id):
             raise InvalidArgumentError(f"name a job as job:QUEUE:ID, not job:{name}")
-        return _path(queue, id)
+        return _path(queue.replace("\\:", ":"), id[0])
 
     def is_list_row(self, names: Names) -> bool:
         return names[2] in self.LISTS

@@ -63,6 +63,10 @@ class Conversations(Model):
     async def logs(self, path: Names) -> list[LogRows]:
         return [LogRows(self.store, (self.KIND, *path), what="a conversation", unit="message")]
 
+    async def accept_loss(self, path: Names) -> None:
+        [log] = await self.logs(path)
+        await log.mark_lost()
+
     async def _label(self, path: Names) -> chats.Label | None:
         row = await self.root_row(path)
         if row is None:

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+from secrets import token_hex
+
 import msgspec
 
 from raftstate.errors import ConflictError, DataLossError
 from raftstate.models.base.change import Change, commit_all
-from raftstate.models.base.log.log import Log
+from raftstate.models.base.log.log import LOST, Log, LogEntry
 from raftstate.models.base.log.rows import LogHead
 from raftstate.models.base.scan import scan
 from raftstate.models.base.store import Store
 from raftstate.models.base.tuples import Element, unpack
-from raftstate.protocol.operations import Put
+from raftstate.protocol.operations import Delete, Put
 
 
 class LogRows(Log):
@@ -39,15 +41,34 @@ class LogRows(Log):
     async def check(self) -> None:
         """Raise DataLossError if an entry is missing."""
         head = await self.head()
-        if head is None:
-            return
+        missing = [] if head is None else await self._missing_positions(head)
+        if missing:
+            more = f", and {len(missing) - 1:,} more" if missing[1:] else ""
+            raise DataLossError(f"{self._unit} {missing[0]} is missing{more}")
+
+    async def _missing_positions(self, head: LogHead) -> list[int]:
         first, keys = head.first, self._store.encryption
         if head.past and keys is not None and keys.has_forgotten:  # a fork outlives its parent's owner
             first = max(first, head.past[-1][1] + 1)
         found = {unpack(key)[-2] for key in await self._entry_keys(head)}
-        for position in range(first, head.length + 1):
-            if position not in found:
-                raise DataLossError(f"{self._unit} {position} is missing")
+        return [position for position in range(first, head.length + 1) if position not in found]
+
+    async def mark_lost(self) -> None:
+        """Mark the missing entries as lost, so that readers skip them and raise no error."""
+        head, root = await self.head(), await self._store.get(self.head_key)
+        if head is None or root is None:
+            return
+        id_keys = {
+            (unpack(row.key)[-2], msgspec.msgpack.decode(row.value)): row.key
+            async for row in scan(self._store, head.key("id"), head.key("id") + b"\xff")
+        }
+        for position in await self._missing_positions(head):
+            [span], id = head.spans(position, position), token_hex(8)
+            mark = LogEntry(id, position, LOST, self._entry_key(head, span.branch, position, id), 0)
+            change = Change((), (self._put(mark),))
+            if (span.branch, position) in id_keys:  # without its entry, no delete would find it
+                change += Change((), (Delete(id_keys[span.branch, position]),))
+            await commit_all(self._store, [change.owned_by(root.owner)])
 
     async def entries_in(self, store: Store) -> list[bytes]:
         """Return the keys of those of its entries that another store has."""

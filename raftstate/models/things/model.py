@@ -138,6 +138,9 @@ class Model:
 
     # ---- writing
 
+    async def accept_loss(self, path: Names) -> None:
+        """Let readers use the rest of a thing that is not whole, if that gives no wrong result."""
+
     async def delete(self, path: Names) -> None:
         """Delete all rows of the thing, even if it is not whole."""
 

@@ -59,6 +59,7 @@ class Workflow(SyncWrapper[AsyncWorkflow]):
         tag: str | None = None,
         at: datetime | None = None,
         keys: Collection[Key] | None = None,
+        skip_damaged: bool = False,
         timeout: float | None = None,
     ) -> Restored[T] | None: ...
     @overload
@@ -71,6 +72,7 @@ class Workflow(SyncWrapper[AsyncWorkflow]):
         tag: str | None = None,
         at: datetime | None = None,
         keys: Collection[Key] | None = None,
+        skip_damaged: bool = False,
         timeout: float | None = None,
     ) -> Restored[Any] | None: ...
     def restore(
@@ -82,11 +84,19 @@ class Workflow(SyncWrapper[AsyncWorkflow]):
         tag: str | None = None,
         at: datetime | None = None,
         keys: Collection[Key] | None = None,
+        skip_damaged: bool = False,
         timeout: float | None = None,
     ) -> Restored[Any] | None:
         """Return the newest saved state, or the one selected by an argument; see `AsyncWorkflow.restore`."""
         restoring = self._async.restore(
-            id, type=type, revision=revision, tag=tag, at=at, keys=keys, timeout=timeout
+            id,
+            type=type,
+            revision=revision,
+            tag=tag,
+            at=at,
+            keys=keys,
+            skip_damaged=skip_damaged,
+            timeout=timeout,
         )
         return self._run(restoring)
 

@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import builtins
+import logging
 import secrets
 import time
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
+from itertools import dropwhile
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
 import msgspec
@@ -53,6 +55,8 @@ from raftstate.protocol.limits import as_seconds
 
 if TYPE_CHECKING:
     from raftstate.models.workflow.run import AsyncWorkflowRun
+
+log = logging.getLogger("raftstate.models")
 
 T = TypeVar("T")
 
@@ -237,6 +241,7 @@ class AsyncWorkflow:
         tag: str | None = None,
         at: datetime | None = None,
         keys: Collection[Key] | None = None,
+        skip_damaged: bool = False,
         timeout: float | None = None,
     ) -> Restored[T] | None: ...
     @overload
@@ -249,6 +254,7 @@ class AsyncWorkflow:
         tag: str | None = None,
         at: datetime | None = None,
         keys: Collection[Key] | None = None,
+        skip_damaged: bool = False,
         timeout: float | None = None,
     ) -> Restored[Any] | None: ...
     async def restore(
@@ -260,6 +266,7 @@ class AsyncWorkflow:
         tag: str | None = None,
         at: datetime | None = None,
         keys: Collection[Key] | None = None,
+        skip_damaged: bool = False,
         timeout: float | None = None,
     ) -> Restored[Any] | None:
         """Return the newest saved state, or the one selected by an argument.
@@ -275,6 +282,7 @@ class AsyncWorkflow:
             at: the newest checkpoint at this moment, by the writers' clocks. Needs a time zone.
             keys: return only these keys of the state, which is a dict. For a large state, this is much faster
                 to decode. To continue from the state, restore all of it (None).
+            skip_damaged: if the checkpoint is damaged, log a warning and return the next older whole one.
             timeout: seconds for each request to the store.
 
         Returns:
@@ -292,7 +300,24 @@ class AsyncWorkflow:
         if isinstance(keys, str | bytes):
             raise InvalidArgumentError(f"keys must be a list of keys, got {keys!r:.80}", field="keys")
         self._reads_plain = type in (Any, None)
-        return await self._reporter.watch("restore", self._restore(choice, type, keys, timeout))
+        restore = self._restore_or_older if skip_damaged else self._restore
+        return await self._reporter.watch("restore", restore(choice, type, keys, timeout))
+
+    async def _restore_or_older(
+        self, choice: Choice, type: Any, keys: Collection[Key] | None, timeout: float | None
+    ) -> Restored[Any] | None:
+        try:
+            return await self._restore(choice, type, keys, timeout)
+        except DataLossError as error:
+            damaged = await find(self._rows, self._expiry, choice, timeout)
+            for id in dropwhile(lambda each: each != damaged, await self._rows.ids(timeout)):
+                try:
+                    restored = await self._restore(Choice(id), type, keys, timeout)
+                except (DataLossError, OutOfRangeError):
+                    continue  # it is damaged too, or was just pruned
+                log.warning("%s; restored checkpoint %s instead", error.message, id)
+                return restored
+            raise
 
     async def _restore(
         self, choice: Choice, type: Any, keys: Collection[Key] | None, timeout: float | None

@@ -19,6 +19,7 @@ from raftstate.encryption.keyring import KEYS_VARIABLE, new_master_key
 from raftstate.models.base.tuples import pack
 from raftstate.models.things.things import Things
 from raftstate.testing import JobDriver
+from tests.models.memory_store import MemoryStore
 from tests.models.queue import orders
 from tests.support.commands import Run
 
@@ -410,3 +411,9 @@ def test_deleted_memories_come_back_also_if_they_were_learned(site: Site) -> Non
     assert memory.search("tea") == []
     site.restore("--only", "memory:ann")
     assert [each.text for each in memory.search("tea")] == ["likes tea"]
+
+
+def test_a_queue_and_an_id_may_have_colons() -> None:
+    things = Things(MemoryStore())
+    assert str(things.named("job:a:b:c")) == "job b:c of queue a"
+    assert str(things.named(r"job:a\:b:c")) == "job c of queue a:b"

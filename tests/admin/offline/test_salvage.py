@@ -148,6 +148,29 @@ def test_lost_things_are_named_and_the_others_go_on(folder: Path, run: Run) -> N
         assert done == ["letter-8", "letter-9"]
 
 
+@pytest.mark.parametrize("lost", [(0,), (1, 2, 3), (4,)])
+def test_a_chat_goes_on_without_its_lost_messages(folder: Path, run: Run, lost: tuple[int, ...]) -> None:
+    said = [{"role": "user", "content": f"{'hit' if at in lost else 'whole'} text {at}"} for at in range(5)]
+    whole = [each for at, each in enumerate(said) if at not in lost]
+    with without_log(folder) as store:
+        for each in said:
+            store.conversation("chat", owner="ann").append(each)
+    wipe(state_file(folder), b"hit text")
+    assert f"message {lost[0] + 1} is missing" in recover(folder).losses[0]
+    exported = folder.with_name("export.jsonl")
+    assert run("export", str(exported), "--url", f"embedded:{folder}").code == 0
+    assert exported.read_text().count("whole text") == len(whole)
+    with opened(folder) as store:
+        chat = store.conversation("chat")
+        for limit in (1, 2, 9):
+            assert [each.content for each in chat.messages(limit=limit)] == whole[:limit]
+            assert [each.content for each in chat.latest(limit)] == whole[-limit:]
+        assert chat.context(10_000) == whole
+        assert chat.append(said[0]).position == 6
+        chat.erase()
+        assert not [row.key for row in store.scan() if b"log" in row.key]
+
+
 def test_a_backup_gives_only_current_values(folder: Path, tmp_path: Path, run: Run) -> None:
     with opened(folder) as store:
         for key in ("same", "replaced", "deleted", "erased"):

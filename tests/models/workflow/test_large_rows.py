@@ -82,6 +82,22 @@ def test_a_fork_has_pieces_of_its_own(store: raftstate.Client) -> None:
         assert (state_of(store, "f"), run.step("load", bytes)) == (LARGE, OTHER)
 
 
+def test_a_restore_can_skip_damaged_checkpoints(
+    store: raftstate.Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    made = [store.workflow("w").checkpoint(state) for state in (OTHER, "whole", LARGE, OTHER)]
+    for key in piece_keys(store):
+        store.delete(key)
+    workflow = store.workflow("w")
+    assert workflow.restore(skip_damaged=True).state == "whole"
+    assert f"restored checkpoint {made[1].id} instead" in caplog.text
+    workflow.checkpoint("next")
+    assert state_of(store) == "next"
+    assert workflow.restore(made[3].id, skip_damaged=True).state == "whole"
+    with pytest.raises(DataLossError):
+        workflow.restore(made[0].id, skip_damaged=True)
+
+
 def test_a_missing_piece_is_damage(store: raftstate.Client) -> None:
     made = store.workflow("w").checkpoint(LARGE)
     store.delete(piece_keys(store)[1])

@@ -97,18 +97,20 @@ async def _repair(things: Things, losses: Losses) -> list[str]:
     holders = await things.holders(losses.keys)
     hit = {*holders.values(), *(() if losses.is_complete else await things.broken())}
     await things.repair_lists()  # this also rebuilds some rows of the things themselves
-    sentences = [await _settle(things, thing) for thing in sorted(hit, key=str)]
+    flaws = {thing: await things.flaw(thing) for thing in sorted(hit, key=str)}  # forks share their losses
+    sentences = [await _settle(things, thing, flaw) for thing, flaw in flaws.items()]
     await things.repair_lists()
     others = [key for key in losses.keys if key not in holders and things.thing_of(key) is None]
     return [*sentences, *_other_keys(things, others)]
 
 
-async def _settle(things: Things, thing: Thing) -> str:
+async def _settle(things: Things, thing: Thing, flaw: str | None) -> str:
     """Delete the rest of a thing if it is of no use. Return what has become of the thing."""
-    flaw = await things.flaw(thing)
+    model = things.models[thing.kind]
     if flaw is None:
         return f"{thing} has lost a part, and may show an earlier state"
-    if thing.kind not in _USELESS_IN_PART and await things.models[thing.kind].exists(thing.path):
+    if thing.kind not in _USELESS_IN_PART and await model.exists(thing.path):
+        await model.accept_loss(thing.path)
         return f"{thing} has lost a part: {flaw}"
     await things.delete(thing)
     return f"{thing} is lost"

@@ -49,6 +49,8 @@ ENTRY_BYTES_MAX = 8_000_000
 """A transaction has at most 8 MiB and may write more than the entry."""
 ID_BYTES_MAX = 100
 """In keys, a longer id is replaced by its hash."""
+LOST = b"\xc1lost"
+"""The data of an entry that `recover` has put in the place of a lost one. No msgpack or JSON begins so."""
 _BACK_FIRST, _BACK_BYTES = 8, 256 << 10
 """For reading backwards: the number of entries in the first page, and roughly the size of later pages."""
 
@@ -288,22 +290,24 @@ class Log:
                 page = await self.read(head, first, last, timeout)
                 if len(page) > last - first:
                     return page
-                return await self._fill(head, after, before, limit, timeout)
+                return await self.read_past_gaps(head, after, before, limit, timeout)
             except ConflictError:
                 continue  # the log has changed meanwhile, or was deleted
 
-    async def _fill(
+    async def read_past_gaps(
         self, head: LogHead, after: int, before: int | None, limit: int, timeout: float | None
     ) -> list[LogEntry]:
-        """Return a page of a fork from which a forgotten owner's entries are missing."""
+        """Return a page like `page`, and read on past lost entries and those of forgotten owners."""
+        positions = range(max(after + 1, head.first), min(head.length + 1, before or OPEN))
+        if before is not None:
+            positions = positions[::-1]
         found: list[LogEntry] = []
-        spans = [*head.spans(after + 1, OPEN if before is None else before - 1)]
-        for _, first, last in spans if before is None else reversed(spans):
-            if (left := limit - len(found)) and before is None:
-                found += await self.read(head, first, min(last, first + left - 1), timeout)
-            elif left:
-                found[:0] = await self.read(head, max(first, last - left + 1), last, timeout)
-        return found
+        count = limit
+        while positions and len(found) < limit:
+            part, positions = positions[:count], positions[count:]
+            found += (await self.read(head, min(part), max(part), timeout))[:: part.step]
+            count *= 2  # a gap may be long
+        return found[:limit][:: positions.step]
 
     async def backwards(
         self, head: LogHead | None = None, *, timeout: float | None = None
@@ -457,7 +461,7 @@ class Log:
         return where(self.head_key).mod_revision == seen.revision
 
     async def read(self, head: LogHead, first: int, last: int, timeout: float | None) -> list[LogEntry]:
-        """Return all entries at these positions. A fork lacks those of forgotten owners.
+        """Return all entries at these positions. Those that are lost, or a forgotten owner's, are left out.
 
         Raises ConflictError if the log no longer reads them.
         """
@@ -467,6 +471,7 @@ class Log:
             found += [self._entry(row) async for row in rows]
         wanted = range(first, last + 1)
         missing = set(wanted) - {entry.position for entry in found}
+        found = [entry for entry in found if entry.data != LOST]
         if not missing:
             return found
         keys = self._store.encryption
