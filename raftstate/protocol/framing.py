@@ -23,7 +23,6 @@ the caller. The answer is an END with the reason for a refusal, or an empty one.
 from __future__ import annotations
 
 import asyncio
-import errno
 import socket
 import struct
 from collections import deque
@@ -290,8 +289,4 @@ def _notice_cuts(connection: socket.socket) -> None:
     ):
         option = getattr(socket, name, None)
         if option is not None:
-            try:
-                connection.setsockopt(socket.IPPROTO_TCP, option, value)
-            except OSError as error:
-                if error.errno != errno.ENOPROTOOPT:  # Python knows the option, but Wine does not
-                    raise
+            connection.setsockopt(socket.IPPROTO_TCP, option, value)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import signal
 import socket
@@ -21,7 +22,6 @@ from raftstate.cli._shared.common import interrupted_once
 from raftstate.cli._shared.remote import ClusterOptions
 from raftstate.cli.models.memory import EmbedOption, HybridOption, KeepOption, NeighborsOption, embed_function
 from raftstate.client.connection.token import FILE_VARIABLE, TOKEN_VARIABLE
-from raftstate.client.runtime.event_loops import run_for
 from raftstate.errors import ConfigError, InvalidArgumentError
 
 _HOST, _PORT = "127.0.0.1", 8765
@@ -88,11 +88,11 @@ def mcp(
 
     if http:
         with suppress(KeyboardInterrupt), interrupted_once():
-            run_for(options.url, serve())
+            asyncio.run(serve())
     else:
         # A tidy end would wait for the thread that reads stdin. All that was answered is on disk anyway.
         signal.signal(signal.SIGINT, signal.SIG_DFL)
-        run_for(options.url, serve())
+        asyncio.run(serve())
 
 
 @contextmanager

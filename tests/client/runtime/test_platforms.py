@@ -43,7 +43,7 @@ async def main():
         assert (await store.get("k")).value == b"v"
 
 asyncio.run(main())
-from raftstate.models import *
+raftstate.Workflow
 """
 
 

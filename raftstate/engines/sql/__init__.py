@@ -1,1 +1,0 @@
-"""What the engines for PostgreSQL and SQLite share. Both keep a table of all changes, and one of the keys."""

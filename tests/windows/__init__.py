@@ -1,1 +1,0 @@
-"""Tests that only Windows' Python runs. `make test-windows` starts it under Wine."""
