@@ -66,8 +66,12 @@ end $$;
 create or replace function raftstate.add_pending(message text) returns bool language plpgsql
 set enable_seqscan = off set jit = off as $$
 declare
-    given jsonb := message::jsonb || jsonb_build_object('role', current_setting('role'));
+    given jsonb := message::jsonb;
 begin
+    -- From version 18 on, PostgreSQL itself runs a deferred trigger as the role that queued it, and forbids a switch.
+    if current_setting('server_version_num')::int < 180000 then
+        given := given || jsonb_build_object('role', current_setting('role'));
+    end if;
     if given ? 'timeout_ms' and not raftstate.lock_pending() then
         return false;
     end if;
@@ -104,6 +108,7 @@ end $$;
 -- Moves the work behind the transaction's other deferred triggers. Those check foreign keys, for which they may wait.
 --
 -- Both triggers act as the role that added the first command, even if the transaction has assumed another one since.
+-- Each switches back, because the application's own triggers run between and after them.
 create or replace function raftstate.run_pending_last() returns trigger language plpgsql as $$
 declare
     caller text := current_setting('role');
