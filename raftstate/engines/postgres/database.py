@@ -37,6 +37,7 @@ _PASSING = (
     "28",  # invalid authorization: after our login, that is a pooler's own
     "40",  # transaction rollback, such as a deadlock
     "53",  # insufficient resources: disk, memory, connections
+    "54000",  # program_limit_exceeded: no transaction ids until a vacuum, or no room for notifications
     "55006",  # object_in_use
     "55P03",  # lock_not_available
     "57",  # operator intervention: a cancel, a timeout, a shutdown

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 
 import pytest
 
@@ -118,3 +119,41 @@ async def test_a_warning_of_the_server_fails_no_write(
         create trigger warn after update on {schema}.sessions execute function {schema}.warn()
     """)
     assert (await store.put("a", b"", timeout=20)).revision == 3
+
+
+async def test_a_write_outlasts_a_server_that_has_run_out_of_transaction_ids(
+    postgres: PostgresServer, schema: str, store: raftstate.AsyncClient
+) -> None:
+    await store.put("a", b"")
+    postgres.sql(f"""
+        create sequence {schema}.attempts;
+        create function {schema}.stop() returns trigger language plpgsql as $$ begin
+            if nextval('{schema}.attempts') = 1 then raise program_limit_exceeded; end if;
+            return null;
+        end $$;
+        create trigger stop after update on {schema}.sessions execute function {schema}.stop()
+    """)
+    assert (await store.put("a", b"")).revision == 3
+
+
+async def test_a_full_queue_of_notifications_stops_no_write_and_no_watch(postgres: PostgresServer) -> None:
+    import psycopg
+
+    if not postgres.sql("select from pg_settings where name = 'max_notify_queue_pages'"):
+        pytest.skip("before PostgreSQL 17, the queue always takes 8 GB")
+    with PostgresServer(max_notify_queue_pages=64) as server, psycopg.connect(server.database_url) as stuck:
+        stuck.execute("listen other")
+        stuck.commit()
+        stuck.execute("select")  # a listener reads nothing during a transaction
+        with suppress(psycopg.errors.ProgramLimitExceeded):
+            while True:
+                server.sql("select pg_notify('other', repeat('x', 7000))")
+        async with (
+            raftstate.connect_async(server.database_url, timeout=20) as store,
+            store.watch("a") as watch,
+            await psycopg.AsyncConnection.connect(server.database_url) as joined,
+        ):
+            await store.put("a", b"plain")
+            await store.together(lambda t: t.put("a", b"joined"), connection=joined)
+            await joined.commit()
+            assert [(await watch.next(60)).value for _ in range(2)] == [b"plain", b"joined"]

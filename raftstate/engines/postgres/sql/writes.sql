@@ -190,6 +190,9 @@ end $$;
 
 -- Wakes the watches of the changes after `known`, up to `last`. The notification has the beginnings of their keys, so
 -- that other watches need not look. An empty one wakes all.
+--
+-- Anybody's stuck listener can fill the server's queue, and then a notification fails its commit. So none is sent once
+-- the queue is half full. Watches also look every second.
 create or replace function raftstate.wake_watches(known int8, last int8) returns void language plpgsql
 set enable_seqscan = off set enable_bitmapscan = off set jit = off set plan_cache_mode = force_generic_plan as $$
 begin
@@ -198,7 +201,7 @@ begin
         case when count(*) <= 60 then string_agg(encode(substr(key, 1, 60), 'hex'), ' ') end
     )
     from (select key from raftstate.log where id >= (known + 1) << 24 and id < (last + 1) << 24 order by id limit 61) changed
-    having count(*) > 0;
+    having count(*) > 0 and pg_notification_queue_usage() < 0.5;
 end $$;
 
 -- Notifications fill the socket of a paused client. Its backend then blocks with a snapshot, which stops vacuum in the
