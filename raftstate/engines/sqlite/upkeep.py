@@ -25,6 +25,8 @@ _TRUNCATE_ATTEMPTS = 4
 """SQLite may wait for a slot that newer readers keep in use. The next attempt sees that they don't matter."""
 _BOOT_ID = "/proc/sys/kernel/random/boot_id"
 _BOOT_S_APART = 5
+_STARTS_AGAIN = f"(not has_grace or due_ms > ? + ttl_ms) and {IS_WHOLE_LEASE}"
+"""The leases that a reboot changes. The parameter is the present time."""
 
 
 @cache
@@ -44,8 +46,14 @@ def _is_rebooted(state: Snapshot) -> bool:
 
 
 def are_leases_due(state: Snapshot) -> bool:
-    """Return whether `end_leases` would change a lease."""
-    return state.due_ms is not None and (state.due_ms <= clock_ms() or _is_rebooted(state))
+    """Return whether `end_leases` would change a lease.
+
+    Another boot alone is no reason to write: two watchers that disagree about it would take turns for ever.
+    """
+    if state.due_ms is None:
+        return False
+    now_ms, restarting = clock_ms(), f"select 1 from leases where {_STARTS_AGAIN} limit 1"
+    return state.due_ms <= now_ms or (_is_rebooted(state) and bool(state.one(restarting, now_ms)))
 
 
 def end_leases(machine: Machine, was_stalled: bool) -> None:
@@ -59,11 +67,8 @@ def end_leases(machine: Machine, was_stalled: bool) -> None:
     db, now_ms = machine.db, clock_ms()
     if _is_rebooted(machine):
         db.execute("update meta set boot = ?", (_boot(),))
-        db.execute(
-            "update leases set due_ms = :now + ttl_ms, has_grace = 1"
-            f" where (not has_grace or due_ms > :now + ttl_ms) and {IS_WHOLE_LEASE}",
-            {"now": now_ms},
-        )
+        restart = f"update leases set due_ms = ? + ttl_ms, has_grace = 1 where {_STARTS_AGAIN}"
+        db.execute(restart, (now_ms, now_ms))
     if was_stalled:
         db.execute(
             "update leases set due_ms = :end, has_grace = 1"

@@ -144,6 +144,18 @@ async def test_a_lease_ends_although_processes_disagree_about_the_boot(store, pa
     assert await store.leases() == []
 
 
+async def test_reads_dont_keep_writing_while_processes_disagree_about_the_boot(store, path, monkeypatch):
+    monkeypatch.setattr(database, "_LEASES_S_MAX", 60)
+    await store.lease(600, id=7).grant()
+    boots = []
+    for boot in (-100, -200):
+        sql(path, "update meta set boot = ?", boot)
+        await store.get("a")
+        boots += sql(path, "select boot from meta")
+    assert boots[0] != (-100,), "the first read starts the lease again"
+    assert boots[1] == (-200,)
+
+
 @pytest.mark.usefixtures("_quick_upkeep")
 def test_an_erase_ends_after_the_clock_was_set_back(url):
     with raftstate.connect(url, timeout=60) as store:
