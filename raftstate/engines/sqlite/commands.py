@@ -18,8 +18,13 @@ from raftstate.protocol import wrapped_keys
 from raftstate.server.machine import limits
 
 _HOLDS = eq, ne, gt, lt
-_KEY_AND_PUT = "key, ifnull(cast(id as integer), 0)"
-"""For deletions, which must work on damaged rows, too."""
+_KEY_AND_PUT = (
+    "key, coalesce((select log.id from log where log.id = keys.id and log.sum = keys.sum),"
+    " (select log.id from log where log.sum = keys.sum), cast(id as integer), 0)"
+)
+"""For deletions, which must work on damaged rows, too. If the id is damaged, a scan finds the put by its sum.
+Otherwise no sweep or erase would reach its value.
+"""
 _PADDING = bytes(PAGE_BYTES)
 """Pushes an encryption key into an overflow page. When SQLite moves a row between pages, a copy may stay in
 unused space, even with `secure_delete`. Overflow pages never move, so a forget needs no VACUUM.

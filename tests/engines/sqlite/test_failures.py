@@ -183,6 +183,15 @@ async def test_a_damaged_row_is_not_served_and_can_be_deleted(store, path, damag
     assert ((await store.delete("a")).deleted, (await store.range()).count) == (1, 1)
 
 
+@pytest.mark.parametrize("damage", ["id + 4", "id - (1 << 24)", "x''"])
+async def test_an_erase_finds_the_value_of_a_damaged_key(store, path, damage):
+    for value in (b"older", b"newer"):
+        await store.put("a", value)
+    sql(path, f"update keys set id = {damage}")
+    await store.erase("a", keep_other_history=True)
+    assert sql(path, "select value from log where length(value)") == []
+
+
 @pytest.mark.parametrize("damage", ["swept = 1", "retention_s = 0", "unindexed = 1 << 40", "erased = x''"])
 def test_a_damaged_meta_row_is_not_used(url, path, damage):
     with raftstate.connect(url, timeout=60) as store:
