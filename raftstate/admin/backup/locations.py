@@ -198,7 +198,10 @@ class Folder:
     def list(self, folder: str = "") -> list[str]:
         """See `Files.list`. This includes temporary files of processes that died while writing."""
         if os.path.exists(self._path) and not self._path.is_dir():
-            raise FailedPreconditionError(f"{self._path} is a file; give a folder for backups")
+            raise FailedPreconditionError(
+                f"{self._path} is a file; give a folder for backups. If it is a SQLite store, name it by its"
+                f" URL: sqlite:///{self._path}"
+            )
         try:
             return sorted(self._walk(self._path / folder))
         except OSError as error:

@@ -41,6 +41,13 @@ def test_status_and_doctor(run, succeed, url, path):
     assert checks() == {"sqlite": "failed"}
 
 
+def test_a_restore_from_the_files_path_names_its_url(run, succeed, url, path):
+    succeed("put", "k", "v", "--url", url)
+    done = run("restore", path, "--into", f"{url}2", "--prefix", "")
+    assert done.code != 0
+    assert url in done.err
+
+
 def test_a_look_makes_no_file_and_changes_no_byte(run, succeed, url, path, monkeypatch):
     monkeypatch.setenv(KEYS_VARIABLE, new_master_key("k"))
     monkeypatch.chdir(path.parent)
