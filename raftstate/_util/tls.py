@@ -3,8 +3,8 @@
 Nodes and clients get a folder like the one written by `raftstate certs issue`:
 
     ca.crt      the certificates of the trusted authorities (CAs), one or more
-    tls.crt     the own certificate, followed by any intermediate certificates
-    tls.key     the private key of the own certificate
+    tls.crt     this side's certificate, followed by any intermediate certificates
+    tls.key     the private key of that certificate
 
 The names are those of Kubernetes' TLS secrets. A client without a certificate of its own only needs `ca.crt`,
 and can be given that file. Changed files are read again. If the new ones are invalid, the old ones stay in
@@ -37,8 +37,8 @@ signed the certificate.
 _NOT_ASCII = bytes((0, *range(128, 256)))
 _KUBERNETES = "..data"
 """Kubernetes puts this link into each folder where it mounts a secret."""
-_MARKS = (b"\xef\xbb\xbf", b"\xff\xfe", b"\xfe\xff")
-"""Byte order marks. OpenSSL does not read a file that begins with one."""
+_BYTE_ORDER_MARKS = (b"\xef\xbb\xbf", b"\xff\xfe", b"\xfe\xff")
+"""OpenSSL does not read a file that begins with one of these."""
 HAS_EXPIRED = "has expired, or its CA's has: issue a new one"
 """The message about an expired certificate. The certificate's name comes before it."""
 
@@ -49,10 +49,10 @@ class Loaded(NamedTuple):
     ca: bytes
     certificate: bytes | None
     key: bytes | None
-    asking: ssl.SSLContext | None
-    """For accepting connections that show a certificate; None: this side has none itself."""
-    open: ssl.SSLContext | None
-    """For accepting connections with or without a certificate."""
+    mutual_server: ssl.SSLContext | None
+    """For accepting only clients that send a certificate; None: this side has no certificate."""
+    open_server: ssl.SSLContext | None
+    """For accepting clients with or without a certificate."""
     client: ssl.SSLContext
     """For opening connections."""
     expires_s: float
@@ -72,25 +72,25 @@ class Certificates:
     def __init__(self, path: Path, *, is_node: bool = False) -> None:
         self.path = path
         self._is_node = is_node
-        self._seen = self._look()
+        self._stamps = self._read_stamps()
         try:
             self._loaded = self._load()
         except ConfigError as error:
-            raise ConfigError(f"{error.message}{_named_by(path)}", field=error.field) from error
-        self._look_due_s = time.monotonic() + LOOK_S
+            raise ConfigError(f"{error.message}{_variable_hint(path)}", field=error.field) from error
+        self._next_check_s = time.monotonic() + LOOK_S
 
     def now(self) -> Loaded:
         """Return the current contents of the files, or the last valid ones. Safe to call on any thread."""
-        if time.monotonic() < self._look_due_s:
+        if time.monotonic() < self._next_check_s:
             return self._loaded
-        self._look_due_s = time.monotonic() + LOOK_S
-        seen = self._look()
-        if seen != self._seen:
+        self._next_check_s = time.monotonic() + LOOK_S
+        stamps = self._read_stamps()
+        if stamps != self._stamps:
             # Imported here, because it is slow to load and most clients never need it.
             from raftstate._util.logs import get_logger
 
             log = get_logger("raftstate.tls")
-            self._seen = seen
+            self._stamps = stamps
             try:
                 self._loaded = self._load()
             except (ConfigError, OSError) as error:
@@ -107,7 +107,7 @@ class Certificates:
             return self.path / CA_FILE, None, None
         return self.path / CA_FILE, certificate, key
 
-    def _look(self) -> list[tuple[int, int, int] | None]:
+    def _read_stamps(self) -> list[tuple[int, int, int] | None]:
         """Return a value that changes when a file is replaced or modified."""
         found: list[tuple[int, int, int] | None] = []
         for file in self._files():
@@ -115,17 +115,17 @@ class Certificates:
                 state = None if file is None else file.stat()
             except OSError:
                 state = None
-            found.append(state and (state.st_ino, state.st_mtime_ns, state.st_size))
+            found.append(None if state is None else (state.st_ino, state.st_mtime_ns, state.st_size))
         return found
 
     def _load(self) -> Loaded:
         ca_file, certificate_file, key_file = self._files()
-        # Certificates are ASCII. Notes beside them need not be, and some editors write UTF-16.
+        # Certificates are ASCII. Comments in their file may not be, and some editors write UTF-16.
         ca = _read(ca_file).translate(None, _NOT_ASCII)
         client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        client.set_alpn_protocols(["h2"])  # gRPC's port speaks to nobody else; the other ports don't mind
+        client.set_alpn_protocols(["h2"])  # gRPC's port requires this, and the other ports ignore it
         _trust(client, ca, ca_file)
-        # A certificate that signed itself may be the trusted one, and is no authority.
+        # This list can be empty: the trusted certificate may be self-signed, and not a CA.
         authorities = [ssl.cert_time_to_seconds(str(each["notAfter"])) for each in client.get_ca_certs()]
         expires_s = float(max(authorities, default=math.inf))
         if certificate_file is None or key_file is None:
@@ -136,14 +136,15 @@ class Certificates:
             return Loaded(ca, None, None, None, None, client, expires_s)
         certificate, key = _read(certificate_file), _read(key_file)
         _check_mode(key_file)
-        asking, unasking = (ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER) for _ in range(2))
-        _trust(asking, ca, ca_file)
-        asking.verify_mode = ssl.CERT_REQUIRED
-        for context in (client, asking, unasking):
-            _show(context, certificate_file, key_file)
-        own = _verified(certificate_file, key_file, ca, ca_file, is_node=self._is_node)
+        mutual_server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        open_server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        _trust(mutual_server, ca, ca_file)
+        mutual_server.verify_mode = ssl.CERT_REQUIRED
+        for context in (client, mutual_server, open_server):
+            _load_certificate(context, certificate_file, key_file)
+        own = _verify_own(certificate_file, key_file, ca, ca_file, is_node=self._is_node)
         expires_s = min(expires_s, ssl.cert_time_to_seconds(own["notAfter"]))
-        return Loaded(ca, certificate, key, asking, unasking, client, expires_s)
+        return Loaded(ca, certificate, key, mutual_server, open_server, client, expires_s)
 
 
 def name_of(certificate: dict[str, Any] | None) -> str:
@@ -158,17 +159,15 @@ def names_host(certificate: dict[str, Any] | None) -> bool:
 
 
 def fault_of(error: ssl.SSLError, who: str) -> str:
-    """Explain why `who`, at the other end of a connection, was not trusted or did not trust this end, and
-    what to do.
-    """
+    """Explain why the handshake with the peer `who` failed, and what to do."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"the certificate of {who} {_why_not_valid(error)}"
     text = f"{error.reason or error}"
     if "ALERT" in text:
         if "CERTIFICATE_REQUIRED" in text or "HANDSHAKE_FAILURE" in text:
             return no_certificate(who)
-        told = text.partition("ALERT_")[2].replace("_", " ").lower()
-        return f"{who} refused this side's certificate ({told}): another CA may have issued it"
+        alert = text.partition("ALERT_")[2].replace("_", " ").lower()
+        return f"{who} refused this side's certificate ({alert}): another CA may have issued it"
     return f"{who} does not use TLS: leave out tls, or set up TLS there"
 
 
@@ -204,8 +203,8 @@ def _read(file: Path) -> bytes:
         ) from error
 
 
-def _named_by(path: Path) -> str:
-    """Return the end of a message, with the environment variable that names a path; empty: none does."""
+def _variable_hint(path: Path) -> str:
+    """Return a sentence that says which environment variable has set this path; empty: none has."""
     for variable in (TLS_VARIABLE, f"{TLS_VARIABLE}_PEER"):
         value = os.environ.get(variable)
         if value and Path(value).expanduser().absolute() == path.absolute():
@@ -232,11 +231,11 @@ def _trust(context: ssl.SSLContext, ca: bytes, file: Path) -> None:
         raise ConfigError(f"{file} holds no certificates in PEM: {error}", field="tls") from error
 
 
-def _show(context: ssl.SSLContext, certificate: Path, key: Path) -> None:
+def _load_certificate(context: ssl.SSLContext, certificate: Path, key: Path) -> None:
     try:
         context.load_cert_chain(certificate, key, password=lambda: b"")
     except ssl.SSLError as error:
-        marked = [file for file in (certificate, key) if file.read_bytes().startswith(_MARKS)]
+        marked = [file for file in (certificate, key) if file.read_bytes().startswith(_BYTE_ORDER_MARKS)]
         if marked:
             why = f"{marked[0]} begins with a byte order mark: save it as UTF-8 without one"
         elif error.reason == "KEY_VALUES_MISMATCH":
@@ -246,7 +245,7 @@ def _show(context: ssl.SSLContext, certificate: Path, key: Path) -> None:
         raise ConfigError(why, field="tls") from error
 
 
-def _verified(certificate: Path, key: Path, ca: bytes, ca_file: Path, *, is_node: bool) -> dict[str, Any]:
+def _verify_own(certificate: Path, key: Path, ca: bytes, ca_file: Path, *, is_node: bool) -> dict[str, Any]:
     """Return the fields of our own certificate after running the checks that others will make.
 
     Python can only verify a certificate in a handshake, so this does one with both ends in memory.
@@ -258,16 +257,17 @@ def _verified(certificate: Path, key: Path, ca: bytes, ca_file: Path, *, is_node
     client.verify_mode = ssl.CERT_REQUIRED if is_node else ssl.CERT_NONE
     for context in (server, client):
         _trust(context, ca, ca_file)
-        _show(context, certificate, key)
-    there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
-    ends = client.wrap_bio(back, there), server.wrap_bio(there, back, server_side=True)
+        _load_certificate(context, certificate, key)
+    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    client_end = client.wrap_bio(to_client, to_server)
+    server_end = server.wrap_bio(to_server, to_client, server_side=True)
     try:
         for _ in range(3):
-            for end in ends:
+            for end in (client_end, server_end):
                 with suppress(ssl.SSLWantReadError):
                     end.do_handshake()
     except ssl.SSLCertVerificationError as error:
         raise ConfigError(f"{certificate} {_why_not_valid(error)}", field="tls") from error
     except ssl.SSLError as error:
         raise ConfigError(f"{certificate} can't be used for TLS: {error}", field="tls") from error
-    return ends[1].getpeercert() or {}
+    return server_end.getpeercert() or {}

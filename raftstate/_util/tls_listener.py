@@ -44,7 +44,7 @@ class Security(NamedTuple):
     def context(self) -> ssl.SSLContext:
         """The SSL context for the next connection, with the current certificates."""
         loaded = self.certificates.now()
-        context = loaded.asking if self.asks else loaded.open
+        context = loaded.mutual_server if self.asks else loaded.open_server
         if context is None:  # asyncio would take None for a plain connection
             raise InvariantError(f"a port without a certificate: {self.certificates.path}")
         return context

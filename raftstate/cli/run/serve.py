@@ -30,8 +30,8 @@ if sys.platform != "win32":
 
 log = get_logger("raftstate.cli.serve")
 
-_PLACES = (("listen_client", "advertise"), ("listen_peer", "advertise_peer"))
-"""The settings of a node's listeners, each with the setting of the address announced to others."""
+_LISTENERS = (("listen_client", "advertise"), ("listen_peer", "advertise_peer"))
+"""For each listener, the names of its two settings: where it listens, and which address it advertises."""
 
 
 def serve(
@@ -85,23 +85,23 @@ def serve(
         "insecure": insecure or None,
         "require_data": require_data or None,
     }
-    is_there = data is not None and os.path.exists(data)
-    if data is not None and is_there:
+    data_exists = data is not None and os.path.exists(data)
+    if data is not None and data_exists:
         require_access(data)
-    begins = config is None and data is not None and not os.path.exists(data / "node.toml")
+    is_new = config is None and data is not None and not os.path.exists(data / "node.toml")
     settings = settings_for(config, data, arguments, require_free_ports)
     if config is None:
-        arguments |= moved_along(arguments, settings)
+        arguments |= move_other_listener(arguments, settings)
         settings = settings_for(config, data, arguments)
-    told = {} if config is not None else told_by(arguments, settings)
+    to_save = {} if config is not None else options_to_save(arguments, settings)
     to_stderr(settings.log_level, settings.log_format)
     name_nodes({member.id: member.name for member in settings.cluster.members})
     for variable, meant in mistyped_variables().items():
         log.warning(f"{variable} is not a setting and has no effect; did you mean {meant}?")
-    if begins and settings.config_file is not None:
-        _keep(settings, told)
-        # Say so: otherwise a mistyped directory looks like a node that came back.
-        before = "was empty" if is_there else "did not exist"
+    if is_new and settings.config_file is not None:
+        _save_options(settings, to_save)
+        # Warn, because otherwise a mistyped directory looks like a node that came back.
+        before = "was empty" if data_exists else "did not exist"
         log.warning(f"{data} {before}: a new cluster of one node begins there")
     # Imported here, because the other commands don't need the store. Freezing spares the garbage collector
     # the loaded modules, which makes a start a tenth faster.
@@ -116,7 +116,7 @@ def serve(
         settings = settings_for(config, data, arguments)
 
     def ready() -> None:
-        _keep(settings, told)  # not earlier: don't save an address where the node can't serve
+        _save_options(settings, to_save)  # not earlier: don't save an address where the node can't serve
         _announce_ready(settings, ready_fd, json or settings.log_format == "json")
 
     try:
@@ -128,12 +128,12 @@ def serve(
         raise typer.Exit(exit_code(error) if isinstance(error, RaftstateError) else EXIT_FAILED) from None
 
 
-def _keep(settings: NodeSettings, told: dict[str, str | bool]) -> None:
+def _save_options(settings: NodeSettings, options: dict[str, str | bool]) -> None:
     """Save the addresses from the options for the next start."""
-    if settings.config_file is None or not told:
+    if settings.config_file is None or not options:
         return
     try:
-        keep_settings(settings.config_file, told)
+        keep_settings(settings.config_file, options)
     except (OSError, ConfigError) as error:
         log.warning("could not save the addresses; give them at the next start, too", reason=str(error))
 
@@ -177,17 +177,16 @@ def settings_for(
     settings = load()
     own_file = settings.config_file if config is None else None
     in_file = {} if own_file is None else read_toml(own_file)
-    told = {
-        advertise: arguments[listen]
-        for listen, advertise in _PLACES
-        if arguments.get(listen) is not None
-        and arguments.get(advertise) is None
-        and not is_wildcard(_host(str(arguments[listen])))
-        # If the announced address was the listening address, it changes with it.
-        and getattr(settings, advertise) in (None, in_file.get(listen))
-    }
-    if told:
-        arguments = {**arguments, **told}
+    advertised: dict[str, object] = {}
+    for listen, advertise in _LISTENERS:
+        address = arguments.get(listen)
+        if address is None or arguments.get(advertise) is not None or is_wildcard(_host(str(address))):
+            continue
+        # A node that advertised its listening address advertises the new one, too.
+        if getattr(settings, advertise) in (None, in_file.get(listen)):
+            advertised[advertise] = address
+    if advertised:
+        arguments = {**arguments, **advertised}
         settings = load()
     return settings
 
@@ -198,38 +197,40 @@ def require_free_ports(settings: NodeSettings) -> None:
     require_free(settings.peer_listener, "--peer HOST:PORT")
 
 
-def moved_along(arguments: Mapping[str, object], settings: NodeSettings) -> dict[str, object]:
-    """Adjust the other listener if only one address was given. If the other one was saved at an earlier start
-    and no longer belongs to this machine, it moves to the given host.
+def move_other_listener(arguments: Mapping[str, object], settings: NodeSettings) -> dict[str, object]:
+    """Return a new address for the listener that the options don't name; empty: it needs none.
+
+    It needs one if its saved address no longer belongs to this machine. It then keeps its port, and takes the
+    host of the listener that was named.
     """
-    places = {"listen_client": settings.client_listener, "listen_peer": settings.peer_listener}
-    given = [name for name in places if arguments.get(name)]
+    listeners = {"listen_client": settings.client_listener, "listen_peer": settings.peer_listener}
+    given = [name for name in listeners if arguments.get(name)]
     if len(given) != 1:
         return {}
-    [other] = places.keys() - given
-    if not is_elsewhere(places[other]):
+    [other] = listeners.keys() - given
+    if not is_elsewhere(listeners[other]):
         return {}
-    address = join_address(_host(places[given[0]]), split_address(places[other])[1])
+    address = join_address(_host(listeners[given[0]]), split_address(listeners[other])[1])
     return {other: address}
 
 
-def told_by(arguments: dict[str, object], settings: NodeSettings) -> dict[str, str | bool]:
+def options_to_save(arguments: dict[str, object], settings: NodeSettings) -> dict[str, str | bool]:
     """Return the address settings from the options, to be saved for later starts.
 
     `--insecure` is saved with an address that needs it, because the next start would be refused without it.
     """
-    told: dict[str, str | bool] = {}
-    for listen, advertise in _PLACES:
+    options: dict[str, str | bool] = {}
+    for listen, advertise in _LISTENERS:
         if arguments.get(listen):
-            told[listen] = getattr(settings, listen)
+            options[listen] = getattr(settings, listen)
         if (arguments.get(listen) or arguments.get(advertise)) and getattr(settings, advertise):
-            told[advertise] = getattr(settings, advertise)
+            options[advertise] = getattr(settings, advertise)
     if arguments.get("tls"):
-        told["tls"] = str(settings.tls_path)
+        options["tls"] = str(settings.tls_path)
     listeners = (settings.client_listener, settings.peer_listener)
     if arguments.get("insecure") and not all(is_loopback(_host(address)) for address in listeners):
-        told["insecure"] = True
-    return told
+        options["insecure"] = True
+    return options
 
 
 def _host(address: str) -> str:

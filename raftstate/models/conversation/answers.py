@@ -191,7 +191,7 @@ class AsyncAnswer:
 
     async def _free(self, head: LogHead | None) -> Change:
         """Return the compare that holds while the question waits. Raises ConflictError unless it is free."""
-        waits = await self._chat._waits(self._question, self._timeout)
+        waits = await self._chat._require_pending(self._question, self._timeout)
         if head is None:
             raise ConflictError(f"{self._chat._what} has no messages")
         begun = await self._chat._notes(head).unfinished(None, self._timeout)

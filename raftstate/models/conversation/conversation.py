@@ -120,9 +120,9 @@ class AsyncConversation(ConversationQuestions):
                 await self._index.clear_others(timeout)
             change = Change((), self._begin() if append.begins else ())
             if pending:
-                change += self._asked(append.head, append.entries[0].id)
+                change += self._mark_pending(append.head, append.entries[0].id)
             if answers is not None:
-                change += await self._answered(append.head, questions, attempt, timeout)
+                change += await self._mark_answered(append.head, questions, attempt, timeout)
             return change + self._index.written(append.head, version.at)
 
         [entry] = await self._log.append(
@@ -386,7 +386,7 @@ class AsyncConversation(ConversationQuestions):
                 if head is None:
                     return []
                 waiting, summary = await asyncio.gather(
-                    self._waiting(revision, timeout), self._notes(head).summary(head.length, timeout)
+                    self._pending_ids(revision, timeout), self._notes(head).summary(head.length, timeout)
                 )
                 context = Context(
                     self._log, head, waiting, asked, max_tokens, count, self._migrations, timeout, as_items

@@ -26,7 +26,7 @@ from raftstate.protocol.operations import Delete, Put
 
 
 class Pending(Label, array_like=True, frozen=True):
-    """The value of the row of a message that waits."""
+    """The value of a pending message's row."""
 
     id: str
 
@@ -40,18 +40,20 @@ class ConversationQuestions(ConversationDetails):
         These are the messages stored with `pending=True` that no message `answers`, nobody has acknowledged,
         and no `answer` has claimed. After a restart, a program finds here what it still has to do.
         """
-        waiting = set() if await self._index.has_expired(timeout) else await self._waiting(None, timeout)
-        if waiting and (head := await self._log.head(timeout=timeout)) is not None:
+        if await self._index.has_expired(timeout):
+            return []
+        waiting = await self._pending_ids(None, timeout)
+        head = await self._log.head(timeout=timeout) if waiting else None
+        if head is not None:
             unfinished = await self._notes(head).unfinished(None, timeout)
             waiting -= {question for question, each in unfinished.items() if each.claim is not None}
-        found = [entry for id in waiting if (entry := await self._log.find(id, timeout=timeout))]
-        return [
-            message_of(entry, self._migrations) for entry in sorted(found, key=lambda each: each.position)
-        ]
+        entries = [await self._log.find(id, timeout=timeout) for id in waiting]
+        found = sorted((entry for entry in entries if entry), key=lambda entry: entry.position)
+        return [message_of(entry, self._migrations) for entry in found]
 
-    async def _waiting(self, revision: int | None, timeout: float | None) -> set[str]:
+    async def _pending_ids(self, revision: int | None, timeout: float | None) -> set[str]:
         """Return the ids of the unanswered messages at a revision of the store; None: now."""
-        rows = scan(self._store, *self._all_pending(), revision=revision, timeout=timeout)
+        rows = scan(self._store, *self._pending_range(), revision=revision, timeout=timeout)
         return {decode_row(row.value, Pending, f"a pending message of {self._what}").id async for row in rows}
 
     async def acknowledge(self, id: str, *, timeout: float | None = None) -> None:
@@ -64,7 +66,8 @@ class ConversationQuestions(ConversationDetails):
 
         async def prepare() -> Change:
             await self._find(id, timeout)
-            seen, change = await self._log.stored(timeout), Change((), (Delete(self._key_of_pending(id)),))
+            seen = await self._log.stored(timeout)
+            change = Change((), (Delete(self._key_of_pending(id)),))
             if seen.head is None:
                 return Change()
             notes = self._notes(seen.head)
@@ -95,8 +98,9 @@ class ConversationQuestions(ConversationDetails):
     async def _unfinished(
         self, head: LogHead | None, revision: int | None, timeout: float | None
     ) -> dict[str, Unfinished]:
-        """Return the unfinished answers to messages that still wait. An older release leaves the others
-        behind when it answers or acknowledges a message.
+        """Return the unfinished answers to pending messages.
+
+        Other messages can have one, too: an older release doesn't delete it when it answers or acknowledges.
         """
         begun = await self._notes(head).unfinished(revision, timeout)
         return {
@@ -105,28 +109,28 @@ class ConversationQuestions(ConversationDetails):
             if await self._store.get(self._key_of_pending(question), revision=revision, timeout=timeout)
         }
 
-    def _asked(self, head: LogHead, id: str) -> Change:
-        """Return the change that lets a message wait."""
+    def _mark_pending(self, head: LogHead, id: str) -> Change:
+        """Return the change that marks a message as pending."""
         note = Pending(self.name, decode_row(head.label, Label, self._what).owner, id)
         return Change((), (Put(self._key_of_pending(id), encode_row(note)),))
 
-    async def _answered(
+    async def _mark_answered(
         self, head: LogHead, questions: Sequence[str], attempt: int, timeout: float | None
     ) -> Change:
-        """Return the change that ends the waiting of questions. Raises ConflictError."""
+        """Return the change that marks questions as answered. Raises ConflictError."""
         if not questions:
             raise ConflictError(f"no message of {self._what} waits for this answer; nothing was stored")
         notes, change = self._notes(head), Change()
         unfinished = await notes.unfinished(None, timeout)
         for question in questions:
-            change += await self._waits(question, timeout)
+            change += await self._require_pending(question, timeout)
             check_free(self._what, question, unfinished.get(question), attempt)
             dropped = notes.drop(question) if question in unfinished else ()
             change += Change((), (Delete(self._key_of_pending(question)), *dropped))
         return change
 
-    async def _waits(self, question: str, timeout: float | None) -> Change:
-        """Return the compare that holds while a message is pending. Raises ConflictError if it is not."""
+    async def _require_pending(self, question: str, timeout: float | None) -> Change:
+        """Return a compare that holds while a message is pending. Raises ConflictError if it isn't now."""
         key = self._key_of_pending(question)
         row = await self._store.get(key, timeout=timeout)
         if row is None:
@@ -145,5 +149,5 @@ class ConversationQuestions(ConversationDetails):
     def _key_of_pending(self, id: str) -> bytes:
         return pack((PENDING, self._key, component(id, "message", "id")))
 
-    def _all_pending(self) -> tuple[bytes, bytes]:
+    def _pending_range(self) -> tuple[bytes, bytes]:
         return prefix_range((PENDING, self._key))

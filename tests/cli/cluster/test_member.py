@@ -8,7 +8,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from raftstate.cli.run.serve import settings_for, told_by
+from raftstate.cli.run.serve import options_to_save, settings_for
 from raftstate.config.folder import keep_settings
 from raftstate.errors import (
     ConfigError,
@@ -134,7 +134,7 @@ def test_the_printed_command_allows_connections_from_other_machines(
     with pytest.raises(ConfigError, match="--insecure"):
         settings_for(None, out, {})
     first = settings_for(None, out, {"insecure": True})
-    keep_settings(out / "node.toml", told_by({"insecure": True}, first))
+    keep_settings(out / "node.toml", options_to_save({"insecure": True}, first))
     assert settings_for(None, out, {}).client_listener == first.client_listener
 
 

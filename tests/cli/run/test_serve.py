@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from raftstate.cli.run.serve import moved_along, settings_for, told_by
+from raftstate.cli.run.serve import move_other_listener, options_to_save, settings_for
 from raftstate.config.folder import data_made, keep_settings
 from raftstate.config.settings import MemberConfig, NodeSettings
 from raftstate.errors import ConfigError, FailedPreconditionError
@@ -30,7 +30,7 @@ def start(folder: Path, **options: object) -> NodeSettings:
     """Return the settings of `serve --data FOLDER`, and store those that it keeps for the next start."""
     settings = settings_for(None, folder, options)
     assert settings.config_file is not None
-    keep_settings(settings.config_file, told_by(options, settings))
+    keep_settings(settings.config_file, options_to_save(options, settings))
     return settings
 
 
@@ -262,7 +262,7 @@ def test_a_stored_address_that_the_machine_no_longer_has_is_replaced() -> None:
         settings = NodeSettings(
             name="n1", cluster={"cluster_id": 5, "members": (member,)}, data_dir="d", insecure=True
         )
-        return moved_along({"listen_client": given}, settings)
+        return move_other_listener({"listen_client": given}, settings)
 
     assert moved("127.0.0.1:7001", elsewhere) == {"listen_peer": "127.0.0.1:7101"}
     assert moved("127.0.0.1:7001", "127.0.0.1:7101") == {}

@@ -1,7 +1,7 @@
 """Decides which keys a damaged checkpoint had, and finds other copies of their lost values.
 
-The index and the changes each tell all current keys, so either one is enough. The bucket sums prove which one
-is right. An index row has its change's checksum, which recognises the value wherever it is found.
+The index and the changes each list all current keys, so either one is enough. The bucket sums prove which one
+is right. An index row holds the checksum of its change, so a copy of the value can be recognised anywhere.
 """
 
 from __future__ import annotations
@@ -25,16 +25,20 @@ from raftstate.server.raft.types import Entry
 Index = dict[bytes, IndexRow]
 """The newest change of each key. Version 0 stands for a deletion."""
 
+_REVISION, _VERSION, _CHECKSUM = 0, 3, 5
+"""Positions in an `IndexRow`."""
 _SEARCHED_ROWS_MAX = 200
 """Each search for a copy of a row reads the whole file."""
 _GUESSED_REVISIONS, _GUESSED_SUBS, _GUESSED_VALUES = 64, 32, 8
-"""A checksum also covers where the previous change stood. If that is lost, too, it is searched so far back,
-for the key's last values in the log."""
+"""A checksum also covers the revision and sub of the key's previous change. If these are lost, too, they are
+guessed: this many earlier revisions and subs are tried with this many of the key's last values in the log."""
 
 
 def current_keys(state: FoundState) -> tuple[Index, set[bytes] | None]:
-    """Return the keys of the checkpoint, and those that may have been replaced or deleted since their last
-    known change. None in place of those: the keys are known to be complete.
+    """Return the keys of the checkpoint, and the doubtful keys.
+
+    A doubtful key may have been replaced or deleted since its last known change. None instead of a set means
+    that the keys are known to be complete.
     """
     index = {key: layout.read_index(key, row) for key, row in state.rows[Table.INDEX].items()}
     changed = dict(heads(state.rows[Table.CHANGES]))
@@ -56,30 +60,33 @@ def current_keys(state: FoundState) -> tuple[Index, set[bytes] | None]:
         proven = {bucket for bucket, total in enumerate(sums) if found[bucket] == total}
         live |= {key: row for key, row in keys.items() if bucket_of(key) in proven}
         unproven -= proven
-    rest = {key for key in newest if bucket_of(key) in unproven}
-    live |= {key: newest[key] for key in rest if index.get(key) == newest[key]}
-    return live, rest - live.keys() if unproven else None
+    if not unproven:
+        return live, None
+    unproven_keys = {key for key in newest if bucket_of(key) in unproven}
+    live |= {key: newest[key] for key in unproven_keys if index.get(key) == newest[key]}
+    return live, unproven_keys - live.keys()
 
 
 def heads(changes: Mapping[bytes, bytes]) -> Iterator[tuple[bytes, IndexRow]]:
     """Yield the key and the index row of each change, in order."""
     for row_key, row in sorted(changes.items()):
-        (own, kind, _, create, version, lease, _, _), key = layout.verified_head(row)
-        rest = (create, version, lease, own) if kind == ChangeKind.PUT else (0, 0, 0, 0)
+        (row_checksum, kind, _, create, version, lease, _, _), key = layout.verified_head(row)
+        rest = (create, version, lease, row_checksum) if kind == ChangeKind.PUT else (0, 0, 0, 0)
         yield key, (*layout.read_change_key(row_key), *rest)
 
 
 def with_changes(keys: Index, changes: Mapping[bytes, bytes], after: int, last: int) -> Index:
-    """Return the keys as the changes of the revisions (after, last] leave them."""
-    return _without_deleted(keys | {key: row for key, row in heads(changes) if after < row[0] <= last})
+    """Return the keys after applying the changes of the revisions (after, last]."""
+    applied = {key: row for key, row in heads(changes) if after < row[_REVISION] <= last}
+    return _without_deleted(keys | applied)
 
 
 def _without_deleted(keys: Index) -> Index:
-    return {key: row for key, row in keys.items() if row[3]}
+    return {key: row for key, row in keys.items() if row[_VERSION] != 0}
 
 
 def bucket_of(key: bytes) -> int:
-    """Return the bucket to whose sum a key adds."""
+    """Return the number of a key's bucket."""
     return checksum(key) & BUCKET_MASK
 
 
@@ -87,45 +94,50 @@ def sums_of(keys: Index) -> list[int]:
     """Return the bucket sums of keys."""
     sums = [0] * BUCKETS
     for key, row in keys.items():
-        sums[bucket_of(key)] += row[-1]
+        sums[bucket_of(key)] += row[_CHECKSUM]
     return [total & SUM_MASK for total in sums]
 
 
 def pair_of(key: bytes, live: IndexRow, changes: Mapping[bytes, bytes]) -> BackupRecord | None:
     """Return a key with its value; None: the value is lost."""
-    revision, sub, create, version, lease, own = live
+    revision, sub, create, version, lease, row_checksum = live
     row = changes.get(change_key(revision, sub))
-    if row is None or layout.CHECKSUM.unpack_from(row)[0] != own:
+    if row is None or layout.CHECKSUM.unpack_from(row)[0] != row_checksum:
         return None
     return BackupRecord(key, row[layout.CHANGE_KEY_AT + len(key) :], create, revision, version, lease)
 
 
 def from_loose_bytes(keys: Index, state: FoundState) -> dict[bytes, bytes]:
-    """Return those lost changes to which no leaf leads: large ones, and copies in the unused room of pages.
-    A row begins with its checksum, which also tells where it ends.
+    """Return lost changes from bytes that no leaf points to: large values, and copies in pages' unused space.
+
+    A row begins with its checksum. Its length is unknown, so bytes are added until the checksum matches.
     """
-    lost = {
-        row[-1]: change_key(*row[:2]) for row in keys.values() if change_key(*row[:2]) not in state.changes
-    }
+    lost: dict[int, bytes] = {}  # checksum -> key of the change's row
+    for revision, sub, *_, row_checksum in keys.values():
+        row_key = change_key(revision, sub)
+        if row_key not in state.changes:
+            lost[row_checksum] = row_key
+    if not lost:
+        return {}
     found = {}
     starts = map(layout.CHECKSUM.pack, islice(lost, _SEARCHED_ROWS_MAX))
     copies = ((each, 0) for start in starts for each in state.remains.beginning_with(start))
-    for pages, size_min in chain(state.remains.large_values(), copies) if lost else ():
-        (own,) = layout.CHECKSUM.unpack_from(pages)
-        if own not in lost:
+    for pages, size_min in chain(state.remains.large_values(), copies):
+        (row_checksum,) = layout.CHECKSUM.unpack_from(pages)
+        if row_checksum not in lost:
             continue
         start = max(size_min, CHECKSUM_BYTES)
-        digest = xxh3_64(pages[CHECKSUM_BYTES:start], checksum(lost[own]))
+        digest = xxh3_64(pages[CHECKSUM_BYTES:start], checksum(lost[row_checksum]))
         for size in range(start, len(pages) + 1):
-            if digest.intdigest() == own:
-                found[lost[own]] = pages[:size]
+            if digest.intdigest() == row_checksum:
+                found[lost[row_checksum]] = pages[:size]
                 break
             digest.update(pages[size : size + 1])
     return found
 
 
 def from_log(keys: Index, changes: Mapping[bytes, bytes], entries: Iterable[Entry]) -> dict[bytes, bytes]:
-    """Return those lost changes of the keys whose values are still in the log."""
+    """Rebuild the lost changes whose values are still in the log, and return them."""
     values = {key: [b""] for key, row in keys.items() if pair_of(key, row, changes) is None}
     if not values:
         return {}
@@ -136,28 +148,27 @@ def from_log(keys: Index, changes: Mapping[bytes, bytes], entries: Iterable[Entr
     before = {key: row[:2] for key, row in heads(changes) if key in values and row[:2] < keys[key][:2]}
     found = {}
     for key, candidates in values.items():
-        revision, sub, create, version, lease, own = keys[key]
+        revision, sub, create, version, lease, row_checksum = keys[key]
         revisions = (create, *range(max(create, revision - _GUESSED_REVISIONS), revision))
         guesses = product(product(revisions, range(_GUESSED_SUBS)), candidates[-_GUESSED_VALUES:])
         likely = product([(0, 0), before.get(key, (create, 0))], reversed(candidates))
         row_key = change_key(revision, sub)
         for previous, value in (*likely, *guesses):
-            row, made = layout.change_row(
+            row, guessed_checksum = layout.change_row(
                 row_key, ChangeKind.PUT, key, value, (create, version, lease), previous
             )
-            if made == own:
+            if guessed_checksum == row_checksum:
                 found[row_key] = row
                 break
     return found
 
 
 def from_backup(lost: Index, catalog: Catalog) -> dict[bytes, BackupRecord]:
-    """Return those lost pairs that the newest backup has at the same revision. Raises as `read_parts`."""
+    """Return the lost pairs that the newest backup has at the same revision. Raises as `read_parts`."""
 
     def current(records: Iterable[BackupRecord]) -> dict[bytes, BackupRecord]:
-        return {
-            each.key: each for each in records if each.key in lost and each.mod_revision == lost[each.key][0]
-        }
+        wanted = (each for each in records if each.key in lost)
+        return {each.key: each for each in wanted if each.mod_revision == lost[each.key][_REVISION]}
 
     with catalog.reading():
         selection = select(catalog)

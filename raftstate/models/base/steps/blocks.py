@@ -1,4 +1,4 @@
-"""Lets a step's error pass the blocks around the step as it is."""
+"""Lets a step's error pass unchanged through the context managers around the step."""
 
 from __future__ import annotations
 
@@ -7,7 +7,11 @@ from types import TracebackType
 
 
 class KeepingError:
-    """A block of `contextmanager`. That sets the traceback of an error, which a frozen dataclass refuses."""
+    """Wraps a `@contextmanager`, so that it can't replace the error raised in its block.
+
+    `contextmanager` assigns to the error's `__traceback__`. If the error is a frozen dataclass, that raises
+    an `AttributeError`, which would hide the error. This wrapper drops the `AttributeError`.
+    """
 
     def __init__(self, block: AbstractContextManager[object]) -> None:
         self._block = block

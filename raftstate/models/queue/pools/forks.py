@@ -1,4 +1,4 @@
-"""Ends the processes that a job has forked, before they get into the worker's code."""
+"""Ends a process forked by a job when it leaves the job's function, so that it runs no worker code."""
 
 from __future__ import annotations
 
@@ -9,7 +9,10 @@ from contextlib import suppress
 
 
 class ForksEnd:
-    """A block that only its own process leaves. A fork ends there, with the exit code of a program."""
+    """A `with` block at whose end any process forked within it exits. The original process goes on.
+
+    The exit code is 0 after a return, the code of a `SystemExit`, or 1 after any other error.
+    """
 
     def __enter__(self) -> None:
         self._pid = os.getpid()
@@ -31,7 +34,7 @@ class ForksEnd:
 
 
 def flush() -> None:
-    """Write out what was printed."""
+    """Flush stdout and stderr."""
     for stream in (sys.stdout, sys.stderr):
-        with suppress(OSError, ValueError):  # a job has closed it
+        with suppress(OSError, ValueError):  # a job may have closed the stream
             stream.flush()
