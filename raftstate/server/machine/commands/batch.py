@@ -79,12 +79,12 @@ def run_batch(
     else:
         results, floor, ceiling = session.results, session.floor, session.floor + SESSION_WINDOW
         room_bytes = SESSION_BYTES_MAX - session.stored_bytes
-    # Commands that ran now (and are stored), and those that did not.
+    # The commands that run now. A put without a previous pair needs only its serial and its revision.
     serials: list[int] = []
     revisions: list[int] = []
     answers: list[Answer] = []
     forgotten: dict[int, Answer] = {}
-    repeated = BatchResult([], [], [])
+    not_run = BatchResult([], [], [])  # repeated answers, and refusals for lack of room
     repeated_bytes = repeated_pairs = 0
     has_many_pairs = False
     faults, budget = checked.faults, keyspace.budget
@@ -93,7 +93,7 @@ def run_batch(
     for position, command in enumerate(batch.commands):
         serial = command.serial
         if serial in results or serial < floor:
-            own_bytes, own_pairs = _repeat(repeated, serial, results.get(serial), keyspace.revision, floor)
+            own_bytes, own_pairs = _repeat(not_run, serial, results.get(serial), keyspace.revision, floor)
             repeated_bytes += own_bytes
             repeated_pairs += own_pairs
             has_many_pairs = budget.has_many_pairs(repeated_pairs)
@@ -105,7 +105,7 @@ def run_batch(
                 fault = _full_fault(session, has_many_pairs)
             else:
                 fault = _window_fault(serial, session)
-            repeated.answers.append(Answer(serial, keyspace.revision, fault))
+            not_run.answers.append(Answer(serial, keyspace.revision, fault))
             continue
         if position in faults:
             answer = Answer(serial, keyspace.revision, faults[position])
@@ -137,9 +137,7 @@ def run_batch(
 
     results |= forgotten
     stored = StoredAnswers(serials, revisions, [forgotten.get(each.serial, each) for each in answers])
-    result = BatchResult(
-        serials + repeated.serials, revisions + repeated.revisions, answers + repeated.answers
-    )
+    result = BatchResult(serials + not_run.serials, revisions + not_run.revisions, answers + not_run.answers)
     return result, stored
 
 

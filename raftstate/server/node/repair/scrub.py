@@ -39,13 +39,14 @@ PASS_S_MIN = 60.0
 """Shortest time between the starts of two passes, so that a small state is not read all the time."""
 RETRY_S = 5.0
 """Delay after a pass that could not be finished."""
-HURRIED_RATE = 16 << 20
+ON_DEMAND_RATE = 16 << 20
 """Bytes a second if the settings turn off regular passes. Then a pass runs only if another node has found a
 snapshot of this node damaged."""
 JOB_S = 0.25
 """How long the thread works before it returns to the event loop."""
 GROWN_BYTES_MAX = 64 << 20
-"""The log is not cut while its old part is being verified. If it grows by more than this, that is hurried."""
+"""The log is not compacted while its old part is being verified. If it grows by more than this meanwhile, the
+verification speeds up."""
 LOG_ENTRIES = 512
 LOG_BYTES = 512 << 10
 """Limits for one read of the log."""
@@ -92,8 +93,8 @@ class Scrubber(DriverPart):
         self._log = log_store
         self._applier = applier
         self._clock = clock
-        self._rate = rate_bytes_per_s or HURRIED_RATE
-        self._only_hurried = not rate_bytes_per_s
+        self._rate = rate_bytes_per_s or ON_DEMAND_RATE
+        self._only_on_demand = not rate_bytes_per_s
         self._on_damage = on_damage
         self._on_log_damage = on_log_damage
         self._on_log_lost = on_log_lost
@@ -101,7 +102,7 @@ class Scrubber(DriverPart):
         self._thread = Workers("raftstate-scrub")
         self._task: asyncio.Task[None] | None = None
         self._closing = False
-        self._hurried = asyncio.Event()
+        self._damage_suspected = asyncio.Event()
         self._changes = SumChanges()
         self.report = ScrubReport(None, None)
 
@@ -111,7 +112,7 @@ class Scrubber(DriverPart):
 
     def snapshot_damaged(self) -> None:
         """See `DriverPart.snapshot_damaged`. The next pass begins soon."""
-        self._hurried.set()
+        self._damage_suspected.set()
 
     def times_ms(self) -> tuple[int, int]:
         """Return, in ms, how long ago the last pass without damage began, and its period; see `ScrubReport`.
@@ -132,18 +133,19 @@ class Scrubber(DriverPart):
 
     async def _run(self) -> None:
         try:
-            self._found_in_log(await self._verify_rest())
+            self._found_in_log(await self._verify_old_log())
         except ClosedError:
             return
         except StorageError as error:
             self._on_log_lost(error)
             return
-        if self._only_hurried:
-            await self._hurried.wait()
-            self._hurried.clear()
-        await self._pass_after_pass()
+        if self._only_on_demand:
+            await self._damage_suspected.wait()
+            self._damage_suspected.clear()
+        await self._repeat_passes()
 
-    async def _verify_rest(self) -> tuple[int, ...]:
+    async def _verify_old_log(self) -> tuple[int, ...]:
+        """Verify the part of the log that the start skipped. Return the indexes of damaged records."""
         while True:
             try:
                 return await self._thread.call(self._log.verify_rest)
@@ -153,11 +155,11 @@ class Scrubber(DriverPart):
                 log.warning("scrub interrupted", reason=str(error))
             await asyncio.sleep(RETRY_S)
 
-    async def _pass_after_pass(self) -> None:
+    async def _repeat_passes(self) -> None:
         before_ns: int | None = None
         while True:
             began_ns = self._clock.monotonic_ns()
-            rest_s: float | None = RETRY_S
+            pause_s: float | None = RETRY_S
             try:
                 if self._may_scrub() and await self._scrub_state():
                     entries = await self._scrub_log()
@@ -171,9 +173,9 @@ class Scrubber(DriverPart):
                         period_s=round(period_ns / 1e9, 1),
                         log_entries=entries,
                     )
-                    rest_s = max(RETRY_S, PASS_S_MIN - (ended_ns - began_ns) / 1e9)
-                    if self._only_hurried:
-                        rest_s = None
+                    pause_s = max(RETRY_S, PASS_S_MIN - (ended_ns - began_ns) / 1e9)
+                    if self._only_on_demand:
+                        pause_s = None
             except ClosedError:
                 return
             except DataLossError as error:
@@ -183,24 +185,24 @@ class Scrubber(DriverPart):
                 log.warning("scrub interrupted", reason=str(error))
             finally:
                 self._record(None)
-            await self._pause(rest_s)
+            await self._pause(pause_s)
 
-    async def _pause(self, rest_s: float | None) -> None:
-        """Wait `rest_s` seconds before the next pass. None: until damage is suspected.
+    async def _pause(self, pause_s: float | None) -> None:
+        """Wait `pause_s` seconds before the next pass. None: until damage is suspected.
 
         If damage is suspected meanwhile, or was during the last pass, the wait lasts only `RETRY_S`. The last
         pass may have been past the damaged place by then.
         """
         await asyncio.sleep(RETRY_S)
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(None if rest_s is None else rest_s - RETRY_S):
-                await self._hurried.wait()
-        self._hurried.clear()
+            async with asyncio.timeout(None if pause_s is None else pause_s - RETRY_S):
+                await self._damage_suspected.wait()
+        self._damage_suspected.clear()
 
     def may_cut_log(self) -> bool:
-        """Return whether the log may be cut. That is when the part that the start left out is verified.
-        Before, the cut would have to wait, and appends would wait behind it. If the log has grown much, the
-        verification hurries.
+        """Return whether the log may be compacted: only after its old part is verified.
+
+        An earlier compaction would have to wait, and appends would wait behind it.
         """
         if not self._log.is_verified and self._log.grown_bytes() > GROWN_BYTES_MAX:
             self._log.hurry_verifying()
@@ -240,7 +242,7 @@ class Scrubber(DriverPart):
             first = False
             with self._state.read() as tables:
                 work = scrub.step(tables)
-            self._rest(work)
+            self._throttle(work)
 
     # -- the log
 
@@ -283,7 +285,7 @@ class Scrubber(DriverPart):
                 damaged += damaged_one
             except (Compacted, Unavailable):
                 return last + 1, damaged  # the log was cut or emptied meanwhile
-            self._rest(work)
+            self._throttle(work)
         return index, damaged
 
     def _log_entry(self, index: int) -> tuple[int, list[int]]:
@@ -293,7 +295,8 @@ class Scrubber(DriverPart):
             return index + 1, [index]
         return index + 1, []
 
-    def _rest(self, work: int) -> None:
+    def _throttle(self, work: int) -> None:
+        """Sleep as long as this much work may take at the rate. Runs on the thread."""
         if self._closing:
             raise ClosedError("this node is stopping")
         time.sleep(min(work / self._rate, JOB_S))
