@@ -194,6 +194,11 @@ class Database:
             return self.unavailable(text)  # the URL was right, so somebody may be rotating the password
         if "no password supplied" in text:
             return UnauthenticatedError(f"{told}; give it in the URL, in PGPASSWORD or in ~/.pgpass")
+        if "authentication failed" in text and self.url.options.get("password") == "***":
+            return UnauthenticatedError(
+                f"{told}; str() has hidden the password of a SQLAlchemy URL, so use its"
+                " render_as_string(hide_password=False)"
+            )
         if "authentication failed" in text or "pg_hba.conf" in text:
             return UnauthenticatedError(told)
         if "permission denied to set role" in text:
@@ -210,10 +215,11 @@ class Database:
 def rights_advice(name: str) -> str:
     """Return what to do about a role that may not use the schema with this name."""
     return (
-        f"the role must own the schema {name}, or be allowed to create it: have an administrator run"
-        f" `CREATE SCHEMA {name} AUTHORIZATION role`, or `GRANT owner TO role` if the schema exists."
-        " Once the store is made, it needs only USAGE on the schema, SELECT, INSERT, UPDATE and DELETE"
-        " on its tables, and EXECUTE on its routines"
+        f"to use a store that exists, the role needs `GRANT USAGE ON SCHEMA {name} TO role; GRANT SELECT,"
+        f" INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA {name} TO role; GRANT EXECUTE ON ALL ROUTINES IN"
+        f" SCHEMA {name} TO role`. To make or upgrade a store, it must own the schema, or be allowed to"
+        f" create it: have an administrator run `CREATE SCHEMA {name} AUTHORIZATION role`, or"
+        " `GRANT owner TO role` if the schema exists"
     )
 
 

@@ -58,6 +58,7 @@ _UPKEEP_S = 1.0
 _SETTLE_S = 1.0
 """A statement may outlast a short timeout by this much. The server ends its wait for a lock after 250 ms."""
 _QUERY_CANCELED = "57014"
+_NO_SUCH_SCHEMA = "3F000"
 _UNCONFIRMED_MAX = 1_000
 """After this many commits of applications alone, upkeep is due, because they delete no history."""
 
@@ -238,9 +239,18 @@ class Joined:
         return await self._uncancelled(self._run(sql, *arguments))
 
     async def _run(self, sql: str, *arguments: str) -> tuple[object, Any]:
-        if self._blocking is None:
-            return await _select_async(self._connection, sql, arguments)
-        owner, value = await self._blocking(partial(_select, self._connection, sql, arguments))
+        try:
+            if self._blocking is None:
+                return await _select_async(self._connection, sql, arguments)
+            owner, value = await self._blocking(partial(_select, self._connection, sql, arguments))
+        except Exception as error:
+            # Django and SQLAlchemy wrap the driver's error. It keeps its class, because it has aborted the
+            # application's transaction.
+            if any(getattr(each, "sqlstate", "") == _NO_SUCH_SCHEMA for each in (error, error.__cause__)):
+                error.add_note(
+                    f"this connection may lead to another database than {self._database.url.endpoint}"
+                )
+            raise
         return owner, value
 
     async def _uncancelled(self, statement: Coroutine[Any, Any, T]) -> T:

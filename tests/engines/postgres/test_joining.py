@@ -238,6 +238,19 @@ def test_a_new_client_refuses_a_connection_to_another_database(
         other.together(say("a"), connection=app)
 
 
+def test_a_connection_to_a_database_without_the_store_is_refused(
+    postgres: PostgresServer, client: raftstate.Client
+) -> None:
+    import psycopg
+
+    client.put("a", b"")
+    with (
+        psycopg.connect(postgres.database_url.removesuffix("app") + "postgres") as elsewhere,
+        pytest.raises(psycopg.errors.InvalidSchemaName, match="may lead to another database"),
+    ):
+        client.together(say("a"), connection=elsewhere)
+
+
 def test_a_watch_begins_after_a_commit_and_gets_the_next_one(client: raftstate.Client, app: Any) -> None:
     client.together(lambda t: t.put("a", b"before"), connection=app)
     with client.watch("a") as watch:

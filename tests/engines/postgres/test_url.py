@@ -105,6 +105,7 @@ def test_errors_name_their_cause_and_never_the_password(
     for url, kind, cause in [
         (right.replace(postgres.password, SECRET), raftstate.UnauthenticatedError, "authentication failed"),
         (right.replace(f":{postgres.password}@", "@"), raftstate.UnauthenticatedError, "PGPASSWORD"),
+        (right.replace(postgres.password, "***"), raftstate.UnauthenticatedError, "hide_password=False"),
         (right + "x", raftstate.ConfigError, 'database "appx" does not exist.* create it'),
         (f"{right}?pasword={SECRET}", raftstate.ConfigError, "pasword"),
         (right.removesuffix("app") + "postgres", raftstate.PermissionDeniedError, "create it.*AUTHORIZATION"),
