@@ -144,6 +144,9 @@ class Connection:
             if sys.platform != "win32":  # there, nobody can delete an open file
                 names = filter(os.path.exists, (self.path, f"{self.path}-wal"))
                 self._inodes = [(name, os.stat(name).st_ino) for name in names]
+        except UnicodeDecodeError as error:  # SQLite's message quotes the damaged bytes
+            db.close()
+            raise DataLossError(f"the schema of {self.path} is damaged; {RESTORE}") from error
         except BaseException:
             db.close()
             raise

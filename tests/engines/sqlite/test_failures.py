@@ -192,6 +192,14 @@ async def test_an_erase_finds_the_value_of_a_damaged_key(store, path, damage):
     assert sql(path, "select value from log where length(value)") == []
 
 
+def test_a_damaged_schema_that_is_no_text_counts_as_damage(url, path):
+    with raftstate.connect(url, timeout=60) as store:
+        store.put("a", b"")
+    path.write_bytes(path.read_bytes().replace(b"after insert on meta", b"after ins\xe5rt on meta"))
+    refuses(url, raftstate.DataLossError, "is damaged")
+    assert diagnose(str(path), verifies=True)[0].verdict == "failed"
+
+
 @pytest.mark.parametrize("damage", ["swept = 1", "retention_s = 0", "unindexed = 1 << 40", "erased = x''"])
 def test_a_damaged_meta_row_is_not_used(url, path, damage):
     with raftstate.connect(url, timeout=60) as store:
