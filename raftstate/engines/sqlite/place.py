@@ -21,6 +21,9 @@ def check_place(path: Path) -> None:
     """Raise `ConfigError` unless a store can be in this file. Raises `OSError` for a shortage."""
     if os.path.isdir(path):
         raise ConfigError(f"{path} is a folder; name a file, or write embedded:{path}", field="url")
+    if os.path.isfile(path) and path.stat().st_nlink > 1:
+        why = "commits made through one name would be lost through the other"
+        raise ConfigError(f"{path} has a hard link, so {why}; remove one name, or use a symlink", field="url")
     try:
         mount = _mount_on_macos(path.parent) if sys.platform == "darwin" else mount_of(path, read_mounts())
     except OSError as error:

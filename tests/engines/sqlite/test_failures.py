@@ -59,6 +59,15 @@ def test_a_url_without_a_plain_file_is_refused(rest):
         raftstate.connect(f"sqlite:{rest}")
 
 
+def test_a_file_with_a_hard_link_is_refused(url, path):
+    """Each name would get a WAL of its own, and miss the commits made through the other."""
+    with raftstate.connect(url, timeout=60) as store:
+        store.put("a", b"")
+    os.link(path, f"{path}2")
+    for each in (url, f"{url}2"):
+        refuses(each, raftstate.ConfigError, "has a hard link")
+
+
 def test_a_wrong_place_is_refused_and_stays_empty(url, tmp_path, monkeypatch):
     refuses(f"sqlite:///{tmp_path}", raftstate.ConfigError, "is a folder")
     refuses(f"sqlite:///{tmp_path}/no/a.db", raftstate.ConfigError, "there is no folder")
