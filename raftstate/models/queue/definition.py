@@ -142,8 +142,6 @@ class Definition(Generic[In, Out]):
                 " store.queue(definition).add(data), or within a job with job.call(name, definition, data)"
             )
 
-        delay = apply_async = __call__  # those who come from Celery try these first
-
 
 def _is_async(function: Callable[..., Any]) -> bool:
     """Return whether a call returns a coroutine. Plain decorators, partials and objects may stand between."""

@@ -218,13 +218,6 @@ async def test_a_mistake_in_a_call_says_what_to_do(store, function, text):
     assert text in await failure_of(store, function)
 
 
-@pytest.mark.parametrize("method", ["delay", "apply_async"])
-def test_celerys_way_to_add_a_job_names_ours(method):
-
-    with pytest.raises(InvalidArgumentError, match=r"Add a job with store\.queue\(definition\)\.add"):
-        getattr(shop.pack, method)("book")
-
-
 def two_arguments(job, first, second):
     pass
 
