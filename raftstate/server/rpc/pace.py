@@ -1,6 +1,4 @@
-"""Spreads the conversion of many pairs over several turns of the event loop, so that heartbeats and other
-calls get their turn.
-"""
+"""Spreads large work over several turns of the event loop, so that heartbeats and other calls get in."""
 
 from __future__ import annotations
 
@@ -14,31 +12,32 @@ much again to send.
 
 class Pace:
     """Shared by all calls of a node. First come, first served, so that large requests are not delayed for
-    ever.
+    ever. `per_turn`: how much work a turn may do, in pairs or in another unit.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, per_turn: int = PAIRS_A_TURN) -> None:
+        self._per_turn = per_turn
         self._spent = 0
-        """Pairs converted in the current turn of the loop."""
+        """The work done in the current turn of the loop."""
         self._queue = asyncio.Lock()
 
-    async def spend(self, pairs: int) -> None:
-        """Wait until this many pairs may be converted. Few pairs, or the first ones in a turn, don't wait."""
-        if not self._queue.locked() and self._has_room(pairs):
-            self._take(pairs)
+    async def spend(self, work: int) -> None:
+        """Wait until this much work may be done. The first work in a turn doesn't wait."""
+        if not self._queue.locked() and self._has_room(work):
+            self._take(work)
             return
         async with self._queue:
-            while not self._has_room(pairs):  # noqa: ASYNC110 - the next turn of the loop is waited for
+            while not self._has_room(work):  # noqa: ASYNC110 - the next turn of the loop is waited for
                 await asyncio.sleep(0)
-            self._take(pairs)
+            self._take(work)
 
-    def _has_room(self, pairs: int) -> bool:
-        return not self._spent or self._spent + pairs <= PAIRS_A_TURN
+    def _has_room(self, work: int) -> bool:
+        return not self._spent or self._spent + work <= self._per_turn
 
-    def _take(self, pairs: int) -> None:
-        if pairs and not self._spent:
+    def _take(self, work: int) -> None:
+        if work and not self._spent:
             asyncio.get_running_loop().call_soon(self._begin_turn)
-        self._spent += pairs
+        self._spent += work
 
     def _begin_turn(self) -> None:
         self._spent = 0

@@ -17,7 +17,7 @@ from h2.settings import SettingCodes
 
 from raftstate.errors import ConfigError
 from raftstate.pb.v1 import common_pb2, kv_pb2, kv_pb2_grpc
-from raftstate.server.rpc.port import public, turns
+from raftstate.server.rpc.port import public, serving, turns
 from raftstate.server.rpc.port.turns import STARTS_A_TURN, Turns
 from raftstate.server.rpc.server import RpcServer
 from tests.server.rpc.fake_node import FakeNode, Gate, take
@@ -36,6 +36,34 @@ async def test_a_loop_with_long_turns_answers_many_calls_in_each(served):
             answered_by_turn.append(sum(call.done() for call in calls))
         assert {call.code() for call in calls} == {grpc.StatusCode.OK}
     assert len(set(answered_by_turn)) < len(calls) / 2
+
+
+async def test_a_burst_of_large_requests_is_spread_over_turns_and_a_small_one_passes(served, monkeypatch):
+    read, all_are_read, turn, handled = serving._request_of_user, asyncio.Barrier(11), 0, []
+
+    async def read_together(caller, call):
+        raw = await read(caller, call)
+        await all_are_read.wait()
+        for _ in range(2 if len(raw) < 1_000 else 0):  # the large ones get in line first
+            await asyncio.sleep(0)
+        return raw
+
+    async def note(_method, raw, *_):
+        handled.append((turn, len(raw)))
+        return kv_pb2.PutResponse()
+
+    monkeypatch.setattr(serving, "_request_of_user", read_together)
+    monkeypatch.setattr(serving.methods, "call", note)
+    large = [served.kv.Put(kv_pb2.PutRequest(key=b"k", value=bytes(600_000))) for _ in range(10)]
+    while all_are_read.n_waiting < len(large):  # noqa: ASYNC110 - a barrier has no event for it
+        await asyncio.sleep(0.01)
+    calls = asyncio.gather(*large, served.kv.Put(kv_pb2.PutRequest(key=b"k")))
+    while not calls.done():
+        await asyncio.sleep(0)
+        turn += 1
+    await calls
+    assert len({at for at, size in handled if size > 1_000}) == len(large)
+    assert min(size for _, size in handled[:5]) < 1_000
 
 
 async def test_a_full_port_refuses_definitely_and_still_answers_health_checks(served, monkeypatch):

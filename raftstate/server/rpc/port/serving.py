@@ -20,6 +20,7 @@ from raftstate.server.rpc import methods
 from raftstate.server.rpc.access import Caller, Gate, Proof
 from raftstate.server.rpc.meter import CallKind, Meter
 from raftstate.server.rpc.methods import PACKAGE, Method, StreamMethod, UnaryMethod
+from raftstate.server.rpc.pace import Pace
 from raftstate.server.rpc.port.core import Call, Metadata
 from raftstate.server.rpc.port.turns import Turns
 from raftstate.server.rpc.refusals import TRAILER, Refusal, RefusedError, refusal_of_error, status_text
@@ -30,6 +31,11 @@ MARGIN_PART = 0.25
 MARGIN_S_MAX = 0.25
 """The fraction of a client's timeout reserved for the answer's way back, and its maximum. It covers long
 round trips between continents, and busy event loops on either side.
+"""
+LARGE_BYTES = 32 << 10
+LARGE_BYTES_A_TURN = 1 << 20
+"""A request is copied several times, so a burst of large ones would hold the loop for seconds. A turn handles
+only this many bytes of them. Smaller requests pass those that wait.
 """
 URGENT_PATHS = (
     "/grpc.health.v1.Health/",
@@ -59,6 +65,7 @@ class Handlers:
         self._meter = meter
         self._gate = gate
         self._turns = Turns(self._start, self._refuse_overload)
+        self._large_requests = Pace(LARGE_BYTES_A_TURN)
         self._tasks: dict[Call, asyncio.Task[None]] = {}
         self._handlers = dict(public)
         self._kinds: dict[str, CallKind] = {}
@@ -124,6 +131,8 @@ class Handlers:
             caller = self._caller_of(call)
             raw = await _request_of_user(caller, call)
             self._meter.received_bytes += len(raw)
+            if len(raw) > LARGE_BYTES:
+                await self._large_requests.spend(len(raw))
             response = await methods.call(method, raw, time_to_answer_s(call.remaining_s()), caller)
         raw = response.SerializeToString()
         self._meter.sent_bytes += len(raw)
