@@ -128,10 +128,13 @@ async def test_an_idle_stream_ends_and_the_next_read_has_another(
     store: raftstate.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(shared_reads, "IDLE_S", 0.01)
-    assert await store.get("k") is None
     transport = store._connected().transport
     assert isinstance(transport, SharedReads)
+    reading = asyncio.create_task(store.get("k"))
+    while not transport._lines:  # noqa: ASYNC110 - on a busy machine, the stream ends before the read returns
+        await asyncio.sleep(0)
     [line] = transport._lines.values()
+    assert await reading is None
     await asyncio.wait([line.task])
     assert not transport._lines
     assert await store.get("k") is None
