@@ -18,6 +18,7 @@ ALLOWED = {
     "with keys, `raftstate keys add`": "this also runs without `--with-keys`",
     "annotations are evaluated at once": "only Python 3.14 and later defer them",
     "another node was elected meanwhile": "the test needs a leader that stays",
+    "before PostgreSQL 17": "Debian 12 has version 15, whose queue of notifications no test can fill",
 }
 """A part of a skip's message -> why that skip is acceptable."""
 
